@@ -47,6 +47,7 @@ impl AdminAuth {
             let mut tokens = self.token.iter().chain(&self.services_token);
             tokens.any(|Secret(token)| same_secret(presented, token.as_bytes()))
         };
+
         let presented = headers
             .get(header::AUTHORIZATION)
             .and_then(|presented| presented.to_str().ok());
@@ -54,9 +55,13 @@ impl AdminAuth {
         else {
             return false;
         };
+
         if scheme.eq_ignore_ascii_case("bearer") {
             return is_valid(presented.trim().as_bytes());
         }
+
+        // HTTP Basic sends `USER:PASSWORD` in base64. The password is the token, and the user is
+        // ignored.
         let pair = tailwater_security::from_base64(presented.trim()).unwrap_or_default();
         let colon = pair.iter().position(|byte| *byte == b':');
         let password = colon

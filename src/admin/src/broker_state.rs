@@ -1,4 +1,9 @@
 //! The broker's state as last reported to, or sampled by, the admin server.
+//!
+//! The broker reports its phases to [`BrokerState`] through a
+//! [`StatusHandle`](crate::StatusHandle). Once it is serving, [`ShardSampler`] reads the shards'
+//! counters every second, and derives their utilization, their stalls and the latency error budget
+//! from the differences.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -31,8 +36,16 @@ pub(crate) struct BrokerState {
     is_stopping: AtomicBool,
     /// Held by the thread that renders `/metrics`.
     pub(crate) scrape_permit: Arc<Semaphore>,
-    /// The cached metrics text, with the time at which it expires and the readiness that it shows.
-    cached_metrics: Mutex<Option<(Instant, Readiness, Bytes)>>,
+    cached_metrics: Mutex<Option<CachedMetrics>>,
+}
+
+/// The last rendering of `/metrics`.
+#[derive(Debug)]
+struct CachedMetrics {
+    text: Bytes,
+    expiry: Instant,
+    /// The readiness that `text` shows. A change of the readiness invalidates the text.
+    readiness: Readiness,
 }
 
 /// Callbacks that list the broker's connections, partitions and mirror topics as JSON objects. They are called on a
@@ -112,16 +125,20 @@ impl BrokerState {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let readiness = self.readiness();
-        let fresh = cached_metrics
-            .as_ref()
-            .filter(|(expiry, shown, _)| now < *expiry && *shown == readiness);
-        if let Some((.., text)) = fresh {
-            return text.clone();
+        if let Some(cached) = &*cached_metrics
+            && now < cached.expiry
+            && cached.readiness == readiness
+        {
+            return cached.text.clone();
         }
+
         let text = Bytes::from(metrics::text(self));
-        // Requests that arrived during a slow rendering share its result.
-        let expiry = (now + METRICS_AGE_MAX).max(Instant::now());
-        *cached_metrics = Some((expiry, readiness, text.clone()));
+        *cached_metrics = Some(CachedMetrics {
+            text: text.clone(),
+            // Requests that arrived during a slow rendering share its result.
+            expiry: (now + METRICS_AGE_MAX).max(Instant::now()),
+            readiness,
+        });
         text
     }
 
@@ -168,13 +185,19 @@ impl BrokerState {
     }
 
     pub(crate) fn readiness(&self) -> Readiness {
-        match (self.is_stopping.load(Ordering::Acquire), self.serving.get()) {
-            (true, _) => Readiness::Stopping,
-            (false, None) => Readiness::Starting,
-            _ if self.views().is_some_and(|views| (views.is_fenced)()) => Readiness::Fenced,
-            (false, Some(_)) => self
-                .stalled_for(STALLED_SAMPLES_NOT_READY)
-                .map_or(Readiness::Ready, Readiness::Stalled),
+        if self.is_stopping.load(Ordering::Acquire) {
+            return Readiness::Stopping;
+        }
+        if self.serving.get().is_none() {
+            return Readiness::Starting;
+        }
+        if self.views().is_some_and(|views| (views.is_fenced)()) {
+            return Readiness::Fenced;
+        }
+
+        match self.stalled_for(STALLED_SAMPLES_NOT_READY) {
+            Some(shard) => Readiness::Stalled(shard),
+            None => Readiness::Ready,
         }
     }
 
@@ -204,45 +227,74 @@ impl ServingState {
 /// Periodic sampler of shard utilization, stalls and the latency error budget.
 #[derive(Debug, Default)]
 pub(crate) struct ShardSampler {
-    last: Option<(Instant, Vec<Duration>)>,
+    /// The time of the previous sample.
+    sampled_at: Option<Instant>,
+    /// The time of the first sample.
     began: Option<Instant>,
+    /// Each shard's total busy time at the previous sample.
+    busy_times: Vec<Duration>,
+    /// Each shard's heartbeat at the previous sample. It advances whenever the shard polls a task.
     beats: Vec<u64>,
     budget: ErrorBudget,
     shortages: ShortageSampler,
 }
 
 impl ShardSampler {
+    /// Takes one sample, and publishes the results in the [`ServingState`].
     pub(crate) fn sample(&mut self, state: &BrokerState) {
         let Some(serving) = state.serving() else {
             return;
         };
-        let at = Instant::now();
-        serving.history.sample(serving, at);
-        let shards = serving.shards();
-        let worked: Vec<_> = shards
-            .map(|s| serving.metrics.busy_time.of_shard(s))
+        let now = Instant::now();
+        serving.history.sample(serving, now);
+
+        // Utilization and shortages describe the interval since the previous sample.
+        let busy_times: Vec<_> = serving
+            .shards()
+            .map(|shard| serving.metrics.busy_time.of_shard(shard))
             .collect();
-        if let Some((before, worked_before)) = &self.last {
-            let wall = at.duration_since(*before).as_secs_f64().max(1e-6);
-            let cells = serving.utilization.iter();
-            for (cell, (now, then)) in cells.zip(worked.iter().zip(worked_before)) {
-                let utilization = now.saturating_sub(*then).as_secs_f64() / wall;
-                cell.store(
-                    (utilization.clamp(0.0, 1.0) * 1e6) as u64,
-                    Ordering::Relaxed,
-                );
-            }
-            self.shortages.sample(serving, at.duration_since(*before));
+        if let Some(sampled_at) = self.sampled_at {
+            let interval = now.duration_since(sampled_at);
+            self.publish_utilization(serving, &busy_times, interval);
+            self.shortages.sample(serving, interval);
         }
-        self.last = Some((at, worked));
-        let began = *self.began.get_or_insert(at);
+        self.sampled_at = Some(now);
+        self.busy_times = busy_times;
+
+        self.sample_budget(serving, now);
+        self.sample_stalls(serving);
+    }
+
+    /// Stores the fraction of `interval` for which each shard was busy.
+    fn publish_utilization(
+        &self,
+        serving: &ServingState,
+        busy_times: &[Duration],
+        interval: Duration,
+    ) {
+        let interval_s = interval.as_secs_f64().max(1e-6);
+        for (index, cell) in serving.utilization.iter().enumerate() {
+            let busy = busy_times[index].saturating_sub(self.busy_times[index]);
+            let utilization = (busy.as_secs_f64() / interval_s).clamp(0.0, 1.0);
+            cell.store((utilization * 1e6) as u64, Ordering::Relaxed);
+        }
+    }
+
+    fn sample_budget(&mut self, serving: &ServingState, now: Instant) {
+        let began = *self.began.get_or_insert(now);
         let acknowledged = serving.metrics.acknowledgements.total();
-        let left = self
+        let remaining = self
             .budget
-            .remaining(at.duration_since(began), acknowledged);
-        serving.budget.store(left.to_bits(), Ordering::Relaxed);
-        let shards = serving.shards();
-        let beats: Vec<_> = shards.map(|s| serving.metrics.busy_time.beats(s)).collect();
+            .remaining(now.duration_since(began), acknowledged);
+        serving.budget.store(remaining.to_bits(), Ordering::Relaxed);
+    }
+
+    /// Counts this sample as a stall for each shard whose heartbeat has not advanced.
+    fn sample_stalls(&mut self, serving: &ServingState) {
+        let beats: Vec<_> = serving
+            .shards()
+            .map(|shard| serving.metrics.busy_time.beats(shard))
+            .collect();
         for ((now, then), stalled) in beats.iter().zip(&self.beats).zip(&serving.stalled_samples) {
             let count = stalled.load(Ordering::Relaxed);
             stalled.store(stalled_samples(*now, *then, count), Ordering::Relaxed);

@@ -26,6 +26,7 @@ pub(crate) struct ErrorBudget {
 impl ErrorBudget {
     /// Returns the unspent fraction of the budget, given the totals `now` at time `at`. Negative if overspent.
     pub(crate) fn remaining(&mut self, at: Duration, now: AckCounts) -> f64 {
+        // Keep one sample for each minute of the window.
         let last = self.samples.back().map(|(then, _)| *then);
         if last.is_none_or(|then| at >= then + MINUTE) {
             self.samples.push_back((at, now));
@@ -33,6 +34,9 @@ impl ErrorBudget {
         while self.samples.len() > MINUTES {
             self.samples.pop_front();
         }
+
+        // Compare the late acknowledgements since the oldest sample with the number that is
+        // allowed.
         let then = self.samples.front().map_or(now, |(_, sums)| *sums);
         let all = now.all - then.all;
         let late = now.late - then.late;

@@ -46,20 +46,21 @@ impl Connections {
     pub(crate) fn register(&self, now: Instant) -> Connection {
         let mut served = self.served();
         if served.by_number.len() >= CONNECTIONS_MAX {
-            let idle = served.by_number.iter().min_by_key(|(_, one)| one.last);
+            let idle = served.by_number.iter().min_by_key(|(_, entry)| entry.last);
             let longest = idle.map(|(number, _)| *number);
-            if let Some(one) = longest.and_then(|number| served.by_number.remove(&number)) {
-                one.closed.notify_one();
+            if let Some(evicted) = longest.and_then(|number| served.by_number.remove(&number)) {
+                evicted.closed.notify_one();
             }
         }
+
         let number = served.next;
         let closed = Arc::new(Notify::new());
         served.next += 1;
-        let one = ConnectionEntry {
+        let entry = ConnectionEntry {
             last: now,
             closed: Arc::clone(&closed),
         };
-        served.by_number.insert(number, one);
+        served.by_number.insert(number, entry);
         Connection {
             all: self.clone(),
             number,
@@ -71,8 +72,8 @@ impl Connections {
 impl Connection {
     /// Records a request or response on this connection.
     pub(crate) fn touch(&self, now: Instant) {
-        if let Some(one) = self.all.served().by_number.get_mut(&self.number) {
-            one.last = now;
+        if let Some(entry) = self.all.served().by_number.get_mut(&self.number) {
+            entry.last = now;
         }
     }
 

@@ -1,8 +1,13 @@
 //! `/v1/diagnosis`: the likely causes of the latency at a percentile, each with a remedy.
 //!
-//! It takes the parameters of `/v1/latency`, and uses the first API and the last percentile. A cause needs evidence from
-//! the same period. The stages alone would mislead: a request that waits for the disk while its shard is paused or
-//! preempted looks like a slow write.
+//! The endpoint takes the parameters of `/v1/latency`, and uses the first API and the last
+//! percentile. [`Evidence::collect`] gathers three things from the same period: the stage times of
+//! the requests at that percentile, the [shortages](Shortage) of resources, and the slowest
+//! requests. [`Evidence::diagnose`] then tests each known cause against that evidence.
+//!
+//! The stages alone would mislead: a request that waits for the disk while its shard is paused or
+//! preempted looks like a slow write. So the longest stages are named only if no other cause is
+//! found.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -21,6 +26,24 @@ use crate::rates::{self, RateSubject};
 
 /// The shortest shortage that counts as a cause. Preparing the WAL at startup saturates a disk for less.
 const SHORTAGE_MIN: Duration = Duration::from_millis(1_500);
+
+/// The share of the latency from which a group of stages counts as its main cause.
+const MAIN_SHARE_MIN: f64 = 0.5;
+
+/// The share of the latency from which throttling, or a disk at its limit, is reported.
+const NOTABLE_SHARE_MIN: f64 = 0.25;
+
+/// The share of the latency in [`Stage::Handle`] from which a request is taken to wait by design.
+const LONG_POLL_SHARE_MIN: f64 = 0.9;
+
+/// The share of all replication waits from which one follower is named as slow.
+const SLOW_FOLLOWER_SHARE_MIN: f64 = 0.8;
+
+/// The share of the broker's traffic from which one partition or client is named as its source.
+const LOAD_SOURCE_SHARE_MIN: f64 = 0.7;
+
+/// The utilization from which a shard counts as still busy, so that its load is worth measuring.
+const STILL_BUSY_FROM: f64 = 0.5;
 
 const DISK_STAGES: &[Stage] = &[
     Stage::Append,
@@ -53,9 +76,11 @@ impl Finding {
 /// What is known about the period.
 struct Evidence {
     api: ApiKey,
+    /// The histogram bucket of the percentile, with the average stage times of its requests.
     at: PercentileBucket,
     /// The shortages that lasted long enough to affect the percentile.
     shortages: Shortages,
+    /// The slowest requests that ended in the period.
     slow: Vec<SlowRequest>,
 }
 
@@ -69,8 +94,7 @@ pub(crate) fn response(
     let findings = evidence
         .map(|evidence| evidence.diagnose(state, serving))
         .unwrap_or_default();
-    let to_json =
-        |of: &Finding| json!({"cause": of.cause, "summary": of.summary, "remedy": of.remedy});
+    let to_json = |finding: &Finding| json!({"cause": finding.cause, "summary": finding.summary, "remedy": finding.remedy});
     Ok(json!({"findings": Vec::from_iter(findings.iter().map(to_json))}))
 }
 
@@ -81,6 +105,9 @@ impl Evidence {
         let percentile = *query.percentiles.last()?;
         let (requests, _) = query.snapshot(serving, api, shards)?;
         let (mut shortages, period) = serving.history.shortages(serving, query.last);
+
+        // Keep the shortages that can explain the percentile. A shortage of disk or CPU must last for a
+        // quarter of the time that the slower requests stand for: at p99, for 0.25% of the period.
         let duration_min = period
             .mul_f64((100.0 - percentile) / 400.0)
             .max(SHORTAGE_MIN);
@@ -91,27 +118,32 @@ impl Evidence {
                 *duration >= duration_min && shards.contains(shard)
             }
         });
-        let began_ms = SystemTime::UNIX_EPOCH
-            .elapsed()
-            .ok()?
-            .saturating_sub(period)
-            .as_millis();
-        let slow = shards
-            .iter()
-            .flat_map(|shard| serving.metrics.slowest.of_shard(*shard).0);
+
+        // Keep the slow requests that ended in the period.
+        let since_epoch = SystemTime::UNIX_EPOCH.elapsed().ok()?;
+        let began_ms = since_epoch.saturating_sub(period).as_millis();
+        let mut slow = Vec::new();
+        for shard in shards {
+            let (slowest, _) = serving.metrics.slowest.of_shard(*shard);
+            slow.extend(slowest);
+        }
+        slow.retain(|request| u128::from(request.ended_ms.unsigned_abs()) >= began_ms);
+
         Some(Self {
             api,
             at: requests.at_percentile(percentile)?,
             shortages,
-            slow: slow
-                .filter(|slow| u128::from(slow.ended_ms.unsigned_abs()) >= began_ms)
-                .collect(),
+            slow,
         })
     }
 
+    /// Returns the findings in the order in which they are shown.
     fn diagnose(&self, state: &BrokerState, serving: &ServingState) -> Vec<Finding> {
+        // Look for waits that the stages show: for records, for followers and for the journal.
         let mut findings = Vec::from_iter(self.requested_wait().or_else(|| self.follower()));
         findings.extend(self.journal());
+
+        // Look for resources that were short.
         findings.extend(self.disk_limits(serving));
         if let Some((shard, duration)) = self.worst_shard(serving, Shortage::Overloaded) {
             findings.push(Finding::new(
@@ -128,14 +160,21 @@ impl Evidence {
                 "give each shard a CPU that nothing else uses (--cpus), and remove any container CPU limit",
             ));
         }
-        // A pause explains only the requests that are slow enough to have met it.
+
+        // Fall back to the longest stages if nothing explains the latency. A pause explains only the
+        // requests that are slow enough to have met it.
         let pause = self.pause();
         let may_be_paused = pause.is_some() && Duration::from_nanos(self.at.below_ns) > PAUSE_MIN;
-        let needs_stages =
-            findings.is_empty() && !may_be_paused && self.share(&[Stage::Throttle]) < 0.5;
-        findings.splice(..0, self.quota());
+        let is_throttled = self.share(&[Stage::Throttle]) >= MAIN_SHARE_MIN;
+        let is_explained = !findings.is_empty() || may_be_paused || is_throttled;
+
+        if let Some(quota) = self.quota() {
+            findings.insert(0, quota);
+        }
         findings.extend(pause);
-        findings.extend(needs_stages.then(|| self.longest_stages()));
+        if !is_explained {
+            findings.push(self.longest_stages());
+        }
         findings
     }
 
@@ -148,6 +187,14 @@ impl Evidence {
         part as f64 / self.at.stages_ns.iter().sum::<u64>().max(1) as f64
     }
 
+    /// Returns the percentage of the latency that is spent in `stage`, if its share is at least
+    /// `share_min`.
+    fn percent_if_at_least(&self, stage: Stage, share_min: f64) -> Option<f64> {
+        let share = self.share(&[stage]);
+        (share >= share_min).then_some(100.0 * share)
+    }
+
+    /// Returns the shard that had the given kind of shortage for longest, and for how long.
     fn worst_shard(
         &self,
         serving: &ServingState,
@@ -159,27 +206,28 @@ impl Evidence {
         durations.max_by_key(|(_, duration)| *duration)
     }
 
+    /// Reports that the process did not run for a while. The evidence is a request that waited long in
+    /// its socket, or else a timer of the admin thread that fired late.
     fn pause(&self) -> Option<Finding> {
-        let waits = self
+        // Use only this API's requests, because the first request of a connection also waits while the
+        // node is starting.
+        let slow_waits_ns = self
             .slow
             .iter()
-            // The first request of a connection also waits while the node is starting.
             .filter(|slow| Some(slow.kind) == kind_of(self.api))
             .filter_map(|slow| slow.times.of(Stage::SocketQueue));
-        let wait = waits
-            .chain([self.at.stages_ns[Stage::SocketQueue as usize]])
-            .max();
-        let summary = match wait
-            .map(Duration::from_nanos)
-            .filter(|wait| *wait >= PAUSE_MIN)
-        {
-            Some(wait) => format!(
-                "a request waited {wait:.1?} in its socket, because the process was paused or its shard did not get to it"
-            ),
-            None => format!(
-                "the process was paused for at least {:.1?}; requests that arrived meanwhile took longer than these figures show",
-                self.shortages.get(&Shortage::Paused)?
-            ),
+        let typical_wait_ns = self.at.stages_ns[Stage::SocketQueue as usize];
+        let wait = Duration::from_nanos(slow_waits_ns.fold(typical_wait_ns, u64::max));
+
+        let summary = if wait >= PAUSE_MIN {
+            format!(
+                "a request waited {wait:.1?} in its socket, because the process was paused or its shard was too busy to read it"
+            )
+        } else {
+            let paused = self.shortages.get(&Shortage::Paused)?;
+            format!(
+                "the process was paused for at least {paused:.1?}; requests that arrived meanwhile took longer than these latencies show"
+            )
         };
         Some(Finding::new(
             "paused",
@@ -201,24 +249,29 @@ impl Evidence {
             ),
             _ => return None,
         };
-        let share = Some(self.share(&[Stage::Handle])).filter(|share| *share >= 0.9)?;
+
+        let percent = self.percent_if_at_least(Stage::Handle, LONG_POLL_SHARE_MIN)?;
         Some(Finding::new(
             "long_poll",
-            format!(
-                "{:.0}% of the time is in `handle`, which includes waiting for {event}",
-                100.0 * share
-            ),
+            format!("{percent:.0}% of the time is in `handle`, which includes waiting for {event}"),
             format!("such waits are normal, and depend on {setting}"),
         ))
     }
 
-    /// Reports throttled clients. Those that pause by themselves (KIP-219) are slow although their requests are not.
+    /// Reports throttled clients. A client that pauses by itself (KIP-219) is slow although its
+    /// requests are not.
     fn quota(&self) -> Option<Finding> {
-        let summary = match 100.0 * self.share(&[Stage::Throttle]) {
-            percent @ 25.0.. => format!("{percent:.0}% of the time is spent throttling clients that exceed a quota"),
-            _ if self.shortages.contains_key(&Shortage::Quota) => "clients exceeded a quota and were told to pause, which these figures do not include".to_owned(),
-            _ => return None,
+        let summary = if let Some(percent) =
+            self.percent_if_at_least(Stage::Throttle, NOTABLE_SHARE_MIN)
+        {
+            format!("{percent:.0}% of the time is spent throttling clients that exceed a quota")
+        } else if self.shortages.contains_key(&Shortage::Quota) {
+            "clients exceeded a quota and were told to pause, which these latencies do not include"
+                .to_owned()
+        } else {
+            return None;
         };
+
         Some(Finding::new(
             "quota",
             summary,
@@ -227,32 +280,33 @@ impl Evidence {
     }
 
     fn journal(&self) -> Option<Finding> {
-        let share = Some(self.share(&[Stage::Journal])).filter(|share| *share >= 0.5)?;
+        let percent = self.percent_if_at_least(Stage::Journal, MAIN_SHARE_MIN)?;
         Some(Finding::new(
             "journal",
             format!(
-                "{:.0}% of the time is spent waiting for the journal of diskless topics",
-                100.0 * share
+                "{percent:.0}% of the time is spent waiting for the journal of diskless topics"
             ),
             "such waits are normal, and depend on --remote-journal-interval and the bucket's latency",
         ))
     }
 
+    /// Reports waits for replication, and names the follower if mostly the same one is last.
     fn follower(&self) -> Option<Finding> {
-        let share = Some(self.share(&[Stage::Replication])).filter(|share| *share >= 0.5)?;
-        // One of the followers is last even when all are fast, so compare times and not counts.
-        let mut totals: BTreeMap<i32, u64> = BTreeMap::new();
+        let percent = self.percent_if_at_least(Stage::Replication, MAIN_SHARE_MIN)?;
+
+        // Add up how long each follower was waited for. Counting the waits would not do, because one
+        // of the followers is last even when all are fast.
+        let mut waits_ns: BTreeMap<i32, u64> = BTreeMap::new();
         for times in self.slow.iter().map(|slow| &slow.times) {
-            if let Some((follower, nanos)) = times.slowest_node().zip(times.of(Stage::Replication))
+            if let Some(follower) = times.slowest_node()
+                && let Some(wait_ns) = times.of(Stage::Replication)
             {
-                *totals.entry(follower).or_default() += nanos;
+                *waits_ns.entry(follower).or_default() += wait_ns;
             }
         }
-        let summary = format!(
-            "{:.0}% of the time is spent waiting for followers",
-            100.0 * share
-        );
-        Some(match dominant(totals, 0.8) {
+
+        let summary = format!("{percent:.0}% of the time is spent waiting for followers");
+        Some(match dominant(waits_ns, SLOW_FOLLOWER_SHARE_MIN) {
             Some((id, _)) => Finding::new(
                 "slow_follower",
                 format!("{summary}, mostly for broker {id}"),
@@ -266,11 +320,14 @@ impl Evidence {
         })
     }
 
+    /// Reports each volume that was at a limit, if the requests spent enough time waiting for a
+    /// disk.
     fn disk_limits(&self, serving: &ServingState) -> Vec<Finding> {
         let mut findings = Vec::new();
-        if self.share(DISK_STAGES) + self.share(INDIRECT_DISK_STAGES) < 0.25 {
+        if self.share(DISK_STAGES) + self.share(INDIRECT_DISK_STAGES) < NOTABLE_SHARE_MIN {
             return findings;
         }
+
         for (name, device) in serving.metrics.io_devices.iter() {
             for resource in IoResource::ALL {
                 if let Some(duration) = self.shortages.get(&Shortage::Disk(name, resource)) {
@@ -287,43 +344,44 @@ impl Evidence {
         findings
     }
 
-    /// Says where the time goes if nothing was short.
+    /// Says where the time goes when no resource was short.
     fn longest_stages(&self) -> Finding {
-        let groups = [
-            (
+        let summary = |share: f64, activity: &str| {
+            let percent = 100.0 * share;
+            format!("no overload was detected; {percent:.0}% of the time is spent {activity}")
+        };
+
+        let disk_share = self.share(DISK_STAGES);
+        if disk_share >= MAIN_SHARE_MIN {
+            return Finding::new(
                 "disk_latency",
-                DISK_STAGES,
-                "waiting for the disk",
+                summary(disk_share, "waiting for the disk"),
                 "if that is too slow, put --wal-dir on a faster device, or set write.caching=true on topics that may lose their last records in a power cut",
-            ),
-            (
-                "network",
-                &[Stage::Read, Stage::ResponseSend],
-                "receiving the request and sending the response",
-                "if that is too slow, check the network and the clients that `tailwater latency --slow` lists",
-            ),
-        ];
-        match groups
-            .into_iter()
-            .find(|(_, stages, ..)| self.share(stages) >= 0.5)
-        {
-            Some((cause, stages, activity, remedy)) => Finding::new(
-                cause,
-                format!(
-                    "no overload was detected; {:.0}% of the time is spent {activity}",
-                    100.0 * self.share(stages)
-                ),
-                remedy,
-            ),
-            None => Finding::new(
-                "none",
-                "no overload was detected",
-                "`tailwater latency --slow` lists the slowest requests",
-            ),
+            );
         }
+
+        let network_share = self.share(&[Stage::Read, Stage::ResponseSend]);
+        if network_share >= MAIN_SHARE_MIN {
+            return Finding::new(
+                "network",
+                summary(
+                    network_share,
+                    "receiving the request and sending the response",
+                ),
+                "if that is too slow, check the network and the clients that `tailwater latency --slow` lists",
+            );
+        }
+
+        Finding::new(
+            "none",
+            "no overload was detected",
+            "`tailwater latency --slow` lists the slowest requests",
+        )
     }
 }
 
+/// Describes a volume that was at its limit of `resource` for `duration`. The remedy offers one way
+/// to need less of the resource and one way to get more.
 fn disk_limit(
     device: &str,
     resource: IoResource,
@@ -331,42 +389,41 @@ fn disk_limit(
     duration: Duration,
     shards: usize,
 ) -> Finding {
-    let (cause, name, flag, limit) = match resource {
-        IoResource::Operations => (
-            "disk_iops",
-            "IOPS",
-            "--disk-iops",
-            usage.limit.map(|limit| limit.to_string()),
-        ),
-        IoResource::Bytes => (
-            "disk_bandwidth",
-            "bandwidth",
-            "--disk-bandwidth",
-            usage.limit.map(|limit| format!("{} MiB/s", limit >> 20)),
-        ),
+    let (cause, name, flag) = match resource {
+        IoResource::Operations => ("disk_iops", "IOPS", "--disk-iops"),
+        IoResource::Bytes => ("disk_bandwidth", "bandwidth", "--disk-bandwidth"),
     };
-    let (limit, raise) = match (limit, usage.is_configured) {
-        (Some(limit), true) => (
-            format!(" ({limit}, set by {flag})"),
-            format!("raise {flag} if the volume allows more"),
-        ),
-        (limit, _) => (
-            limit
-                .map(|limit| format!(" (about {limit})"))
-                .unwrap_or_default(),
-            format!("provision more {name}"),
-        ),
+    let limit = usage.limit.map(|limit| match resource {
+        IoResource::Operations => limit.to_string(),
+        IoResource::Bytes => format!("{} MiB/s", limit >> 20),
+    });
+
+    // The limit is either set by a flag, or the broker's estimate of what the volume allows.
+    let limit_note = match &limit {
+        Some(limit) if usage.is_configured => format!(" ({limit}, set by {flag})"),
+        Some(limit) => format!(" (about {limit})"),
+        None => String::new(),
     };
-    let reduce = match (resource, usage.limit.map(shards_for_iops)) {
-        (IoResource::Operations, Some(fewer)) if fewer < shards => format!("use --shards {fewer}"),
-        (IoResource::Operations, _) => "batch more in the producers (linger.ms)".to_owned(),
-        (IoResource::Bytes, _) => {
+    let raise = if limit.is_some() && usage.is_configured {
+        format!("raise {flag} if the volume allows more")
+    } else {
+        format!("provision more {name}")
+    };
+
+    let reduce = match resource {
+        // Each shard writes its own WAL, so fewer shards need fewer IOPS.
+        IoResource::Operations => match usage.limit.map(shards_for_iops) {
+            Some(fewer) if fewer < shards => format!("use --shards {fewer}"),
+            _ => "batch more in the producers (linger.ms)".to_owned(),
+        },
+        IoResource::Bytes => {
             "send larger or compressed batches (batch.size, compression.type)".to_owned()
         }
     };
+
     Finding::new(
         cause,
-        format!("the {device} volume was at its {name} limit{limit} for {duration:.1?}"),
+        format!("the {device} volume was at its {name} limit{limit_note} for {duration:.1?}"),
         format!("{reduce}, or {raise}"),
     )
 }
@@ -375,35 +432,42 @@ fn disk_limit(
 fn dominant<K>(counts: BTreeMap<K, u64>, share_min: f64) -> Option<(K, f64)> {
     let total: u64 = counts.values().sum();
     let (key, count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
-    Some((key, count as f64 / total.max(1) as f64)).filter(|(_, share)| *share >= share_min)
+    let share = count as f64 / total.max(1) as f64;
+    (share >= share_min).then_some((key, share))
 }
 
-/// Measures which partition and which client keep a shard busy, if it still is.
+/// Groups `rows` by their field `key`, and adds up their per-second field `rate`. Returns the name
+/// and the percentage of the group that causes most of that load, if there is one.
+fn main_source(rows: &[Value], key: &str, rate: &str) -> Option<(String, f64)> {
+    let mut totals: BTreeMap<String, u64> = BTreeMap::new();
+    for row in rows {
+        let name = row[key]
+            .as_str()
+            .unwrap_or_default()
+            .escape_debug()
+            .to_string();
+        *totals.entry(name).or_default() += row["per_second"][rate].as_u64().unwrap_or(0);
+    }
+
+    let (name, share) = dominant(totals, LOAD_SOURCE_SHARE_MIN)?;
+    Some((name, 100.0 * share))
+}
+
+/// Measures which partition and which client keep a shard busy, if the shard is still busy.
 fn sources_of_load(state: &BrokerState, serving: &ServingState, shard: ShardId) -> Vec<Finding> {
     let mut findings = Vec::new();
-    if serving.utilization(shard) < 0.5 {
+    if serving.utilization(shard) < STILL_BUSY_FROM {
         return findings;
     }
-    let largest = |rows: &[Value], key: &str, rate: &str| {
-        let mut totals: BTreeMap<String, u64> = BTreeMap::new();
-        for row in rows {
-            let name = row[key]
-                .as_str()
-                .unwrap_or_default()
-                .escape_debug()
-                .to_string();
-            *totals.entry(name).or_default() += row["per_second"][rate].as_u64().unwrap_or(0);
-        }
-        dominant(totals, 0.7).map(|(name, share)| (name, 100.0 * share))
-    };
+
     let partitions = rates::measure(state, RateSubject::Partitions).unwrap_or_default();
-    let is_here = |name: &str| {
+    let is_on_shard = |name: &str| {
         partitions
             .iter()
             .any(|row| row["partition"] == name && row["shard"] == shard.0)
     };
     if let Some((name, percent)) =
-        largest(&partitions, "partition", "bytes_in").filter(|(name, _)| is_here(name))
+        main_source(&partitions, "partition", "bytes_in").filter(|(name, _)| is_on_shard(name))
     {
         findings.push(Finding::new(
             "hot_partition",
@@ -411,8 +475,9 @@ fn sources_of_load(state: &BrokerState, serving: &ServingState, shard: ShardId) 
             "if other shards are idle, spread its records over more partitions and keys",
         ));
     }
+
     let connections = rates::measure(state, RateSubject::Connections).unwrap_or_default();
-    if let Some((name, percent)) = largest(&connections, "client", "requests") {
+    if let Some((name, percent)) = main_source(&connections, "client", "requests") {
         findings.push(Finding::new(
             "noisy_client",
             format!("client `{name}` now sends {percent:.0}% of this broker's requests"),

@@ -17,7 +17,13 @@ use crate::broker_state::ServingState;
 use crate::limits::{HISTORY_BYTES_MAX, HISTORY_INTERVAL, HISTORY_MAX};
 use crate::pressure::Shortages;
 
-type SeriesKey = (u16, usize);
+/// The shard and the API that a histogram belongs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct SeriesKey {
+    shard: ShardId,
+    /// The API's histogram index, from [`kind_of`].
+    kind: usize,
+}
 
 /// Latency histograms of recent intervals.
 #[derive(Debug, Default)]
@@ -25,10 +31,14 @@ pub(crate) struct History(Mutex<HistoryState>);
 
 #[derive(Debug, Default)]
 struct HistoryState {
+    /// The intervals, oldest first. The last one is still open, and gets its counts when it is
+    /// closed.
     intervals: VecDeque<Interval>,
+    /// The memory that the intervals' histograms use.
     bytes: usize,
     /// The cumulative histograms at the end of the last completed interval.
     last: BTreeMap<SeriesKey, Snapshot>,
+    /// The totals of [`EVENTS`] at the end of the last completed interval.
     last_events: Vec<u64>,
 }
 
@@ -37,7 +47,9 @@ struct Interval {
     began: Instant,
     /// The totals when the interval began.
     shortages_before: Shortages,
+    /// The requests that completed in this interval, for each series that had any.
     added: Vec<(SeriesKey, PackedSnapshot)>,
+    /// The count of each of [`EVENTS`] in this interval.
     events: Vec<u64>,
 }
 
@@ -74,6 +86,63 @@ pub(crate) fn kind_of(api: ApiKey) -> Option<usize> {
     usize::try_from(api as i16).ok()
 }
 
+impl HistoryState {
+    /// Stores in the open interval what the histograms and the counters have gained since it began.
+    fn close_interval(&mut self, serving: &ServingState) {
+        let added = self.take_added_requests(serving);
+
+        let counters = &serving.metrics.counters;
+        let total_of = |event| {
+            serving
+                .shards()
+                .map(|shard| counters.of_shard(shard, event))
+                .sum()
+        };
+        let events: Vec<u64> = EVENTS.map(total_of).to_vec();
+
+        if let Some(closing) = self.intervals.back_mut() {
+            self.bytes += bytes_of(&added);
+            closing.added = added;
+            let totals = events.iter().zip(&self.last_events);
+            closing.events = totals.map(|(now, then)| now - then).collect();
+        }
+        self.last_events = events;
+    }
+
+    /// Returns the requests that each series has gained since the previous call.
+    fn take_added_requests(&mut self, serving: &ServingState) -> Vec<(SeriesKey, PackedSnapshot)> {
+        let mut added = Vec::new();
+        for shard in serving.shards() {
+            for kind in ApiKey::ALL.iter().copied().filter_map(kind_of) {
+                let Some(snapshot) = serving.metrics.latencies.snapshot(shard, kind) else {
+                    continue;
+                };
+
+                let key = SeriesKey { shard, kind };
+                let gained = match self.last.get(&key) {
+                    Some(last) => snapshot.clone().since(last),
+                    None => snapshot.clone(),
+                };
+                if gained.count() > 0 {
+                    added.push((key, gained.packed()));
+                    self.last.insert(key, snapshot);
+                }
+            }
+        }
+        added
+    }
+
+    /// Drops the oldest intervals until the history is within its limits of memory and age.
+    fn evict(&mut self, now: Instant) {
+        while let Some(oldest) = self.intervals.front()
+            && (self.bytes > HISTORY_BYTES_MAX || oldest.began + HISTORY_MAX < now)
+        {
+            self.bytes -= bytes_of(&oldest.added);
+            self.intervals.pop_front();
+        }
+    }
+}
+
 impl History {
     fn kept(&self) -> MutexGuard<'_, HistoryState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -82,60 +151,19 @@ impl History {
     /// Closes the current interval and starts a new one, if it is due.
     pub(crate) fn sample(&self, serving: &ServingState, now: Instant) {
         let mut kept = self.kept();
-        let kept = &mut *kept;
-        let Some(last) = kept.intervals.back() else {
+        let Some(open) = kept.intervals.back() else {
             // Requests served before the first sample count toward the first interval.
             kept.last_events = vec![0; EVENTS.len()];
-            return kept.intervals.push_back(Interval::new(serving, now));
+            kept.intervals.push_back(Interval::new(serving, now));
+            return;
         };
-        if now < last.began + HISTORY_INTERVAL {
+        if now < open.began + HISTORY_INTERVAL {
             return;
         }
-        let mut added = Vec::new();
-        for shard in serving.shards() {
-            for kind in ApiKey::ALL.iter().copied().filter_map(kind_of) {
-                let Some(snapshot) = serving.metrics.latencies.snapshot(shard, kind) else {
-                    continue;
-                };
-                let of = (shard.0, kind);
-                let since = match kept.last.get(&of) {
-                    Some(last) => snapshot.clone().since(last),
-                    None => snapshot.clone(),
-                };
-                if since.count() > 0 {
-                    added.push((of, since.packed()));
-                    kept.last.insert(of, snapshot);
-                }
-            }
-        }
-        let counters = &serving.metrics.counters;
-        let all = |event| {
-            serving
-                .shards()
-                .map(|shard| counters.of_shard(shard, event))
-                .sum()
-        };
-        let events: Vec<u64> = EVENTS.map(all).to_vec();
-        // The counts added since the previous sample belong to the interval that is being closed, not to the new one.
-        if let Some(ends) = kept.intervals.back_mut() {
-            kept.bytes += bytes_of(&added);
-            ends.added = added;
-            let each = events.iter().zip(&kept.last_events);
-            ends.events = each.map(|(now, then)| now - then).collect();
-        }
-        kept.last_events = events;
+
+        kept.close_interval(serving);
         kept.intervals.push_back(Interval::new(serving, now));
-        while kept.bytes > HISTORY_BYTES_MAX
-            || kept
-                .intervals
-                .front()
-                .is_some_and(|first| first.began + HISTORY_MAX < now)
-        {
-            let Some(first) = kept.intervals.pop_front() else {
-                break;
-            };
-            kept.bytes -= bytes_of(&first.added);
-        }
+        kept.evict(now);
     }
 
     /// Returns the merged histogram of `api` on `shards` over roughly the most recent period of length `last`, and the
@@ -151,6 +179,8 @@ impl History {
         let kept = self.kept();
         let now = Instant::now();
         let last = last.min(HISTORY_MAX);
+
+        // Merge the intervals that overlap the period, newest first.
         let wanted = kept
             .intervals
             .iter()
@@ -160,21 +190,25 @@ impl History {
         let mut covered = Duration::ZERO;
         for interval in wanted {
             covered = now.duration_since(interval.began);
-            for ((shard, of), packed) in &interval.added {
-                if *of == kind && shards.contains(&ShardId(*shard)) {
+            for (key, packed) in &interval.added {
+                if key.kind == kind && shards.contains(&key.shard) {
                     all.merge(&packed.unpacked());
                 }
             }
         }
-        for shard in shards {
-            let Some(now) = serving.metrics.latencies.snapshot(*shard, kind) else {
+
+        // The open interval has no counts yet, so add what the live histograms have gained.
+        for &shard in shards {
+            let Some(live) = serving.metrics.latencies.snapshot(shard, kind) else {
                 continue;
             };
-            all.merge(&match kept.last.get(&(shard.0, kind)) {
-                Some(last) => now.since(last),
-                None => now,
-            });
+            let gained = match kept.last.get(&SeriesKey { shard, kind }) {
+                Some(last) => live.since(last),
+                None => live,
+            };
+            all.merge(&gained);
         }
+
         (all.count() > 0).then_some((all, covered))
     }
 
@@ -192,15 +226,17 @@ impl History {
                 .iter()
                 .find(|interval| interval.began.elapsed() < age_max)
         });
-        for (shortage, before) in first.iter().flat_map(|first| &first.shortages_before) {
-            shortages
-                .entry(*shortage)
-                .and_modify(|total| *total -= *before);
+        let Some(first) = first else {
+            return (shortages, serving.began.elapsed());
+        };
+
+        // Subtract the totals at the start of the period.
+        for (shortage, before) in &first.shortages_before {
+            if let Some(total) = shortages.get_mut(shortage) {
+                *total -= *before;
+            }
         }
-        (
-            shortages,
-            first.map_or(serving.began, |first| first.began).elapsed(),
-        )
+        (shortages, first.began.elapsed())
     }
 
     /// Returns every interval's histogram for `api`, oldest first.
@@ -208,28 +244,25 @@ impl History {
         let kept = self.kept();
         let kind = kind_of(api);
         let now = Instant::now();
-        let begins = kept
-            .intervals
-            .iter()
-            .skip(1)
-            .map(|next| next.began)
-            .chain([now]);
-        let intervals = kept.intervals.iter().zip(begins);
-        let chart_points = intervals.map(|(interval, ended)| {
-            let mut all = Snapshot::empty();
-            let of_api = interval
-                .added
-                .iter()
-                .filter(|((_, of), _)| Some(*of) == kind);
-            of_api.for_each(|(_, packed)| all.merge(&packed.unpacked()));
-            ChartPoint {
+
+        let mut points = Vec::new();
+        for (index, interval) in kept.intervals.iter().enumerate() {
+            let mut all_shards = Snapshot::empty();
+            for (key, packed) in &interval.added {
+                if Some(key.kind) == kind {
+                    all_shards.merge(&packed.unpacked());
+                }
+            }
+
+            let ended = kept.intervals.get(index + 1).map_or(now, |next| next.began);
+            points.push(ChartPoint {
                 ago: now.duration_since(interval.began),
                 lasted: ended.duration_since(interval.began),
-                requests: all.total(),
+                requests: all_shards.total(),
                 events: interval.events.clone(),
-            }
-        });
-        chart_points.collect()
+            });
+        }
+        points
     }
 }
 

@@ -1,4 +1,8 @@
 //! The admin HTTP server: routes and per-connection limits.
+//!
+//! [`serve`] runs the samplers and accepts connections. Each connection passes through [`open`] for
+//! TLS and [`serve_http`] for access control, before its requests reach the [`router`]. A handler
+//! that has to wait for the shards runs on another thread, so that health checks are never delayed.
 
 use std::io;
 use std::net::TcpListener as StdListener;
@@ -47,6 +51,7 @@ pub(crate) async fn serve(
         accept(&listener, router(Arc::clone(&state)), Arc::new(auth)).await;
         io::Result::Ok(())
     };
+
     tokio::select! {
         accepted = accepting => accepted?,
         () = sample(&state) => {}
@@ -94,6 +99,7 @@ fn has_local_host_header(headers: &axum::http::HeaderMap) -> bool {
         // Browsers always send `Host`.
         return true;
     };
+
     let host = host.to_str().unwrap_or_default();
     let name = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((name, _)) => name,
@@ -116,39 +122,49 @@ async fn open(
         .local_addr()
         .is_ok_and(|addr| addr.ip().to_canonical().is_loopback());
     let Some(tls) = &auth.tls else {
-        return serve_http(stream, router, connection, (is_local, auth)).await;
+        return serve_http(stream, router, connection, is_local, auth).await;
     };
+
     let opening = TlsAcceptor::from(Arc::clone(tls)).accept(stream);
     match timeout(HEADER_TIMEOUT, opening).await {
-        Ok(Ok(stream)) => serve_http(stream, router, connection, (is_local, auth)).await,
+        Ok(Ok(stream)) => serve_http(stream, router, connection, is_local, auth).await,
         Ok(Err(error)) => tracing::debug!("admin API TLS handshake failed: {error}"),
         Err(_) => tracing::debug!("admin API TLS handshake timed out"),
     }
 }
 
+/// Serves a connection's requests until it is closed, evicted or too old. `is_local` says whether
+/// the client connected to a loopback address.
 async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     router: Router,
     connection: Arc<Connection>,
-    (is_local, auth): (bool, Arc<AdminAuth>),
+    is_local: bool,
+    auth: Arc<AdminAuth>,
 ) {
     let service = TowerToHyperService::new(router);
     let activity = Arc::clone(&connection);
     let service = service_fn(move |request: hyper::Request<Incoming>| {
         activity.touch(Instant::now());
-        let is_foreign = is_local && !has_local_host_header(request.headers());
+
+        // A local client needs no credentials, but must use a local `Host`. A remote one must
+        // authenticate.
+        let has_foreign_host = is_local && !has_local_host_header(request.headers());
         let rejection = if is_local {
             None
         } else {
             auth.rejection(request.uri().path(), request.headers())
         };
+
+        // The handler runs only when this future is awaited, so a rejected request never reaches
+        // it.
         let pending = service.call(request);
         let activity = Arc::clone(&activity);
         async move {
             if let Some(rejection) = rejection {
                 return Ok(rejection);
             }
-            if is_foreign {
+            if has_foreign_host {
                 return Ok((StatusCode::FORBIDDEN, INVALID_HOST_MESSAGE).into_response());
             }
             let response = pending.await;
@@ -156,12 +172,14 @@ async fn serve_http(
             response
         }
     });
+
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(REQUEST_BYTES_MAX)
         .max_headers(HEADERS_MAX)
         .serve_connection(TokioIo::new(stream), service);
+
     let ended = tokio::select! {
         ended = timeout(CONNECTION_LIFETIME_MAX, served) => ended,
         () = connection.closed() => {
@@ -219,8 +237,8 @@ async fn partitions_json(State(state): State<Arc<BrokerState>>) -> Response {
     rates_json(state, RateSubject::Partitions).await
 }
 
-async fn rates_json(state: Arc<BrokerState>, of: RateSubject) -> Response {
-    match run_blocking(move || rates::response(&state, of)).await {
+async fn rates_json(state: Arc<BrokerState>, subject: RateSubject) -> Response {
+    match run_blocking(move || rates::response(&state, subject)).await {
         Some(Some(response)) => page::axum_json(&response),
         Some(None) => (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response(),
         None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
@@ -280,6 +298,7 @@ async fn readyz_in_sync(State(state): State<Arc<BrokerState>>) -> Response {
     if response.status() != StatusCode::OK {
         return response;
     }
+
     let message = match state.views().map(|views| (views.replicas_catching_up)()) {
         Some(0) => return response,
         Some(count) => format!("replicas not yet in sync: {count}\n"),

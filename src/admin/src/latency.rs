@@ -40,6 +40,7 @@ impl LatencyQuery {
             shard: None,
             last: None,
         };
+
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             match name {
@@ -100,29 +101,31 @@ pub(crate) fn api(name: &str) -> Result<ApiKey, String> {
 }
 
 fn percentiles(text: &str) -> Result<Vec<f64>, String> {
-    let one = |word: &str| match word.parse::<f64>() {
+    let parse_percentile = |word: &str| match word.parse::<f64>() {
         Ok(percent) if (0.0..=100.0).contains(&percent) => Ok(percent),
         _ => Err(format!("invalid percentile `{word}`: expected 0 to 100")),
     };
+
     let all: Vec<_> = text.split(',').take(PERCENTILES_MAX + 1).collect();
     if all.len() > PERCENTILES_MAX {
         return Err(format!(
             "too many percentiles: the limit is {PERCENTILES_MAX}"
         ));
     }
-    all.into_iter().map(one).collect()
+    all.into_iter().map(parse_percentile).collect()
 }
 
 /// Builds the JSON response. The error is a one-line message.
 pub(crate) fn response(serving: &ServingState, requested: &LatencyQuery) -> Result<Value, String> {
     let shards = requested.shards(serving)?;
+
     let mut apis = Vec::new();
-    let mut since = None;
+    let mut covered_seconds = None;
     for api in &requested.apis {
         let Some((all, covered)) = requested.snapshot(serving, *api, &shards) else {
             continue;
         };
-        since = since.or(covered.map(|covered| covered.as_secs().max(1)));
+        covered_seconds = covered_seconds.or(covered.map(|covered| covered.as_secs().max(1)));
         let at = requested.percentiles.iter();
         let at: Vec<_> = at.filter_map(|percent| row(&all, *percent)).collect();
         apis.push(json!({
@@ -131,13 +134,14 @@ pub(crate) fn response(serving: &ServingState, requested: &LatencyQuery) -> Resu
             "percentiles": at,
         }));
     }
+
     let shard = requested.shard.map_or(json!("all"), |shard| json!(shard));
-    let since = match requested.last {
+    let covered_seconds = match requested.last {
         None => json!("start"),
-        Some(last) => json!({"seconds": since.unwrap_or(last.as_secs())}),
+        Some(last) => json!({"seconds": covered_seconds.unwrap_or(last.as_secs())}),
     };
     Ok(
-        json!({ "unit": "ns", "optimized": IS_OPTIMIZED, "since": since, "shard": shard, "apis": apis }),
+        json!({ "unit": "ns", "optimized": IS_OPTIMIZED, "since": covered_seconds, "shard": shard, "apis": apis }),
     )
 }
 
@@ -146,12 +150,13 @@ fn snapshot(serving: &ServingState, api: ApiKey, shards: &[ShardId]) -> Option<S
     let kind = usize::try_from(api as i16).ok()?;
     let shards = shards.iter();
     let each = shards.filter_map(|shard| serving.metrics.latencies.snapshot(*shard, kind));
-    each.reduce(|mut all, one| {
-        all.merge(&one);
-        all
+    each.reduce(|mut merged, snapshot| {
+        merged.merge(&snapshot);
+        merged
     })
 }
 
+/// Describes the bucket of one percentile, with the stages that any request has passed through.
 fn row(all: &Snapshot, percent: f64) -> Option<Value> {
     let at = all.at_percentile(percent)?;
     let stages = Stage::ALL.iter().zip(at.stages_ns);

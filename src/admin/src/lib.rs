@@ -102,15 +102,15 @@ impl StatusHandle {
 
 impl Admin {
     /// Starts the server. `/readyz` reports that the broker is not ready until it is marked as serving. `version` is
-    /// reported as the broker's version, and `guard` authenticates remote clients.
+    /// reported as the broker's version, and `auth` authenticates remote clients.
     ///
     /// # Errors
     /// The address cannot be bound, or the thread cannot be spawned.
-    pub fn start(listen: SocketAddr, version: &'static str, guard: AdminAuth) -> io::Result<Self> {
+    pub fn start(listen: SocketAddr, version: &'static str, auth: AdminAuth) -> io::Result<Self> {
         let listener = TcpListener::bind(listen)?;
         listener.set_nonblocking(true)?;
         let addr = listener.local_addr()?;
-        let thread = AdminThread::start(Some((listener, guard)), version)?;
+        let thread = AdminThread::start(Some((listener, auth)), version)?;
         Ok(Self { addr, thread })
     }
 
@@ -144,6 +144,7 @@ impl AdminThread {
             .enable_io()
             .enable_time()
             .build()?;
+
         let serving = http::serve(listener, Arc::clone(&state), Arc::clone(&stop));
         let thread = std::thread::Builder::new()
             .name("admin".to_owned())

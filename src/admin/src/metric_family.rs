@@ -40,7 +40,14 @@ pub struct MetricFamily {
     name: &'static str,
     help: &'static str,
     is_counter: bool,
-    samples: Vec<(Vec<(&'static str, String)>, SampleValue)>,
+    samples: Vec<Sample>,
+}
+
+#[derive(Clone, Debug)]
+struct Sample {
+    /// The name and value of each label.
+    labels: Vec<(&'static str, String)>,
+    value: SampleValue,
 }
 
 impl MetricFamily {
@@ -77,7 +84,10 @@ impl MetricFamily {
     ) -> Self {
         for (values, value) in samples {
             let labels = labels.into_iter().zip(values).collect();
-            self.samples.push((labels, value.into()));
+            self.samples.push(Sample {
+                labels,
+                value: value.into(),
+            });
         }
         self
     }
@@ -89,23 +99,26 @@ impl MetricFamily {
             MetricType::Gauge
         };
         let mut family = out.encode_descriptor(self.name, self.help, None, kind)?;
-        if let [(labels, value)] = &self.samples[..]
+
+        // A single sample without labels is written without braces.
+        if let [Sample { labels, value }] = &self.samples[..]
             && labels.is_empty()
         {
             return self.encode_value(*value, family);
         }
-        for (labels, value) in &self.samples {
+
+        for Sample { labels, value } in &self.samples {
             self.encode_value(*value, family.encode_family(labels)?)?;
         }
         Ok(())
     }
 
     fn encode_value(&self, value: SampleValue, out: MetricEncoder<'_>) -> fmt::Result {
-        match (self.is_counter, value) {
-            (true, SampleValue::Integer(value)) => ConstCounter::new(value).encode(out),
-            (true, SampleValue::Float(value)) => ConstCounter::new(value).encode(out),
-            (false, SampleValue::Integer(value)) => ConstGauge::new(value).encode(out),
-            (false, SampleValue::Float(value)) => ConstGauge::new(value).encode(out),
+        match value {
+            SampleValue::Integer(value) if self.is_counter => ConstCounter::new(value).encode(out),
+            SampleValue::Float(value) if self.is_counter => ConstCounter::new(value).encode(out),
+            SampleValue::Integer(value) => ConstGauge::new(value).encode(out),
+            SampleValue::Float(value) => ConstGauge::new(value).encode(out),
         }
     }
 }

@@ -107,7 +107,7 @@ const CLUSTER_GAUGES: [(&str, &str); 13] = [
     ),
     (
         "replica_lag_max_records",
-        "Most offsets by which a follower is behind in a partition that this broker leads.",
+        "Largest lag of a follower, in offsets, in the partitions that this broker leads.",
     ),
     (
         "offline_partitions",
@@ -129,7 +129,7 @@ const CLUSTER_GAUGES: [(&str, &str); 13] = [
     ("fenced_brokers", "Registered brokers that are fenced."),
     (
         "balancer_moves",
-        "Moves of the balancer in progress, on the active controller.",
+        "Partition moves that the balancer has in progress. Only the active controller reports them.",
     ),
     (
         "balancer_blocked",
@@ -152,15 +152,19 @@ pub(crate) fn text(state: &Arc<BrokerState>) -> String {
 impl Collector for BrokerState {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let out = &mut encoder;
+
+        // These metrics exist even while the broker is starting.
         let optimized = if IS_OPTIMIZED { "true" } else { "false" };
         let info = Info::new([("version", self.version), ("optimized", optimized)]);
         single(out, "tailwater", "Build information.", &info)?;
+
         let help = "1 if the broker is ready to serve clients, otherwise 0.";
         let ready = u32::from(self.readiness() == Readiness::Ready);
         single(out, "tailwater_ready", help, &ConstGauge::new(ready))?;
         for family in process::metrics() {
             family.encode(out)?;
         }
+
         let Some(serving) = self.serving() else {
             return Ok(());
         };
@@ -210,6 +214,7 @@ fn utilization(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::
     by_shard(out, serving, name, help, |shard| {
         ConstCounter::new(serving.metrics.busy_time.of_shard(shard).as_secs_f64())
     })?;
+
     let name = "tailwater_shard_utilization_ratio";
     let help = "Fraction of the last second that the shard was busy.";
     by_shard(out, serving, name, help, |shard| {
@@ -241,6 +246,7 @@ fn disks(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Result
     by_disk_resource(out, serving, name, help, |usage| {
         ConstGauge::new(usage.limit.unwrap_or(0) as f64)
     })?;
+
     let name = "tailwater_io_throttled_seconds";
     let help =
         "Total time during which I/O waited because the volume was at its limit, in seconds.";
@@ -255,9 +261,11 @@ fn acknowledgements(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> 
     let Some(target) = acks.target() else {
         return Ok(());
     };
+
     let name = "tailwater_latency_target_seconds";
     let help = "Configured p99.9 latency target for durable acknowledgements, in seconds.";
     single(out, name, help, &ConstGauge::new(target.as_secs_f64()))?;
+
     let name = "tailwater_latency_error_budget_remaining_ratio";
     let help = "Unspent fraction of the last hour's error budget, which allows one durable acknowledgement in 1,000 to exceed --latency-target. Negative if overspent.";
     single(
@@ -266,16 +274,19 @@ fn acknowledgements(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> 
         help,
         &ConstGauge::new(serving.budget_remaining()),
     )?;
+
     let name = "tailwater_durable_acknowledgements";
     let help = "Total durable acknowledgements.";
     by_shard(out, serving, name, help, |shard| {
         ConstCounter::new(acks.of_shard(shard).all)
     })?;
+
     let name = "tailwater_late_acknowledgements";
     let help = "Total durable acknowledgements that exceeded the latency target.";
     by_shard(out, serving, name, help, |shard| {
         ConstCounter::new(acks.of_shard(shard).late)
     })?;
+
     let name = "tailwater_background_io_limit_ratio";
     let help = "Current background I/O limit as a fraction of its maximum. Below 1 while throttled to meet the latency target.";
     by_shard(out, serving, name, help, |shard| {
@@ -286,6 +297,8 @@ fn acknowledgements(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> 
 fn counters(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Result {
     let count =
         |shard, counter| ConstCounter::new(serving.metrics.counters.of_shard(shard, counter));
+
+    // A counter outside the families is a metric of its own.
     for &counter in Counter::ALL {
         if FAMILIES
             .iter()
@@ -297,6 +310,8 @@ fn counters(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Res
             })?;
         }
     }
+
+    // The counters of a family share one metric, and differ in a label.
     for family in &FAMILIES {
         let name = format!("tailwater_{}", family.name);
         let mut encoder = out.encode_descriptor(&name, family.help, None, MetricType::Counter)?;
@@ -315,11 +330,17 @@ fn counters(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Res
 
 /// Encodes the metrics for which the shards must be queried. Shards that are stopping no longer respond.
 fn queried(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
-    let is_running = state.readiness() != Readiness::Stopping;
-    let Some(views) = state.views().filter(|_| is_running) else {
+    if state.readiness() == Readiness::Stopping {
+        return Ok(());
+    }
+    let Some(views) = state.views() else {
         return Ok(());
     };
-    (views.metrics)().iter().try_for_each(|it| it.encode(out))
+
+    for family in (views.metrics)() {
+        family.encode(out)?;
+    }
+    Ok(())
 }
 
 /// Encodes the gauges of a cluster node. A standalone broker has none.
@@ -344,6 +365,7 @@ fn links(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
     if topics.is_empty() {
         return Ok(());
     }
+
     for (field, help) in [
         (
             "lag_records",
@@ -391,7 +413,9 @@ fn latency_snapshots(
         let of_shard = |shard| serving.metrics.latencies.snapshot(shard, kind);
         let mut snapshots = serving.shards().filter_map(of_shard);
         let mut merged = snapshots.next()?;
-        snapshots.for_each(|snapshot| merged.merge(&snapshot));
+        for snapshot in snapshots {
+            merged.merge(&snapshot);
+        }
         Some((*api, merged))
     })
 }
@@ -427,6 +451,7 @@ fn stages(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Resul
     Ok(())
 }
 
+/// Encodes `times` in seconds, with a bucket limit at 2^exponent ns for each of `exponents`.
 fn histogram(mut out: MetricEncoder<'_>, times: &Histogram, exponents: &[u32]) -> fmt::Result {
     // The encoder takes each bucket's own count, and accumulates them.
     let mut buckets = Vec::new();
@@ -437,6 +462,7 @@ fn histogram(mut out: MetricEncoder<'_>, times: &Histogram, exponents: &[u32]) -
         buckets.push((limit_ns as f64 / 1e9, below - counted));
         counted = below;
     }
+
     let count = times.count();
     buckets.push((f64::INFINITY, count - counted));
     out.encode_histogram::<NoLabelSet>(times.sum_ns as f64 / 1e9, count, &buckets, None)

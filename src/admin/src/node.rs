@@ -36,8 +36,9 @@ pub(crate) async fn identity(State(state): State<Arc<BrokerState>>) -> Response 
         return (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response();
     };
     let gauges = state.views().map(|views| (views.cluster_gauges)());
-    let brokers =
-        gauges.and_then(|of| Some(of["active_brokers"].as_u64()? + of["fenced_brokers"].as_u64()?));
+    let brokers = gauges.and_then(|gauges| {
+        Some(gauges["active_brokers"].as_u64()? + gauges["fenced_brokers"].as_u64()?)
+    });
     axum_json(&json!({
         "node_id": node.node_id,
         "instance": node.instance,

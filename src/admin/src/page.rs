@@ -48,12 +48,14 @@ pub(crate) async fn history(
     let Some(serving) = state.serving() else {
         return (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response();
     };
+
     let query = query.unwrap_or_default();
     let name = query.strip_prefix("api=").unwrap_or("Produce");
     let api = match latency::api(name) {
         Ok(api) => api,
         Err(message) => return (StatusCode::BAD_REQUEST, message + "\n").into_response(),
     };
+
     let intervals = serving.history.chart_points(api);
     let seconds = intervals.first().map_or(0, |first| first.ago.as_secs());
     let intervals = intervals.into_iter().map(|interval| {
@@ -66,6 +68,7 @@ pub(crate) async fn history(
             "events": events.collect::<serde_json::Map<_, _>>(),
         })
     });
+
     let response =
         json!({"unit": "ns", "seconds": seconds, "intervals": intervals.collect::<Vec<_>>()});
     axum_json(&response)

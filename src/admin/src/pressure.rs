@@ -1,5 +1,8 @@
-//! Measures for how long each resource was short, as evidence for a [diagnosis](crate::diagnosis). The shards do no work
-//! for this.
+//! Measures for how long each resource was short, as evidence for a [diagnosis](crate::diagnosis).
+//!
+//! The shards do no work for this. [`ShortageSampler`] classifies each sampling interval from the
+//! shards' counters and the kernel's scheduler statistics, and [`watch_pauses`] detects when the
+//! whole process did not run. Both add to the totals in [`Pressure`].
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -32,7 +35,9 @@ pub(crate) enum Shortage {
     Disk(&'static str, IoResource),
     /// Responses had a throttle time.
     Quota,
+    /// The shard had work for nearly all the time.
     Overloaded(ShardId),
+    /// The shard was ready to run, but other threads had its CPU.
     Preempted(ShardId),
 }
 
@@ -56,10 +61,15 @@ impl Pressure {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone();
+
+        // The devices keep their own totals.
         for (name, device) in metrics.io_devices.iter() {
-            totals.extend(
-                IoResource::ALL.map(|of| (Shortage::Disk(name, of), device.usage(of).exhausted)),
-            );
+            for resource in IoResource::ALL {
+                totals.insert(
+                    Shortage::Disk(name, resource),
+                    device.usage(resource).exhausted,
+                );
+            }
         }
         totals
     }
@@ -88,16 +98,20 @@ impl ShortageSampler {
                 .of_shard(shard, Counter::ThrottledResponses)
         };
         let throttled = serving.shards().map(of_shard).sum();
-        if std::mem::replace(&mut self.throttled_responses, throttled) < throttled {
+        if throttled > self.throttled_responses {
             serving.pressure.add(Shortage::Quota, interval);
         }
+        self.throttled_responses = throttled;
+
         for shard in serving.shards() {
+            // Find the fraction of the interval in which the shard's thread waited for a CPU.
             let thread = serving.metrics.busy_time.thread_id(shard);
             let total = thread.and_then(run_queue_time).unwrap_or_default();
-            let waited =
-                total.saturating_sub(self.run_queue_times.insert(shard, total).unwrap_or(total));
+            let previous = self.run_queue_times.insert(shard, total).unwrap_or(total);
+            let waited = total.saturating_sub(previous).div_duration_f64(interval);
+
+            // A shard that waited more than it ran lacks CPU time, but does not have too much work.
             let busy = serving.utilization(shard);
-            let waited = waited.div_duration_f64(interval);
             if busy + waited >= OVERLOADED_FROM && busy > waited {
                 serving.pressure.add(Shortage::Overloaded(shard), interval);
             }
@@ -111,11 +125,13 @@ impl ShortageSampler {
 /// Detects pauses of the process from timers that fire late although this thread was neither running nor waiting for a
 /// CPU. Never returns.
 pub(crate) async fn watch_pauses(state: &BrokerState) {
+    // This is the total time for which this thread has run or waited for a CPU.
     let accounted = || {
         let stat = Schedstat::from_file("/proc/thread-self/schedstat").ok()?;
         Some(Duration::from_nanos(stat.run_delay + stat.sum_exec_runtime))
     };
     loop {
+        // Check often only while there are requests, so that an idle broker rarely wakes up.
         let is_in_use = state.serving().is_some_and(|serving| {
             serving
                 .shards()
@@ -126,6 +142,7 @@ pub(crate) async fn watch_pauses(state: &BrokerState) {
         } else {
             SAMPLE_INTERVAL
         };
+
         let before = accounted();
         let began = Instant::now();
         tokio::time::sleep(interval).await;
@@ -133,10 +150,12 @@ pub(crate) async fn watch_pauses(state: &BrokerState) {
         if late >= PAUSE_MIN
             && let Some(serving) = state.serving()
         {
-            let explained = accounted()
-                .zip(before)
-                .map(|(now, then)| now.saturating_sub(then));
-            let paused = late.saturating_sub(explained.unwrap_or_default());
+            // Subtract the delay that the scheduler accounts for. The rest is a pause.
+            let explained = match (before, accounted()) {
+                (Some(before), Some(after)) => after.saturating_sub(before),
+                _ => Duration::ZERO,
+            };
+            let paused = late.saturating_sub(explained);
             if paused >= PAUSE_MIN {
                 serving.pressure.add(Shortage::Paused, paused);
             }

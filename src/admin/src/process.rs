@@ -19,6 +19,7 @@ pub(crate) fn metrics() -> [MetricFamily; 6] {
                 LimitValue::Unlimited => None,
             },
         );
+
     let gauge = MetricFamily::gauge;
     [
         MetricFamily::counter(

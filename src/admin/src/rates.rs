@@ -43,12 +43,12 @@ impl RateSubject {
         }
     }
 
-    /// Returns the two JSON fields that must be equal for a slow request to count toward a connection or partition:
-    /// first the field of the slow request, then that of the connection or partition.
-    fn in_slow(self) -> (&'static str, &'static str) {
+    /// Returns the field that attributes a slow request to a connection or partition. Both have a field
+    /// of this name, and its values must be equal.
+    fn slow_request_field(self) -> &'static str {
         match self {
-            Self::Connections => ("client", "client"),
-            Self::Partitions => ("partition", "partition"),
+            Self::Connections => "client",
+            Self::Partitions => "partition",
         }
     }
 
@@ -61,55 +61,61 @@ impl RateSubject {
 }
 
 /// Builds the response, or returns `None` during startup. Blocks for one second.
-pub(crate) fn response(state: &BrokerState, of: RateSubject) -> Option<Value> {
-    Some(json!({of.name(): measure(state, of)?}))
+pub(crate) fn response(state: &BrokerState, subject: RateSubject) -> Option<Value> {
+    Some(json!({subject.name(): measure(state, subject)?}))
 }
 
 /// Returns the objects of [`response`].
-pub(crate) fn measure(state: &BrokerState, of: RateSubject) -> Option<Vec<Value>> {
+pub(crate) fn measure(state: &BrokerState, subject: RateSubject) -> Option<Vec<Value>> {
     let views = state.views()?;
     let serving = state.serving()?;
-    let before = of.list(views);
+
+    let before = subject.list(views);
     std::thread::sleep(MEASUREMENT_TIME);
-    let now = of.list(views);
+    let now = subject.list(views);
+
     Some(with_rates(
-        of,
+        subject,
         &before,
         now,
         &slow::response(serving)["slowest"],
     ))
 }
 
+/// Adds to each row of `now` the growth of its counters since `before`, and its slow requests.
 fn with_rates(
-    of: RateSubject,
+    subject: RateSubject,
     before: &[Value],
     mut now: Vec<Value>,
     slowest: &Value,
 ) -> Vec<Value> {
-    let key = |one: &Value| one[of.key()].to_string();
-    let before: BTreeMap<String, &Value> = before.iter().map(|one| (key(one), one)).collect();
-    let (in_slow, field) = of.in_slow();
+    let key = |row: &Value| row[subject.key()].to_string();
+    let before: BTreeMap<String, &Value> = before.iter().map(|row| (key(row), row)).collect();
     let slowest = slowest.as_array().map(Vec::as_slice).unwrap_or_default();
-    for one in &mut now {
-        let earlier = before.get(&key(one)).copied().unwrap_or(&Value::Null);
-        let count = |name: &&str| {
-            let grown = one[*name]
-                .as_u64()?
-                .saturating_sub(earlier[*name].as_u64()?);
-            Some(((*name).to_owned(), json!(grown)))
-        };
+    let field = subject.slow_request_field();
+
+    for row in &mut now {
         // A connection or partition that appeared during the measurement has no rates yet.
-        let per_second: Map<String, Value> = of.counts().iter().filter_map(count).collect();
-        // The list is sorted slowest first.
+        let earlier = before.get(&key(row)).copied().unwrap_or(&Value::Null);
+        let mut per_second = Map::new();
+        for &name in subject.counts() {
+            if let Some(count) = row[name].as_u64()
+                && let Some(earlier_count) = earlier[name].as_u64()
+            {
+                per_second.insert(name.to_owned(), json!(count.saturating_sub(earlier_count)));
+            }
+        }
+
+        // `slowest` is sorted slowest first, so the first match is the worst.
         let matching: Vec<&Value> = slowest
             .iter()
-            .filter(|slow| slow[in_slow] == one[field])
+            .filter(|slow| slow[field] == row[field])
             .collect();
-        one["slow_requests"] = matching.len().into();
-        one["max_duration_ns"] = matching
+        row["slow_requests"] = matching.len().into();
+        row["max_duration_ns"] = matching
             .first()
             .map_or(Value::Null, |worst| worst["duration_ns"].clone());
-        one["per_second"] = per_second.into();
+        row["per_second"] = per_second.into();
     }
     now
 }

@@ -22,6 +22,7 @@ pub(crate) fn response(serving: &ServingState) -> Value {
         );
         explained.extend(requested.iter().map(|slow| row(shard, slow)));
     }
+
     slowest.sort_by_key(|(total, _)| std::cmp::Reverse(*total));
     let slowest: Vec<Value> = slowest.into_iter().map(|(_, row)| row).collect();
     json!({"unit": "ns", "optimized": IS_OPTIMIZED, "slowest": slowest, "explained": explained})
@@ -34,6 +35,7 @@ fn row(shard: ShardId, slow: &SlowRequest) -> Value {
     let stages: Map<String, Value> = stages
         .filter_map(|stage| Some((stage.name().to_owned(), json!(slow.times.of(*stage)?))))
         .collect();
+
     json!({
         "api": api.map(name_of),
         "shard": shard.0,

@@ -29,6 +29,49 @@ struct HistogramSeries<'a> {
     buckets: Vec<(f64, u64)>,
 }
 
+/// One metric of the text.
+struct Family<'a> {
+    name: &'a str,
+    help: &'a str,
+    /// The OpenMetrics type, such as `counter`.
+    kind: Option<&'a str>,
+    /// The OTLP data points, without their times.
+    points: Box<dyn Iterator<Item = Value> + 'a>,
+}
+
+impl<'a> Family<'a> {
+    /// Parses a metric's lines. The first is `NAME HELP`, with or without `# HELP ` before it.
+    fn parse(text: &'a str) -> Self {
+        let mut lines = text.trim_start_matches("# HELP ").lines();
+        let first = lines.next().unwrap_or_default();
+        let (mut name, help) = first.split_once(' ').unwrap_or((first, ""));
+        let kind = text
+            .lines()
+            .find_map(|line| line.strip_prefix("# TYPE ")?.rsplit(' ').next());
+
+        let mut samples = lines.filter_map(Sample::parse).peekable();
+        let points: Box<dyn Iterator<Item = Value>> = if kind == Some("histogram") {
+            Box::new(
+                histograms(samples)
+                    .into_iter()
+                    .map(HistogramSeries::into_point),
+            )
+        } else {
+            // Use the samples' name, which includes a suffix such as `_total`.
+            if let Some(sample) = samples.peek() {
+                name = sample.name;
+            }
+            Box::new(samples.filter_map(Sample::into_point))
+        };
+        Self {
+            name,
+            help,
+            kind,
+            points,
+        }
+    }
+}
+
 /// Converts `text`, and calls `send` with each batch of OTLP `Metric`s until it fails. Times are Unix nanoseconds.
 pub(super) fn for_each_batch(
     text: &str,
@@ -40,45 +83,27 @@ pub(super) fn for_each_batch(
     let mut batch_points = 0;
     // Every metric family begins with its HELP line.
     for family in text.split("\n# HELP ") {
-        let mut lines = family.trim_start_matches("# HELP ").lines();
-        let first = lines.next().unwrap_or_default();
-        let (family_name, help) = first.split_once(' ').unwrap_or((first, ""));
-        let kind = family
-            .lines()
-            .find_map(|line| line.strip_prefix("# TYPE ")?.rsplit(' ').next());
-        let mut samples = lines.filter_map(Sample::parse).peekable();
-        let (name, points): (_, Box<dyn Iterator<Item = Value>>) = match kind {
-            Some("histogram") => (
-                family_name,
-                Box::new(
-                    histograms(samples)
-                        .into_iter()
-                        .map(HistogramSeries::into_point),
-                ),
-            ),
-            _ => {
-                let name = samples.peek().map_or(family_name, |sample| sample.name);
-                (name, Box::new(samples.filter_map(Sample::into_point)))
-            }
-        };
-        let mut points = points
-            .map(|mut point| {
+        let family = Family::parse(family);
+        let mut points = family.points.peekable();
+
+        // Add the points to the batch. A family that does not fit continues in the next batch.
+        while points.peek().is_some() {
+            let mut chunk: Vec<Value> = points.by_ref().take(POINTS_MAX - batch_points).collect();
+            for point in &mut chunk {
                 // OTLP's JSON encoding has 64-bit integers as strings.
                 point["startTimeUnixNano"] = start_ns.to_string().into();
                 point["timeUnixNano"] = now_ns.to_string().into();
-                point
-            })
-            .peekable();
-        while points.peek().is_some() {
-            let chunk: Vec<Value> = points.by_ref().take(POINTS_MAX - batch_points).collect();
+            }
+
             batch_points += chunk.len();
-            batch.push(metric(name, help, kind, chunk));
+            batch.push(metric(family.name, family.help, family.kind, chunk));
             if batch_points == POINTS_MAX {
                 batch_points = 0;
                 send(std::mem::take(&mut batch))?;
             }
         }
     }
+
     if batch.is_empty() {
         Ok(())
     } else {
@@ -111,8 +136,13 @@ fn attributes(labels: &[(&str, String)]) -> Value {
 impl<'a> Sample<'a> {
     /// Parses a line. Returns `None` for a comment.
     fn parse(line: &'a str) -> Option<Self> {
-        let (series, value) = line.rsplit_once(' ').filter(|_| !line.starts_with('#'))?;
+        if line.starts_with('#') {
+            return None;
+        }
+        let (series, value) = line.rsplit_once(' ')?;
         let (name, mut rest) = series.split_once('{').unwrap_or((series, ""));
+
+        // Read each label's value up to its closing quote, and undo its escapes.
         let mut labels = Vec::new();
         while let Some((key, quoted)) = rest.split_once("=\"") {
             let mut text = String::new();
@@ -142,17 +172,17 @@ impl<'a> Sample<'a> {
         if self.value.parse::<i64>().is_ok() {
             point["asInt"] = self.value.into();
         } else {
-            point["asDouble"] = self
-                .value
-                .parse::<f64>()
-                .ok()
-                .filter(|value| value.is_finite())?
-                .into();
+            let value: f64 = self.value.parse().ok()?;
+            if !value.is_finite() {
+                return None;
+            }
+            point["asDouble"] = value.into();
         }
         Some(point)
     }
 }
 
+/// Groups a histogram's `_bucket`, `_sum` and `_count` samples into series.
 fn histograms<'a>(samples: impl Iterator<Item = Sample<'a>>) -> Vec<HistogramSeries<'a>> {
     let mut all: Vec<HistogramSeries<'a>> = Vec::new();
     for Sample {
@@ -161,8 +191,11 @@ fn histograms<'a>(samples: impl Iterator<Item = Sample<'a>>) -> Vec<HistogramSer
         value,
     } in samples
     {
+        // A bucket's bound is in its label `le`. The remaining labels identify the series.
         let bound = labels.iter().position(|(key, _)| *key == "le");
         let bound = bound.and_then(|index| labels.remove(index).1.parse::<f64>().ok());
+
+        // Continue the last series if the labels are the same, or else start a new one.
         let mut series = all
             .pop_if(|last| last.labels == labels)
             .unwrap_or(HistogramSeries {
@@ -184,12 +217,14 @@ impl HistogramSeries<'_> {
     fn into_point(self) -> Value {
         let bounds = self.buckets.iter().map(|(bound, _)| *bound);
         let bounds: Vec<f64> = bounds.filter(|bound| bound.is_finite()).collect();
+
         let mut counts = Vec::new();
         let mut total = 0;
         for (_, cumulative) in self.buckets {
             counts.push(cumulative.saturating_sub(total).to_string());
             total = total.max(cumulative);
         }
+
         json!({
             "attributes": attributes(&self.labels),
             "count": total.to_string(),

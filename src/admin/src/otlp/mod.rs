@@ -86,6 +86,8 @@ impl OtlpExporter {
                 .slowest
                 .set_trace_policy(config.trace_policy);
         }
+
+        // Build the resource, which identifies this broker in every export.
         let service = [
             ("service.name", "tailwater"),
             ("service.version", state.version),
@@ -98,6 +100,7 @@ impl OtlpExporter {
         let attributes: Vec<Value> = attributes
             .map(|(key, value)| text_attribute(key, value))
             .collect();
+
         let worker = Worker {
             config,
             counters: Arc::clone(state.otlp.get_or_init(Arc::default)),
@@ -106,6 +109,9 @@ impl OtlpExporter {
             start_ns: unix_ns(),
             warned_at: None,
         };
+
+        // Nothing is sent on `running`. Dropping it tells `OtlpExporter::drop` that the thread has
+        // ended.
         let (stop, stopped) = mpsc::channel();
         let (running, ended) = mpsc::channel();
         std::thread::Builder::new()
@@ -130,18 +136,22 @@ impl Drop for OtlpExporter {
 }
 
 impl Worker {
+    /// Exports the spans every second and the metrics at their interval. After `stopped` has
+    /// received a message, it exports both once more and returns.
     fn run(mut self, stopped: &Receiver<()>) {
         let mut metrics_due = Instant::now();
         loop {
             let wait = metrics_due.saturating_duration_since(Instant::now());
             let is_last =
                 stopped.recv_timeout(wait.min(SPAN_INTERVAL)) != Err(RecvTimeoutError::Timeout);
+
             if let Err(error) = self.export_spans() {
                 self.counters
                     .traces_failures
                     .fetch_add(1, Ordering::Relaxed);
                 self.warn("traces", &error);
             }
+
             if is_last || Instant::now() >= metrics_due {
                 if let Err(error) = self.export_metrics() {
                     self.counters
@@ -151,6 +161,7 @@ impl Worker {
                 }
                 metrics_due = Instant::now() + self.config.metrics_interval;
             }
+
             if is_last {
                 return;
             }
@@ -176,6 +187,7 @@ impl Worker {
         let Some(serving) = self.state.serving() else {
             return Ok(());
         };
+
         let mut result = Ok(());
         for shard in serving.shards() {
             let (requests, mut dropped) = serving.metrics.slowest.take_traced(shard);
@@ -201,6 +213,7 @@ impl Worker {
         let spans = requests
             .iter()
             .flat_map(|request| spans::of_request(shard, request, threshold));
+
         let mut body = json!({"resourceSpans": [{
             "resource": self.resource,
             "scopeSpans": [{"scope": {"name": "tailwater"}}],
@@ -265,6 +278,7 @@ impl OtlpCounters {
                 .encode_family(&[("signal", signal)])?
                 .encode_counter::<NoLabelSet, _, u64>(&count.load(Ordering::Relaxed), None)?;
         }
+
         let help =
             "Traced requests that were dropped because the queue was full or their export failed.";
         out.encode_descriptor(

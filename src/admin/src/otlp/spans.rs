@@ -34,6 +34,8 @@ pub(super) fn of_request(shard: ShardId, request: &SlowRequest, threshold: Durat
             "endTimeUnixNano": (start_ns + duration_ns).to_string(),
         })
     };
+
+    // Only the end time is recorded, so compute the start from it.
     let total_ns = request.times.total();
     let end_ns = u64::try_from(request.ended_ms).unwrap_or(0) * 1_000_000;
     let mut at_ns = end_ns.saturating_sub(total_ns);
@@ -46,6 +48,7 @@ pub(super) fn of_request(shard: ShardId, request: &SlowRequest, threshold: Durat
         total_ns,
     );
     parent["attributes"] = attributes(shard, request, threshold).into();
+
     let parent_id = parent["spanId"].clone();
     let mut spans = vec![parent];
     for stage in Stage::ALL {
