@@ -14,7 +14,7 @@ use crate::error::CallError;
 /// The time for which a request is retried.
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
-/// The most idle clients of each kind. Further ones are closed after their call.
+/// The maximum number of idle clients of each kind. Any further client is closed after its call.
 const IDLE_MAX: usize = 8;
 
 /// A running broker. Any number of threads may use it at once.
@@ -61,6 +61,7 @@ impl TailwaterBroker {
             value: value.map(Into::into),
             ..Record::default()
         };
+
         let create = |client| Producer::new(client, ProducerConfig::default());
         self.with_client(&self.producers, create, |producer| {
             let mut delivered = block_on(producer.send(&topic.into(), Some(partition), &record))?;
@@ -79,7 +80,8 @@ impl TailwaterBroker {
         wait: Duration,
     ) -> Result<(Vec<Record>, i64), CallError> {
         self.with_client(&self.consumers, Consumer::new, |consumer| {
-            // A poll would retry a missing topic until the timeout.
+            // Look the topic up first, because a poll would retry a missing topic until the
+            // timeout.
             block_on(consumer.client().topic(topic))?;
             consumer.clear();
             consumer.assign(&topic.into(), partition, offset);
@@ -98,20 +100,24 @@ impl TailwaterBroker {
         call: impl FnOnce(&mut C) -> Result<T, client::Error>,
     ) -> Result<T, CallError> {
         self.health()?;
+
         let lock = || idle.lock().unwrap_or_else(PoisonError::into_inner);
         let reused = lock().pop();
         let client = reused.map_or_else(|| self.connect().map(create), Ok);
-        match client.and_then(|mut client| Ok((call(&mut client)?, client))) {
-            Ok((value, client)) => {
-                let mut idle = lock();
-                if idle.len() < IDLE_MAX {
-                    idle.push(client);
-                }
-                Ok(value)
+        let called = client.and_then(|mut client| {
+            let value = call(&mut client)?;
+            let mut idle = lock();
+            if idle.len() < IDLE_MAX {
+                idle.push(client);
             }
-            // The broker's failure says more than the lost connection.
-            Err(error) => self.health().and(Err(error.into())),
-        }
+            Ok(value)
+        });
+
+        // If the broker has failed, report that, because it says more than the lost connection.
+        called.or_else(|error| {
+            self.health()?;
+            Err(error.into())
+        })
     }
 
     fn connect(&self) -> Result<Client<Thread>, client::Error> {
@@ -122,7 +128,8 @@ impl TailwaterBroker {
     }
 
     pub(crate) fn stop(self) -> Result<(), CallError> {
-        drop((self.producers, self.consumers));
+        drop(self.producers);
+        drop(self.consumers);
         Ok(self.broker.shutdown()?)
     }
 }

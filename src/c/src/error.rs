@@ -81,6 +81,7 @@ pub(crate) fn catch<T>(call: impl FnOnce() -> Result<T, CallError>) -> Result<T,
             }
         }
     };
+
     let message = CString::new(error.message.replace('\0', " ")).unwrap_or_default();
     // The thread-local is gone if the caller is an `atexit` handler or a thread destructor.
     let _stored = LAST_MESSAGE.try_with(|last| last.replace(message));

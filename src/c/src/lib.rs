@@ -47,12 +47,16 @@ pub unsafe extern "C" fn tailwater_start(
     status(|| {
         // SAFETY: the caller passes a writable pointer or null.
         let out = unsafe { output(broker, "broker") }?.write(null_mut());
-        let settings: &[TailwaterSetting] = match (settings.is_null(), count) {
-            (_, 0) => &[],
-            (true, _) => return Err(CallError::null("settings")),
+
+        let settings: &[TailwaterSetting] = if count == 0 {
+            &[]
+        } else if settings.is_null() {
+            return Err(CallError::null("settings"));
+        } else {
             // SAFETY: the caller passes `count` settings.
-            (false, _) => unsafe { std::slice::from_raw_parts(settings, count) },
+            unsafe { std::slice::from_raw_parts(settings, count) }
         };
+
         let mut builder = tailwater::Broker::builder();
         for setting in settings {
             // SAFETY: the caller passes a NUL-terminated string or null.
@@ -61,6 +65,7 @@ pub unsafe extern "C" fn tailwater_start(
             let value = unsafe { text(setting.value, "a setting's value") }?;
             builder = builder.set(key, value);
         }
+
         *out = Box::into_raw(Box::new(TailwaterBroker::new(builder.start()?)));
         Ok(())
     })
@@ -113,6 +118,7 @@ pub unsafe extern "C" fn tailwater_produce(
         let key = unsafe { key.copy("key") }?;
         // SAFETY: as for the key.
         let value = unsafe { value.copy("value") }?;
+
         let appended = broker.produce(topic, partition, key, value)?;
         if !offset.is_null() {
             // SAFETY: the caller passes a writable pointer, and it is not null.
@@ -144,6 +150,7 @@ pub unsafe extern "C" fn tailwater_fetch(
         let broker = unsafe { handle(broker) }?;
         // SAFETY: the caller passes a NUL-terminated string or null.
         let topic = unsafe { text(topic, "topic") }?;
+
         let wait = Duration::from_millis(wait_ms.into());
         let (fetched, next_offset) = broker.fetch(topic, partition, offset, wait)?;
         *out = OwnedRecords::into_raw(fetched, next_offset);
@@ -173,10 +180,12 @@ pub unsafe extern "C" fn tailwater_records_free(records: *mut TailwaterRecords) 
 /// `broker` must be a handle that no other thread is using, and must not be used again.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn tailwater_stop(broker: *mut TailwaterBroker) -> TailwaterStatus {
-    status(|| match broker.is_null() {
-        true => Ok(()),
+    status(|| {
+        if broker.is_null() {
+            return Ok(());
+        }
         // SAFETY: the caller passes a handle from `tailwater_start`, once, and has no other reference to it.
-        false => unsafe { Box::from_raw(broker) }.stop(),
+        unsafe { Box::from_raw(broker) }.stop()
     })
 }
 

@@ -33,15 +33,20 @@ impl TailwaterBytes {
                 "{name} has length {len}, {what}"
             )))
         };
-        match data.is_null() {
-            true if len == 0 => Ok(None),
-            true => invalid("but its data is NULL"),
-            false if i32::try_from(len).is_err() => invalid("which no record can hold"),
-            // SAFETY: guaranteed by the caller.
-            false => Ok(Some(
-                unsafe { std::slice::from_raw_parts(data, len) }.to_vec(),
-            )),
+
+        if data.is_null() && len == 0 {
+            return Ok(None);
         }
+        if data.is_null() {
+            return invalid("but its data is NULL");
+        }
+        if i32::try_from(len).is_err() {
+            return invalid("which no record can hold");
+        }
+
+        // SAFETY: guaranteed by the caller.
+        let bytes = unsafe { std::slice::from_raw_parts(data, len) };
+        Ok(Some(bytes.to_vec()))
     }
 }
 
@@ -90,6 +95,7 @@ impl OwnedRecords {
             value: TailwaterBytes::borrow(record.value.as_deref()),
         };
         let views: Vec<_> = records.iter().map(view).collect();
+
         let owned = Self {
             header: TailwaterRecords {
                 records: views.as_ptr(),
