@@ -11,6 +11,8 @@ const ACCESS_KEY: &str = "AWS_ACCESS_KEY_ID";
 pub(crate) fn apply(environment: &mut Environment) -> Result<(), OpenError> {
     let selected = environment.get("AWS_PROFILE").cloned();
     let name = selected.as_deref().unwrap_or("default");
+
+    // The credentials file overrides the config file.
     let mut profile = read_profile(environment, "AWS_CONFIG_FILE", "config", name);
     profile.extend(read_profile(
         environment,
@@ -18,16 +20,21 @@ pub(crate) fn apply(environment: &mut Environment) -> Result<(), OpenError> {
         "credentials",
         name,
     ));
+
     if let Some(region) = profile.remove("REGION") {
         environment
             .entry("AWS_DEFAULT_REGION".to_owned())
             .or_insert(region);
     }
+
+    // Credentials in the environment take precedence over the profile's.
     if environment.contains_key(ACCESS_KEY)
         || environment.contains_key("AWS_WEB_IDENTITY_TOKEN_FILE")
     {
         return Ok(());
     }
+
+    // Take all three values from the profile, so that they are not mixed with the environment's.
     if profile.contains_key(ACCESS_KEY) && !profile.contains_key("ROLE_ARN") {
         for key in [ACCESS_KEY, "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"] {
             environment.remove(key);
@@ -56,6 +63,7 @@ fn read_profile(
     let text = path
         .and_then(|path| std::fs::read_to_string(path).ok())
         .unwrap_or_default();
+
     let mut settings = BTreeMap::new();
     let mut is_selected = false;
     for line in text.lines().map(str::trim) {

@@ -57,10 +57,12 @@ pub(crate) fn status_and_code(message: &str) -> Option<(u16, &str)> {
     Some((rest.get(..3)?.parse().ok()?, code))
 }
 
-/// Classifies the failure of a put or a listing, for which no response means that an object is missing.
+/// Classifies the failure of a put or a listing. Neither can fail because an object is missing, so
+/// the result is never `NotFound`.
 pub(crate) fn classify(error: object_store::Error) -> ObjectError {
     let mut detail = describe(&error);
     let (status, code) = status_and_code(&detail).unwrap_or_default();
+
     let kind = match (status, code) {
         _ if CREDENTIAL_FAILURES.iter().any(|part| detail.contains(part)) => {
             detail.insert_str(0, "cannot obtain credentials: ");
@@ -105,6 +107,7 @@ pub fn describe(error: &dyn Error) -> String {
             text = format!("{text}: {cause}");
         }
     }
+
     let words: Vec<_> = text
         .split_whitespace()
         .filter_map(|word| word.split('?').next())

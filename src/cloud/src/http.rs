@@ -1,5 +1,8 @@
-//! The HTTP client under `object_store`, which would otherwise buffer responses of any size and copy error responses
-//! into its messages. Those can echo the request's session token.
+//! The HTTP client under `object_store`, which limits the size of responses and removes the text of
+//! error responses.
+//!
+//! Without it, `object_store` would buffer responses of any size, and copy error responses into its
+//! messages. An error response can echo the request's session token.
 
 use std::io;
 
@@ -57,6 +60,8 @@ impl HttpService for BoundedClient {
                 // The store reads no more than it asked for.
                 return Ok(response);
             }
+
+            // Buffer any other response, up to the limit.
             let (head, body) = response.into_parts();
             let mut chunks = body.bytes_stream();
             let mut body = Vec::new();
@@ -69,6 +74,7 @@ impl HttpService for BoundedClient {
                 }
                 body.extend_from_slice(&chunk);
             }
+
             if !head.status.is_success() {
                 body = format!("[{}]", error_code(&String::from_utf8_lossy(&body))).into_bytes();
             }

@@ -19,6 +19,9 @@ use crate::{OpenError, aws_profile};
 /// The limit on one HTTP request, including its body. Callers normally give up earlier.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// How often a service's client retries a failed request. The broker's own client never retries.
+pub(crate) const SERVICE_RETRIES_MAX: usize = 2;
+
 /// Environment variables by name. Values are trimmed and not empty.
 pub(crate) type Environment = BTreeMap<String, String>;
 
@@ -45,6 +48,7 @@ pub(crate) fn build_client(
         })
         .filter(|(_, value)| !value.is_empty())
         .collect();
+
     // The three builders have the same methods, but no common trait.
     macro_rules! configured {
         ($builder:expr, $prefix:literal) => {{
@@ -61,6 +65,7 @@ pub(crate) fn build_client(
             })
         }};
     }
+
     Ok(match scheme {
         "s3" => {
             aws_profile::apply(&mut environment)?;
@@ -99,7 +104,7 @@ pub fn aws_credentials(
     variables: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<AwsCredentialProvider, OpenError> {
     // `object_store` builds its chain of providers only as part of a client.
-    let client: Box<dyn Any> = build_client("s3", "unused", variables, 2)?;
+    let client: Box<dyn Any> = build_client("s3", "unused", variables, SERVICE_RETRIES_MAX)?;
     let client: &AmazonS3 = client.downcast_ref().expect("the scheme is s3");
     Ok(client.credentials().clone())
 }
@@ -149,6 +154,7 @@ fn check_option(option: &str, value: &str, allows_http: bool) -> Result<(), &'st
             | "MSI_ENDPOINT"
             | "AUTHORITY_HOST"
     );
+
     match option {
         _ if (is_bucket_endpoint || is_credential_endpoint) && !is_url => {
             Err("expected an http:// or https:// URL without credentials or a query")

@@ -1,4 +1,9 @@
 //! Runs the requests of shards on tokio runtimes.
+//!
+//! [`CloudStore::request`] spawns each request on an [`Executor`], and gives the shard a future
+//! that waits for the result. There are two executors: one at low priority for bulk transfers, and
+//! one at normal priority for the journals and takeovers that clients wait for. [`BucketClient`]
+//! makes the requests, and hides the differences between servers.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -22,7 +27,7 @@ use tokio::task::AbortHandle;
 
 use crate::OpenError;
 use crate::error::{classify, classify_lookup, status_and_code};
-use crate::provider::{ProviderClient, build_client};
+use crate::provider::{ProviderClient, SERVICE_RETRIES_MAX, build_client};
 
 /// The maximum number of an [`Executor`]'s threads for HTTP, and of further ones for DNS lookups.
 const THREADS_MAX: usize = 4;
@@ -108,6 +113,7 @@ impl CloudStore {
                 on_thread_start,
             )
         };
+
         let state = Arc::new(StoreState {
             url: url.to_owned(),
             bulk: start("remote-storage", || drop(lower_thread_priority()))?,
@@ -137,11 +143,14 @@ impl CloudStore {
         let in_flight = Arc::clone(&self.state.in_flight[self.lane as usize]);
         let operation = operation(Arc::clone(&executor.bucket), name.to_owned());
         let handle = executor.handle.clone();
+
         Box::pin(async move {
             let task = handle.spawn(async move {
                 let _permit = in_flight.acquire().await;
                 operation.await
             });
+
+            // Cancel the task if the caller drops this future.
             let _abort = AbortOnDrop(task.abort_handle());
             task.await.map_err(|error| unavailable(error.to_string()))?
         })
@@ -159,7 +168,10 @@ pub fn open_bucket(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<(Box<dyn object_store::ObjectStore>, String), OpenError> {
     let (scheme, bucket, prefix) = parse_url(url).ok_or(OpenError::InvalidUrl)?;
-    Ok((build_client(scheme, bucket, environment, 2)?, prefix))
+    Ok((
+        build_client(scheme, bucket, environment, SERVICE_RETRIES_MAX)?,
+        prefix,
+    ))
 }
 
 /// Splits a URL into its scheme, its bucket and the prefix of its keys.
@@ -234,9 +246,11 @@ impl BucketClient {
             .map_err(classify)
     }
 
+    /// Reads the part of `range` that exists, which may be empty.
     async fn get(&self, name: &str, range: Range<u64>) -> Result<Bytes, ObjectError> {
         let path = self.path(name)?;
-        // HTTP has no empty ranges, and servers parse positions as signed integers.
+        // HTTP has no empty ranges, so request one byte for an empty range. Limit the end, because
+        // servers parse positions as signed integers.
         let end = range.end.min(i64::MAX.unsigned_abs());
         let requested = if range.start < end {
             range.start..end
@@ -247,6 +261,7 @@ impl BucketClient {
             range: Some(requested.into()),
             ..GetOptions::default()
         };
+
         let response = match self
             .client
             .get_opts(&path, options)
@@ -266,13 +281,14 @@ impl BucketClient {
             }
             response => response?,
         };
+
+        // The response may cover more or less than `range`, so return only the overlap.
         let received = response.range.clone();
         let index = |position: u64| {
             (position.clamp(received.start, received.end) - received.start) as usize
         };
-        Ok(read_body(response)
-            .await?
-            .slice(index(range.start.min(end))..index(end)))
+        let body = read_body(response).await?;
+        Ok(body.slice(index(range.start.min(end))..index(end)))
     }
 
     async fn delete(&self, name: &str) -> Result<(), ObjectError> {
@@ -294,6 +310,7 @@ impl BucketClient {
     ) -> Result<ObjectPage, ObjectError> {
         let page = self.list_page(directory, None, after).await?;
         let below = directory_prefix(directory)?;
+
         let objects = page.result.objects.iter().filter_map(|object| {
             let name = object.location.as_ref().strip_prefix(&self.prefix)?;
             let is_object = name.starts_with(&below) && check_name(name).is_ok();
@@ -323,6 +340,7 @@ impl BucketClient {
                     .filter(|name| check_name(name).is_ok())
                     .map(str::to_owned),
             );
+
             token = page.page_token;
             if token.is_none() {
                 return Ok(names.into_iter().collect());
@@ -333,6 +351,7 @@ impl BucketClient {
         )))
     }
 
+    /// Requests one page of a listing. `token` is the previous page's continuation token.
     async fn list_page(
         &self,
         directory: &str,
@@ -346,6 +365,7 @@ impl BucketClient {
             page_token: token.clone(),
             ..PaginatedListOptions::default()
         };
+
         let prefix = Some(prefix.as_str()).filter(|prefix| !prefix.is_empty());
         let mut page = self
             .client
@@ -353,6 +373,9 @@ impl BucketClient {
             .await
             .map_err(classify)?;
         page.page_token.take_if(|next| next.is_empty());
+
+        // Reject a page that is too large, and a repeated token, with which a listing would never
+        // end.
         let entries = page
             .result
             .objects
