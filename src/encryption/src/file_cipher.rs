@@ -1,7 +1,16 @@
 //! AES-256-XTS (IEEE 1619) for local files.
 //!
-//! The mode is written on the `aes` crate's parallel block interface, because `xts-mode` encrypts one block at a time
-//! and is several times slower. The tests compare the two. Only whole blocks are supported, without ciphertext stealing.
+//! A file is divided into data units of 4 KiB. Block `j` of unit `n` is encrypted as follows, where
+//! the multiplication is in GF(2^128):
+//!
+//! ```text
+//!   mask       = AES(tweak key, n) * x^j
+//!   ciphertext = AES(data key, plaintext ^ mask) ^ mask
+//! ```
+//!
+//! The mode is written on the `aes` crate's parallel block interface, because `xts-mode` encrypts
+//! one block at a time and is several times slower. The tests compare the two. Only whole blocks
+//! are supported, without ciphertext stealing.
 
 use std::fmt;
 
@@ -82,6 +91,7 @@ impl fmt::Debug for FileCipher {
 /// is inlined into that function, so that its loops use those instructions too.
 struct Units<'a> {
     tweak: &'a Aes256Enc,
+    /// The number of the first unit in its file.
     first: u64,
     input: &'a [u8],
     output: &'a mut [u8],
@@ -100,7 +110,8 @@ impl<'a> Units<'a> {
         }
     }
 
-    /// Computes `cipher(input ^ mask) ^ mask` for every block.
+    /// Computes `cipher(input ^ mask) ^ mask` for every block. With `keeps_zeros`, an input block
+    /// of zeros stays zeros.
     #[inline(always)]
     fn transform(self, keeps_zeros: bool, cipher: impl Fn(&mut [Block])) {
         let mut masks = Masks([[0; 2]; UNIT_BLOCKS]);
@@ -108,10 +119,14 @@ impl<'a> Units<'a> {
         for (number, (input, output)) in
             (self.first..).zip(units.zip(self.output.chunks_mut(UNIT_BYTES)))
         {
+            // Derive the unit's masks from its number.
             let mut tweak = Block::from(u128::from(number).to_le_bytes());
             self.tweak.encrypt_block(&mut tweak);
             masks.fill(u128::from_le_bytes(tweak.0));
             let masks = masks.0.as_flattened();
+
+            // Mask the input, 64 bits at a time. Note any word of zeros, so that the search for
+            // blocks of zeros can usually be skipped.
             let words = output.as_chunks_mut().0.iter_mut().zip(input.as_chunks().0);
             let mut has_zero_word = false;
             for ((to, from), mask) in words.zip(masks) {
@@ -119,10 +134,13 @@ impl<'a> Units<'a> {
                 has_zero_word |= word == 0;
                 *to = (word ^ mask).to_le_bytes();
             }
+
+            // Run the cipher on the whole unit, and mask the result again.
             cipher(Block::slice_as_chunks_mut(output).0);
             for (word, mask) in output.as_chunks_mut().0.iter_mut().zip(masks) {
                 *word = (u64::from_le_bytes(*word) ^ mask).to_le_bytes();
             }
+
             if keeps_zeros && has_zero_word {
                 copy_zero_blocks(input, output);
             }
@@ -202,8 +220,12 @@ impl Masks {
 /// Multiplies by x^`power` modulo x^128 + x^7 + x^2 + x + 1, in constant time. `power` is at most 57.
 #[inline(always)]
 fn times_x_to_the([low, high]: [u64; 2], power: usize) -> [u64; 2] {
+    // Take the top `power` bits of each word. The shift has two steps, because a single shift by 64
+    // would overflow when `power` is 0.
     let carry = low >> 1 >> (63 - power);
     let overflow = high >> 1 >> (63 - power);
+
+    // Reduce the bits beyond x^127, using x^128 = x^7 + x^2 + x + 1.
     let reduced = overflow ^ (overflow << 1) ^ (overflow << 2) ^ (overflow << 7);
     [(low << power) ^ reduced, (high << power) | carry]
 }

@@ -1,5 +1,14 @@
 //! Master keys, data keys and key wrapping.
 //!
+//! A [`DataKey`] encrypts data. It is stored only in wrapped form, that is, encrypted with the
+//! operator's [`MasterKey`]. Rotating the master key therefore rewrites only the wrapped keys,
+//! which have this layout (lengths in bytes):
+//!
+//! ```text
+//!   version | master key ID | salt | encrypted data key | GCM tag | checksum
+//!      1    |       8       |  32  |         32         |   16    |    4
+//! ```
+//!
 //! No key is used directly. Each use derives its own with HKDF-SHA-256 (RFC 5869) and a label.
 
 use std::fmt;
@@ -103,6 +112,8 @@ impl MasterKey {
         let text = text.trim_ascii();
         let digit = |byte: u8| char::from(byte).to_digit(16);
         let byte = |pair: &[u8]| u8::try_from(digit(pair[0])? * 16 + digit(pair[1])?).ok();
+
+        // Text of 64 characters is hexadecimal, because 32 bytes in base64 have 44.
         let bytes = Zeroizing::new(if text.len() == 2 * KEY_BYTES {
             text.chunks(2).map(byte).collect()
         } else {
@@ -169,6 +180,7 @@ impl MasterKeys {
         let tag = cipher
             .seal_in_place_separate_tag(nonce, aead::Aad::from(context), &mut sealed)
             .expect("a key is shorter than GCM's limit");
+
         let id = &self.current.id.0;
         let mut wrapped = [&[VERSION][..], id, &salt, &sealed, tag.as_ref()].concat();
         wrapped.extend(checksum(&wrapped));
@@ -188,6 +200,7 @@ impl MasterKeys {
             needed: wrapped.master,
             configured: self.current.id,
         })?;
+
         let (cipher, nonce) = master.wrapping_key(wrapped.salt);
         let mut buffer = Zeroizing::new(*wrapped.sealed);
         let key = cipher
@@ -203,6 +216,7 @@ impl MasterKeys {
     }
 }
 
+/// The fields of a wrapped key.
 struct WrappedKey<'a> {
     master: KeyId,
     salt: &'a [u8; SALT_BYTES],
@@ -210,6 +224,7 @@ struct WrappedKey<'a> {
 }
 
 impl<'a> WrappedKey<'a> {
+    /// Returns `None` if the length, the version or the checksum is wrong.
     fn parse(bytes: &'a [u8]) -> Option<Self> {
         let (covered, stored) = bytes.split_last_chunk()?;
         let (id, rest) = covered.strip_prefix(&[VERSION])?.split_first_chunk()?;

@@ -52,6 +52,8 @@ impl ObjectCipher {
         opened.map(drop).map_err(|_| EncryptionError::Corrupt)
     }
 
+    /// Returns a chunk's nonce, which holds its number and the last-chunk flag, and its associated
+    /// data, which is the nonce followed by the object's name.
     fn parameters(&self, chunk: u64, is_last: bool) -> (Nonce, Aad<Vec<u8>>) {
         let mut nonce = [0; NONCE_LEN];
         nonce[..8].copy_from_slice(&chunk.to_le_bytes());
