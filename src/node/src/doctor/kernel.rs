@@ -155,7 +155,7 @@ fn locked(system: &System, inputs: &CheckInputs, probes: &Probes) -> Finding {
     }
 }
 
-/// Checks how many connections the open file limit allows. The broker may_raise its soft limit to the
+/// Checks how many connections the open file limit allows. The broker raises its soft limit to the
 /// hard limit, so only the hard limit matters.
 fn files(system: &System, inputs: &CheckInputs) -> Finding {
     let Some(ResourceLimit { hard, .. }) = system.limit("Max open files") else {
