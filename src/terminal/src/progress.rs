@@ -17,8 +17,14 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 /// dropping it erases it.
 pub struct Progress {
     bar: ProgressBar,
-    /// The thread that redraws the bar, and the channel whose closing stops it.
-    ticker: Option<(Sender<()>, JoinHandle<()>)>,
+    ticker: Option<Ticker>,
+}
+
+/// The thread that redraws a bar.
+struct Ticker {
+    /// Dropping this sender stops the thread.
+    stop: Sender<()>,
+    thread: JoinHandle<()>,
 }
 
 impl Progress {
@@ -62,10 +68,14 @@ impl Progress {
         if !std::io::stderr().is_terminal() {
             return Self::hidden();
         }
+
         let style = ProgressStyle::with_template(&format!("{{spinner}} {{prefix}} {template}"));
         let bar = ProgressBar::with_draw_target(total, ProgressDrawTarget::hidden())
             .with_style(style.expect("the templates are valid"))
             .with_prefix(one_line(action));
+
+        // The bar starts hidden. A thread shows it after the delay, and redraws it until it is
+        // stopped.
         let (stop, stopped) = channel();
         let drawn = bar.clone();
         let ticker = std::thread::Builder::new()
@@ -79,10 +89,11 @@ impl Progress {
                     }
                 }
             });
+
         Self {
             bar,
             // The operation also works without a bar.
-            ticker: ticker.ok().map(|thread| (stop, thread)),
+            ticker: ticker.ok().map(|thread| Ticker { stop, thread }),
         }
     }
 
@@ -109,7 +120,7 @@ impl Progress {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if let Some((stop, thread)) = self.ticker.take() {
+        if let Some(Ticker { stop, thread }) = self.ticker.take() {
             drop(stop);
             // A panic on that thread has already been printed.
             let _ = thread.join();

@@ -33,6 +33,8 @@ impl<W: Write> Write for TerminalSafe<W> {
         if !self.is_terminal {
             return self.out.write(bytes);
         }
+
+        // Escape control characters, and bytes that are not valid UTF-8.
         let mut text = String::with_capacity(bytes.len());
         for chunk in bytes.utf8_chunks() {
             for c in chunk.valid().chars() {
@@ -43,6 +45,7 @@ impl<W: Write> Write for TerminalSafe<W> {
             }
             text.extend(chunk.invalid().escape_ascii().map(char::from));
         }
+
         self.out.write_all(text.as_bytes())?;
         Ok(bytes.len())
     }

@@ -39,12 +39,16 @@ pub fn table(columns: &[Column], rows: &[Row], terminal_width: Option<usize>) ->
     let mut table = Table::new();
     table.set_header(columns.iter().map(|Column(name, _)| name.to_uppercase()));
     table.add_rows(rows.iter().map(|row| row.iter().map(display_value)));
+
+    // Fall back to blocks if the table is wider than the terminal.
     let widths = table.column_max_content_widths().into_iter();
     let width: usize = widths.map(usize::from).sum();
     let gaps = usize::from(COLUMN_GAP) * columns.len().saturating_sub(1);
     if terminal_width.is_some_and(|available| width + gaps > available) {
         return rows.iter().map(|row| block(columns, row) + "\n").collect();
     }
+
+    // Align the numeric columns on the right.
     for (index, column) in table.column_iter_mut().enumerate() {
         let mut values = rows.iter().filter_map(|row| row.get(index));
         if values.all(|value| value.is_number() || value.is_null()) {
