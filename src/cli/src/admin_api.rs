@@ -40,6 +40,7 @@ impl AdminApiClient {
         }
     }
 
+    /// Returns the address from `--admin`, from the environment, or the default, in that order.
     pub(crate) fn address(&self) -> String {
         let variable = std::env::var(ADDRESS_VARIABLE).ok();
         let address = self.admin.clone().or(variable);
@@ -49,11 +50,14 @@ impl AdminApiClient {
     /// Sends a GET request and returns the status and body.
     pub(crate) fn get(&self, path: &str) -> anyhow::Result<(i32, String)> {
         let address = self.address();
+
         // User input may contain characters that are not valid in a URL.
         let path: String = path
             .chars()
             .map(|c| if c.is_ascii_graphic() { c } else { '?' })
             .collect();
+
+        // Send the request with the token, if one is set, and the Kafka client's TLS settings.
         let no_response = |error: String| {
             NoResponse(format!(
                 "cannot reach the admin API at {address} ({error}); enable it with `tailwater serve --admin {address}`, or select another broker with --admin HOST:PORT"
@@ -71,7 +75,9 @@ impl AdminApiClient {
             tls,
             REQUEST_TIMEOUT,
         );
+
         let (status, text) = requested.map_err(no_response)?;
+
         if status == UNAUTHORIZED {
             let message =
                 format!("the admin API at {address} requires a token: set {TOKEN}=file:PATH");

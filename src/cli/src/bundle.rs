@@ -1,4 +1,8 @@
 //! `bundle`: writes diagnostics for a bug report to one file, without records or secrets.
+//!
+//! The bundle is one JSON object whose parts come from each node's admin API and from the Kafka
+//! protocol. A bundle is most needed when the cluster is unhealthy, so a part that cannot be
+//! collected is listed under `missing`, and the other parts are still written.
 
 use std::path::PathBuf;
 
@@ -38,6 +42,7 @@ struct Parts {
 }
 
 impl Parts {
+    /// Stores a part, or the reason why the part could not be collected.
     fn add(&mut self, name: &str, result: anyhow::Result<Value>) {
         match result {
             Ok(value) => {
@@ -47,6 +52,7 @@ impl Parts {
         }
     }
 
+    /// Collects the diagnostics of one node from its admin API.
     fn of_node(node: &Node) -> Self {
         const TEXTS: [(&str, &str); 2] = [("ready", "/readyz"), ("metrics", "/metrics")];
         const OBJECTS: [(&str, &str); 6] = [
@@ -57,6 +63,7 @@ impl Parts {
             ("slowest", "/v1/slow"),
             ("connections", "/v1/connections"),
         ];
+
         let mut parts = Self::default();
         for (name, path) in TEXTS {
             parts.add(name, node.api.get(path).map(|(_, text)| text.into()));
@@ -73,9 +80,11 @@ impl Bundle {
         connect_with_short_timeouts(&self.cluster_args.target)
     }
 
+    /// Returns the brokers, and each topic's partitions and configuration overrides.
     fn cluster(&self, progress: &Progress) -> anyhow::Result<Value> {
         let mut client = self.connect()?;
         let cluster = block_on(client.describe(None))?;
+
         let mut topics = Map::new();
         for (name, topic) in &cluster.topics {
             progress.set_status(&format!(
@@ -83,6 +92,7 @@ impl Bundle {
                 topics.len() + 1,
                 cluster.topics.len()
             ));
+
             let configs = block_on(client.configs(name))?.into_iter();
             let configs = configs.filter(|config| config.is_override).map(|config| {
                 let value = json!(
@@ -93,15 +103,17 @@ impl Bundle {
                 );
                 (config.name, value)
             });
+
             let partitions = topic.partitions.iter().map(|partition| {
                 json!({"leader": partition.leader, "replicas": partition.replicas, "isr": partition.isr})
             });
-            let of = json!({
+            let description = json!({
                 "partitions": partitions.collect::<Vec<_>>(),
                 "configs": configs.collect::<Map<_, _>>(),
             });
-            topics.insert(name.to_string(), of);
+            topics.insert(name.to_string(), description);
         }
+
         let brokers = cluster.brokers.iter();
         let brokers = brokers.map(|(id, broker)| (id.to_string(), json!(broker.addr.to_string())));
         Ok(json!({
@@ -116,14 +128,16 @@ impl Bundle {
         let groups = block_on(self.connect()?.list_groups())?;
         Ok(groups
             .iter()
-            .map(|it| json!({"group": it.group, "state": it.state, "protocol": it.kind}))
+            .map(
+                |group| json!({"group": group.group, "state": group.state, "protocol": group.kind}),
+            )
             .collect())
     }
 
     fn quorum(&self) -> anyhow::Result<Value> {
         let quorum = block_on(self.connect()?.quorum())?;
-        let members = quorum.members.iter().map(|it| {
-            json!({"id": it.id, "directory": it.directory, "voter": it.is_voter, "lag": it.lag})
+        let members = quorum.members.iter().map(|member| {
+            json!({"id": member.id, "directory": member.directory, "voter": member.is_voter, "lag": member.lag})
         });
         let members: Value = members.collect();
         Ok(json!({"leader": quorum.leader, "epoch": quorum.epoch, "members": members}))
@@ -141,21 +155,25 @@ impl Bundle {
                     continue;
                 }
             };
-            configs.retain(|_, it| {
+
+            // Keep only the dynamic values, and redact the secrets among them.
+            configs.retain(|_, config| {
                 matches!(
-                    it.source,
+                    config.source,
                     ConfigSource::Broker | ConfigSource::ClusterDefault
                 )
             });
-            let values = configs
-                .iter()
-                .map(|(key, it)| (key, it.value.as_deref().map(|value| redact(key, value))));
+            let values = configs.iter().map(|(key, config)| {
+                (key, config.value.as_deref().map(|value| redact(key, value)))
+            });
+
             brokers.insert(id.to_string(), values.collect());
         }
         Ok(brokers.into())
     }
 
-    /// Returns the named nodes and all others. A node that is fenced or still starting can be reached only by name.
+    /// Returns the nodes named on the command line, plus the nodes that can be discovered.
+    /// Discovery does not find a node that is fenced or still starting.
     fn find_nodes(&self) -> anyhow::Result<Nodes> {
         let target = &self.cluster_args.target;
         let Some(addresses) = self.node_args.named(target) else {
@@ -166,11 +184,14 @@ impl Bundle {
         Ok(Nodes::discover(target, None, &named.found).unwrap_or(named))
     }
 
+    /// Returns the diagnostics of every node by name, and adds the reasons for any gaps to
+    /// `missing`.
     fn nodes(&self, missing: &mut Vec<String>) -> anyhow::Result<Value> {
         let all = self
             .find_nodes()?
             .query(|node| Ok((node.name(), Parts::of_node(node))))?;
         missing.extend(all.missing);
+
         let mut nodes = Map::new();
         for (name, parts) in all.found {
             missing.extend(
@@ -197,6 +218,7 @@ impl Bundle {
         bundle.add("version", Ok(tailwater_terminal::version().into()));
         let nodes = self.nodes(&mut bundle.missing);
         let configuration = self.dynamic_configuration(&mut bundle.missing);
+
         let mut add = |name, result| {
             bundle.add(name, result);
             progress.advance(1);
@@ -209,7 +231,7 @@ impl Bundle {
         bundle
     }
 
-    /// Writes what could be collected, and then fails if that is not everything.
+    /// Writes the parts that could be collected, and then fails if any part is missing.
     fn write(&self) -> anyhow::Result<()> {
         let Parts {
             values: mut bundle,
@@ -218,14 +240,19 @@ impl Bundle {
         if !missing.is_empty() {
             bundle.insert("missing".to_owned(), json!(missing));
         }
+
         let text = serde_json::to_string_pretty(&bundle)? + "\n";
         std::fs::write(&self.output, text).with_context(|| self.output.display().to_string())?;
         let output = self.output.display();
         notice!("wrote {output}; it contains logs, addresses and names, but no records or secrets");
+
         for reason in &missing {
             notice!("missing: {reason}");
         }
-        anyhow::ensure!(missing.is_empty(), "the bundle is incomplete");
+        anyhow::ensure!(
+            missing.is_empty(),
+            "the bundle is incomplete: see the missing parts above"
+        );
         Ok(())
     }
 }

@@ -55,14 +55,16 @@ pub(crate) enum Check {
     },
     /// Check the controller, all brokers and all partitions
     ///
-    /// CRITICAL: no response, no active controller, a full disk, a bucket conflict, or a partition that is damaged, offline
-    /// or below min.insync.replicas, or is diskless and waits for the bucket.
+    /// CRITICAL: no response, no active controller, a full disk, a bucket conflict, or a partition
+    /// that is damaged, offline or below min.insync.replicas, or is diskless and waits for the
+    /// bucket.
     ///
-    /// WARNING: a fenced or unreachable broker, an under-replicated partition, bucket errors in the last minute, a
-    /// detached bucket, a blocked balancer, fewer brokers than default.replication.factor, or fewer than three voters
-    /// among three brokers.
+    /// WARNING: a fenced or unreachable broker, an under-replicated partition, bucket errors in the
+    /// last minute, a detached bucket, a blocked balancer, fewer brokers than
+    /// default.replication.factor, or fewer than three voters among three brokers.
     ///
-    /// UNKNOWN: something could not be checked, as without Describe and DescribeConfigs on the cluster.
+    /// UNKNOWN: something could not be checked, for example because you lack the Describe and
+    /// DescribeConfigs permissions on the cluster.
     Cluster {
         #[command(flatten)]
         target: Target,
@@ -112,10 +114,12 @@ pub const UNKNOWN: u8 = 3;
 impl Thresholds {
     fn exit_code(self, found: f64) -> u8 {
         let is_over = |bound: Option<f64>| bound.is_some_and(|bound| found >= bound);
-        match (is_over(self.crit), is_over(self.warn)) {
-            (true, _) => CRITICAL,
-            (false, true) => WARNING,
-            (false, false) => OK,
+        if is_over(self.crit) {
+            CRITICAL
+        } else if is_over(self.warn) {
+            WARNING
+        } else {
+            OK
         }
     }
 }
@@ -126,11 +130,13 @@ impl Check {
         if output.is_help() {
             return output.print(&COLUMNS, Vec::new()).map_or(UNKNOWN, |()| OK);
         }
+
         let (code, line) = self
             .evaluate()
             .unwrap_or_else(|error| (UNKNOWN, format!("{error:#}")));
         let word = ["OK", "WARNING", "CRITICAL", "UNKNOWN"][usize::from(code)];
-        let message = if output.is_non_default() {
+
+        let printed = if output.is_non_default() {
             output.print(&COLUMNS, vec![vec![word.into(), line.into()]])
         } else {
             writeln!(
@@ -140,40 +146,17 @@ impl Check {
             )
             .map_err(Into::into)
         };
-        if message.is_ok() { code } else { UNKNOWN }
+        if printed.is_ok() { code } else { UNKNOWN }
     }
 
+    /// Returns the exit code and the message of the check.
     fn evaluate(&self) -> anyhow::Result<(u8, String)> {
         match self {
             Check::Lag {
                 group,
                 bounds,
                 target,
-            } => {
-                let mut client = target.connect()?;
-                let lag = block_on(client.lag(group))?;
-                if lag.is_empty() {
-                    anyhow::bail!("group {group} has no committed offsets");
-                }
-                let shares = block_on(client.share_offsets(group)).unwrap_or_default();
-                if let Some(error) = shares
-                    .into_values()
-                    .find_map(|it| it.status?.dead_letter_error)
-                {
-                    return Ok((
-                        CRITICAL,
-                        format!("group {group} cannot write its dead letters: {error}"),
-                    ));
-                }
-                let lag: i64 = lag.values().map(|lag| lag.offsets()).sum();
-                Ok((
-                    bounds.exit_code(lag as f64),
-                    format!(
-                        "group {group} has a lag of {} | lag={lag}",
-                        counted(lag, "record")
-                    ),
-                ))
-            }
+            } => check_lag(group, *bounds, target),
             Check::Latency {
                 percentile,
                 api,
@@ -181,69 +164,105 @@ impl Check {
                 bounds,
                 node_args,
                 target,
-            } => {
-                let percentile = percentile.trim_start_matches('p');
-                let last = seconds(last)?;
-                let path = format!("/v1/latency?api={api}&percentile={percentile}&last={last}");
-                let nodes = node_args.find(target).inspect(unoptimized::warn_of_nodes)?;
-                let latencies = nodes.query(|node| {
-                    Ok(
-                        node.api.json(&path)?["apis"][0]["percentiles"][0]["upper_bound_ns"]
-                            .as_u64(),
-                    )
-                })?;
-                let partial = if latencies.missing.is_empty() {
-                    String::new()
-                } else {
-                    format!(" (partial data: {})", latencies.missing.join("; "))
-                };
-                let Some(nanos) = latencies.found.into_iter().flatten().max() else {
-                    return Ok((OK, format!("no {api} requests in this period{partial}")));
-                };
-                let ms = nanos as f64 / 1e6;
-                let shown = duration(nanos);
-                let line = format!(
-                    "p{percentile} of {api} is below {shown}{partial} | p{percentile}={ms}ms"
-                );
-                Ok((bounds.exit_code(ms), line))
-            }
-            Check::Disk { bounds, target } => {
-                let mut client = target.connect()?;
-                let used = block_on(client.fullest_disk())?;
-                let missing = match block_on(client.fenced_brokers())?.len() {
-                    0 => String::new(),
-                    fenced => format!(", not counting {}", counted(fenced, "fenced broker")),
-                };
-                let Some((broker, used)) = used else {
-                    anyhow::bail!("the brokers do not report their disk sizes");
-                };
-                let percent = (used * 100.0).round();
-                Ok((
-                    bounds.exit_code(percent),
-                    format!(
-                        "disk of broker {broker} is {percent}% full{missing} | used={percent}%"
-                    ),
-                ))
-            }
+            } => check_latency(percentile, api, last, *bounds, node_args, target),
+            Check::Disk { bounds, target } => check_disk(*bounds, target),
             Check::Cluster { target } => check_health(target),
             Check::Brokers { expected, target } => expected.check(target),
-            Check::Ready { in_sync, admin_api } => {
-                let path = if *in_sync {
-                    "/readyz/in-sync"
-                } else {
-                    "/readyz"
-                };
-                let (status, text) = admin_api.get(path)?;
-                let code = match status {
-                    200 => OK,
-                    // Require a body, because the HTTP client also reports 503 for a response that is not HTTP.
-                    503 if !text.trim().is_empty() => CRITICAL,
-                    _ => anyhow::bail!(
-                        "unexpected response: this address is not a Tailwater admin API"
-                    ),
-                };
-                Ok((code, text.trim().to_owned()))
-            }
+            Check::Ready { in_sync, admin_api } => check_ready(*in_sync, admin_api),
         }
     }
+}
+
+/// Compares a group's total lag with the thresholds.
+fn check_lag(group: &str, bounds: Thresholds, target: &Target) -> anyhow::Result<(u8, String)> {
+    let mut client = target.connect()?;
+    let lags = block_on(client.lag(group))?;
+    if lags.is_empty() {
+        anyhow::bail!("group {group} has no committed offsets");
+    }
+
+    // A share group that cannot write its dead letters is critical, whatever its lag is.
+    let share_offsets = block_on(client.share_offsets(group)).unwrap_or_default();
+    let dead_letter_error = share_offsets
+        .into_values()
+        .find_map(|partition| partition.status?.dead_letter_error);
+    if let Some(error) = dead_letter_error {
+        let message = format!("group {group} cannot write its dead letters: {error}");
+        return Ok((CRITICAL, message));
+    }
+
+    let lag: i64 = lags.values().map(|lag| lag.offsets()).sum();
+    let records = counted(lag, "record");
+    let message = format!("group {group} has a lag of {records} | lag={lag}");
+    Ok((bounds.exit_code(lag as f64), message))
+}
+
+/// Compares the slowest broker's latency at `percentile` with the thresholds.
+fn check_latency(
+    percentile: &str,
+    api: &str,
+    last: &str,
+    bounds: Thresholds,
+    node_args: &NodeArgs,
+    target: &Target,
+) -> anyhow::Result<(u8, String)> {
+    let percentile = percentile.trim_start_matches('p');
+    let last = seconds(last)?;
+    let path = format!("/v1/latency?api={api}&percentile={percentile}&last={last}");
+    let nodes = node_args.find(target).inspect(unoptimized::warn_of_nodes)?;
+    let latencies = nodes.query(|node| {
+        let response = node.api.json(&path)?;
+        Ok(response["apis"][0]["percentiles"][0]["upper_bound_ns"].as_u64())
+    })?;
+
+    // Nodes that did not respond are named in the message, but do not change the state.
+    let partial = if latencies.missing.is_empty() {
+        String::new()
+    } else {
+        format!(" (partial data: {})", latencies.missing.join("; "))
+    };
+    let Some(nanos) = latencies.found.into_iter().flatten().max() else {
+        return Ok((OK, format!("no {api} requests in this period{partial}")));
+    };
+
+    let ms = nanos as f64 / 1e6;
+    let shown = duration(nanos);
+    let message =
+        format!("p{percentile} of {api} is below {shown}{partial} | p{percentile}={ms}ms");
+    Ok((bounds.exit_code(ms), message))
+}
+
+/// Compares the usage of the fullest disk, in percent, with the thresholds.
+fn check_disk(bounds: Thresholds, target: &Target) -> anyhow::Result<(u8, String)> {
+    let mut client = target.connect()?;
+    let fullest = block_on(client.fullest_disk())?;
+    let missing = match block_on(client.fenced_brokers())?.len() {
+        0 => String::new(),
+        fenced => format!(", not counting {}", counted(fenced, "fenced broker")),
+    };
+    let Some((broker, used_fraction)) = fullest else {
+        anyhow::bail!("the brokers do not report their disk sizes");
+    };
+
+    let percent = (used_fraction * 100.0).round();
+    let message = format!("disk of broker {broker} is {percent}% full{missing} | used={percent}%");
+    Ok((bounds.exit_code(percent), message))
+}
+
+/// Queries the readiness endpoint of the admin API.
+fn check_ready(in_sync: bool, admin_api: &AdminApiClient) -> anyhow::Result<(u8, String)> {
+    let path = if in_sync {
+        "/readyz/in-sync"
+    } else {
+        "/readyz"
+    };
+    let (status, text) = admin_api.get(path)?;
+
+    let code = match status {
+        200 => OK,
+        // Require a body, because the HTTP client also reports 503 for a response that is not HTTP.
+        503 if !text.trim().is_empty() => CRITICAL,
+        _ => anyhow::bail!("unexpected response: this address is not a Tailwater admin API"),
+    };
+    Ok((code, text.trim().to_owned()))
 }

@@ -34,6 +34,7 @@ impl Completions {
                 self.shell
             ))
         })?;
+
         let mut script = Vec::new();
         shell.write_registration(
             COMPLETE_VARIABLE,
@@ -56,7 +57,7 @@ pub fn complete(command: fn() -> clap::Command) {
 /// Returns the cluster's topic or group names that are safe to insert into a command line, or no names if the cluster
 /// does not respond quickly. The names are filtered because any client can choose a group's name, and bash inserts
 /// completions unquoted.
-fn known(
+fn complete_from_cluster(
     current: &OsStr,
     names: fn(&mut BlockingClient) -> Vec<String>,
 ) -> Vec<CompletionCandidate> {
@@ -66,12 +67,15 @@ fn known(
     let Ok(mut config) = Target::default().config() else {
         return Vec::new();
     };
+
+    // The user is waiting at the prompt, so give up quickly on a slow cluster.
     config.connect_timeout = REQUEST_TIMEOUT;
     config.request_timeout = REQUEST_TIMEOUT;
     config.timeout = REQUEST_TIMEOUT;
     let Ok(mut client) = block_on(Client::connect(Thread::default(), config)) else {
         return Vec::new();
     };
+
     let names = names(&mut client).into_iter();
     let names = names.filter(|name| name.starts_with(current) && is_shell_word(name));
     names.map(CompletionCandidate::new).collect()
@@ -80,7 +84,7 @@ fn known(
 /// Returns a completer for topic names.
 pub(crate) fn topics() -> ArgValueCompleter {
     ArgValueCompleter::new(|current: &OsStr| {
-        known(current, |client| {
+        complete_from_cluster(current, |client| {
             let cluster = block_on(client.describe(None)).unwrap_or_default();
             cluster.topics.keys().map(|name| name.to_string()).collect()
         })
@@ -90,7 +94,7 @@ pub(crate) fn topics() -> ArgValueCompleter {
 /// Returns a completer for group names.
 pub(crate) fn groups() -> ArgValueCompleter {
     ArgValueCompleter::new(|current: &OsStr| {
-        known(current, |client| {
+        complete_from_cluster(current, |client| {
             let groups = block_on(client.list_groups()).unwrap_or_default();
             groups.into_iter().map(|group| group.group).collect()
         })

@@ -96,16 +96,16 @@ struct Scope {
     /// Topic name
     #[arg(long, conflicts_with = "entity_type", add = completions::topics())]
     topic: Option<String>,
-    /// Select a group
+    /// Group ID
     #[arg(long, conflicts_with_all = ["broker", "topic", "entity_type"], add = completions::groups())]
     group: Option<String>,
-    /// Select a subscription to the metrics of clients
+    /// Name of a client metrics subscription
     #[arg(long, value_name = "NAME", conflicts_with_all = ["broker", "topic", "group", "entity_type"])]
     client_metrics: Option<String>,
     /// Resource type, as in kafka-configs. For users and clients, see `tailwater users` and `tailwater quotas`
     #[arg(long, value_enum, value_name = "TYPE")]
     entity_type: Option<EntityType>,
-    /// Broker ID or topic name, with --entity-type
+    /// Broker ID, or the name of the topic, group or subscription, with --entity-type
     #[arg(long, value_name = "NAME", requires = "entity_type")]
     entity_name: Option<String>,
     /// The cluster default, with --entity-type brokers
@@ -136,8 +136,8 @@ pub(crate) fn is_secret(key: &str) -> bool {
     }
 }
 
-/// Returns whether a broker configuration key exists, given the entries of a broker. Kafka stores a misspelled key
-/// without an error.
+/// Returns whether a broker configuration key exists. `described` is the configuration that a
+/// broker reported. Callers check this because Kafka stores a misspelled key without an error.
 pub(crate) fn is_broker_key(key: &str, described: &DescribedConfigs) -> bool {
     BrokerSettings::is_known_key(key) || described.contains_key(key)
 }
@@ -150,18 +150,22 @@ pub(crate) fn alter(
     is_dry_run: bool,
 ) -> anyhow::Result<bool> {
     block_on(client.alter_resource_configs(resource, changes, is_dry_run))?;
+
+    // Warn if the new dead-letter topic does not exist.
     for change in changes {
         if let ConfigChange::Set(key, topic) = change
             && key == DEAD_LETTER_TOPIC_CONFIG
             && !topic.is_empty()
             && block_on(client.topic(topic))
-                .is_err_and(|it| it.error_code() == Some(ErrorCode::UnknownTopicOrPartition))
+                .is_err_and(|error| error.error_code() == Some(ErrorCode::UnknownTopicOrPartition))
         {
             notice!(
                 "warning: dead letters will wait until you run `tailwater topics create {topic}`"
             );
         }
     }
+
+    // Report the changes, without the values of secrets.
     let is_broker = matches!(
         resource,
         ConfigResource::ClusterDefault | ConfigResource::Broker(_)
@@ -180,20 +184,26 @@ pub(crate) fn alter(
 
 /// Splits `a=1,b=[x,y]` into `a=1` and `b=x,y`.
 fn split_config_list(list: &str) -> Vec<String> {
+    // Split at the commas that are outside of brackets.
     let mut is_in_brackets = false;
     let items = list.split(|c| {
         is_in_brackets = c == '[' || (is_in_brackets && c != ']');
         c == ',' && !is_in_brackets
     });
-    let without_brackets =
-        |item: &str| match item.strip_suffix(']').and_then(|it| it.split_once("=[")) {
-            Some((key, value)) => format!("{key}={value}"),
-            None => item.to_owned(),
-        };
+
+    let without_brackets = |item: &str| match item
+        .strip_suffix(']')
+        .and_then(|unclosed| unclosed.split_once("=["))
+    {
+        Some((key, value)) => format!("{key}={value}"),
+        None => item.to_owned(),
+    };
     items.map(str::trim).map(without_brackets).collect()
 }
 
 impl Scope {
+    /// Returns the selected resource, from kafka-configs' `--entity-*` flags or from the short
+    /// flags.
     fn resource(&self) -> Result<ConfigResource, Usage> {
         let invalid = |text: &str| Usage(text.to_owned());
         match (self.entity_type, &self.entity_name) {
@@ -204,7 +214,7 @@ impl Scope {
                 Ok(ConfigResource::ClientMetrics(name.clone()))
             }
             (Some(EntityType::Groups | EntityType::ClientMetrics), None) => {
-                Err(invalid("select one with --entity-name"))
+                Err(invalid("select a group or subscription with --entity-name"))
             }
             (Some(EntityType::Brokers), Some(id)) => {
                 let id = id
@@ -218,24 +228,27 @@ impl Scope {
             (Some(EntityType::Brokers), None) => Err(invalid(
                 "select a broker with --entity-name, or the cluster default with --entity-default",
             )),
-            (None, _) => {
-                let topic = self.topic.clone().map(ConfigResource::Topic);
-                let named = self
-                    .broker
-                    .map(ConfigResource::Broker)
-                    .or(topic)
-                    .or(self.group.clone().map(ConfigResource::Group))
-                    .or(self
-                        .client_metrics
-                        .clone()
-                        .map(ConfigResource::ClientMetrics));
-                Ok(named.unwrap_or(ConfigResource::ClusterDefault))
-            }
+            (None, _) => Ok(self.resource_from_short_flags()),
+        }
+    }
+
+    /// Returns the resource that `--broker`, `--topic`, `--group` or `--client-metrics` selects.
+    fn resource_from_short_flags(&self) -> ConfigResource {
+        if let Some(id) = self.broker {
+            ConfigResource::Broker(id)
+        } else if let Some(topic) = &self.topic {
+            ConfigResource::Topic(topic.clone())
+        } else if let Some(group) = &self.group {
+            ConfigResource::Group(group.clone())
+        } else if let Some(name) = &self.client_metrics {
+            ConfigResource::ClientMetrics(name.clone())
+        } else {
+            ConfigResource::ClusterDefault
         }
     }
 }
 
-/// Returns `broker` if it is running, or else without one the running broker with the lowest ID.
+/// Returns the ID of a running broker: `broker` if it is given, and otherwise the lowest ID.
 fn running_broker(client: &mut BlockingClient, broker: Option<i32>) -> anyhow::Result<i32> {
     let mut running = block_on(client.describe(Some(&[])))?.brokers.into_keys();
     running
@@ -253,6 +266,8 @@ impl Describe {
         mut resource: ConfigResource,
     ) -> anyhow::Result<Vec<Row>> {
         let includes_defaults = self.all || !self.keys.is_empty();
+
+        // Check that the broker or topic exists before requesting its configuration.
         match &resource {
             ConfigResource::Broker(id) | ConfigResource::BrokerLoggers(id) => {
                 running_broker(client, Some(*id))?;
@@ -267,10 +282,14 @@ impl Describe {
             }
             _ => {}
         }
+
         let mut entries = block_on(client.resource_configs(&resource))?;
         if let Some(key) = self.keys.iter().find(|key| !entries.contains_key(*key)) {
             anyhow::bail!("{resource} has no configuration `{key}`: list the keys with --all");
         }
+
+        // Keep the requested keys. Without keys, keep the values that are set, or all values with
+        // `--all`.
         entries.retain(|key, entry| {
             if self.keys.is_empty() {
                 self.all || entry.source != ConfigSource::Default
@@ -281,6 +300,7 @@ impl Describe {
         if entries.is_empty() {
             notice!("nothing is set for {resource}: add --all to see the effective values");
         }
+
         let rows = entries.into_iter().map(|(key, entry)| {
             let source = match entry.source {
                 ConfigSource::Topic => "topic",
@@ -304,12 +324,15 @@ impl Describe {
 }
 
 impl ChangeOptions {
+    /// Sets the `KEY=VALUE` pairs in `values` and removes the keys in `unset`, in one request.
     fn run(&self, values: &[String], unset: &[String]) -> anyhow::Result<()> {
         let resource = self.scope.resource()?;
         let is_broker = matches!(
             resource,
             ConfigResource::ClusterDefault | ConfigResource::Broker(_)
         );
+
+        // Resolve a broker's secrets, which may be references such as `file:PATH`.
         let mut changes = Vec::new();
         for (key, mut value) in pairs(values)? {
             if is_broker && is_secret(&key) {
@@ -321,12 +344,18 @@ impl ChangeOptions {
             changes.push(ConfigChange::Set(key, value));
         }
         changes.extend(unset.iter().cloned().map(ConfigChange::Reset));
+
         self.cluster_args.change(&resource.to_string(), |target| {
             let mut client = target.connect()?;
             let is_changed = alter(&mut client, &resource, &changes, self.dry_run)?;
-            for change in &changes { let (ConfigChange::Set(key, _) | ConfigChange::Reset(key)) = change;
+
+            // The broker accepts unknown keys, so a misspelling would otherwise go unnoticed.
+            for change in &changes {
+                let (ConfigChange::Set(key, _) | ConfigChange::Reset(key)) = change;
                 if is_broker && !BrokerSettings::is_known_key(key) {
-                    notice!("warning: `{key}` is not a broker configuration of Kafka 4: check its spelling");
+                    notice!(
+                        "warning: `{key}` is not a broker configuration of Kafka 4: check its spelling"
+                    );
                 }
             }
             Ok(is_changed)

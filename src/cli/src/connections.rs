@@ -72,16 +72,20 @@ impl Connections {
         if self.output.is_help() {
             return self.output.print(&COLUMNS, Vec::new());
         }
+
         let nodes = self.node_args.find(&self.target)?;
         unoptimized::warn_of_nodes(&nodes);
         let all = nodes.query(|node| node.list("/v1/connections", "connections"))?;
         let mut all = all.or_warn().concat();
-        for one in &mut all {
-            one["requests_per_s"] = one["per_second"]["requests"].take();
-            one["principal"] = one["user"].take();
-            one["client_slow_requests"] = one["slow_requests"].take();
-            one["client_max_us"] = us(&one["max_duration_ns"]);
+
+        // Store each field under the name of its column.
+        for connection in &mut all {
+            connection["requests_per_s"] = connection["per_second"]["requests"].take();
+            connection["principal"] = connection["user"].take();
+            connection["client_slow_requests"] = connection["slow_requests"].take();
+            connection["client_max_us"] = us(&connection["max_duration_ns"]);
         }
+
         let by = match self.by {
             SortKey::Rate => "requests_per_s",
             SortKey::Requests => "requests",
@@ -90,9 +94,12 @@ impl Connections {
             SortKey::Memory => "memory_bytes",
             SortKey::Idle => "idle_s",
         };
-        all.sort_by_key(|one| std::cmp::Reverse(one[by].as_u64()));
-        let row = |one: &Value| {
-            let cells = COLUMNS.iter().map(|Column(name, _)| one[name].clone());
+        all.sort_by_key(|connection| std::cmp::Reverse(connection[by].as_u64()));
+
+        let row = |connection: &Value| {
+            let cells = COLUMNS
+                .iter()
+                .map(|Column(name, _)| connection[name].clone());
             cells.collect()
         };
         self.output.print(&COLUMNS, all.iter().map(row).collect())

@@ -11,7 +11,7 @@ use tailwater_client::{
 };
 use tailwater_metadata::error_code::TOPIC_ALREADY_EXISTS;
 
-/// `CUSTOMER` stands for the record's key.
+/// The template of an order. The word `CUSTOMER` is replaced by the record's key.
 const ORDER: &str = r#"{"id":{{i}},"customer":"CUSTOMER","item":"{{choice:lamp:chair:table:shelf:rug}}","count":{{random:1:5}},"price":{{random:5:400}},"status":"{{choice:paid:paid:shipped:failed}}","at":"{{time}}"}"#;
 const CUSTOMER: &str = "{{choice:alice:bob:carol:dave:erin:frank:grace:heidi}}";
 
@@ -36,6 +36,8 @@ pub fn produce_demo_orders(brokers: &[SocketAddr]) -> anyhow::Result<()> {
     let mut config = Config::new(brokers.iter().map(address).collect());
     "playground".clone_into(&mut config.client_id);
     let mut client = block_on(Client::connect(Thread::default(), config))?;
+
+    // Create the topic, unless an earlier run has created it.
     let topic = NewTopic {
         name: "orders".to_owned(),
         partitions: Some(3),
@@ -47,10 +49,12 @@ pub fn produce_demo_orders(brokers: &[SocketAddr]) -> anyhow::Result<()> {
     {
         return Err(error.into());
     }
+
     let mut producer = Producer::new(client, ProducerConfig::default());
     let orders = ValueTemplate::parse(ORDER).map_err(anyhow::Error::msg)?;
     let customers = ValueTemplate::parse(CUSTOMER).map_err(anyhow::Error::msg)?;
     let topic: Arc<str> = Arc::from("orders");
+
     let mut number = 0;
     loop {
         let customer = customers.render(number);
@@ -71,20 +75,22 @@ pub fn produce_demo_orders(brokers: &[SocketAddr]) -> anyhow::Result<()> {
 /// Creates a search index and a view of `orders`, once that topic and the analytics service at `url` are ready.
 pub fn create_demo_jobs(url: &str) -> anyhow::Result<()> {
     let client = AnalyticsClient::new(url, None)?;
-    for (kind, name, setting) in [
+    let jobs = [
         (JobKind::Index, "demo", ("topic", "orders")),
         (JobKind::View, "sales", ("sql", SALES)),
-    ] {
+    ];
+
+    for (kind, name, setting) in jobs {
         let settings =
             [setting, ("on_error", "skip")].map(|(key, value)| (key.to_owned(), value.into()));
-        create_when_ready(
-            &client,
-            &JobSpec::from_settings(kind, name, settings.into())?,
-        )?;
+        let spec = JobSpec::from_settings(kind, name, settings.into())?;
+        create_when_ready(&client, &spec)?;
     }
     Ok(())
 }
 
+/// Creates a job, and retries until [`JOB_TIMEOUT`] has passed. A job that already exists (HTTP
+/// 409) counts as created.
 fn create_when_ready(client: &AnalyticsClient, spec: &JobSpec) -> anyhow::Result<()> {
     let deadline = Instant::now() + JOB_TIMEOUT;
     loop {

@@ -1,10 +1,15 @@
-//! `dlq replay`: sends the records of a dead-letter topic again, each once.
+//! `dlq replay`: sends the records of a dead-letter topic again, each record once.
 //!
-//! Progress is kept in a consumer group for each job and origin, so that runs with different filters neither repeat nor
-//! skip each other's records. It is committed in the transaction that sends the records.
+//! The headers of a dead letter name its *source*: the job that rejected the record, and the
+//! *origin* topic that the record came from. The replay reads the dead-letter topic in chunks, and
+//! sends the selected records of each chunk in one transaction.
 //!
-//! Anyone who may write to the dead-letter topic can forge its headers. They therefore only select records, and the
-//! destination always follows from the arguments.
+//! Each source has a consumer group that stores its progress, so that runs with different filters
+//! neither repeat nor skip each other's records. The progress is committed in the transaction that
+//! sends the records.
+//!
+//! Anyone who may write to the dead-letter topic can forge the headers. Headers therefore only
+//! select records, and the destination always follows from the arguments.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,8 +40,13 @@ const SOURCES_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 16 << 10;
 /// The prefix of the headers of a share group's dead letters (KIP-1191).
 const SHARE_PREFIX: &str = "__dlq.errors.";
-/// The first transaction in a cluster waits until the coordinator's topic is created.
+/// The minimum request timeout. The first transaction in a cluster waits until the coordinator's
+/// topic is created.
 const TIMEOUT_MIN: Duration = Duration::from_secs(30);
+/// The longest topic name that Kafka allows.
+const TOPIC_NAME_BYTES_MAX: usize = 249;
+/// The longest job or group name that is accepted from a header.
+const JOB_NAME_BYTES_MAX: usize = 1024;
 
 /// The `dlq` subcommands.
 #[derive(Debug, Subcommand)]
@@ -51,7 +61,8 @@ pub(crate) struct Replay {
     /// Dead-letter topic
     #[arg(add = completions::topics())]
     topic: String,
-    /// Replay the records that came from this topic [default: all with --to, or else ORIGIN for the topic ORIGIN-dlq]
+    /// Replay only the records that came from this topic [default: all records if --to is given;
+    /// otherwise, TOPIC for a dead-letter topic named TOPIC-dlq]
     #[arg(long, value_name = "TOPIC", add = completions::topics())]
     origin: Option<String>,
     /// Existing topic to send the records to [default: the origin, whose consumers then get them again]
@@ -71,7 +82,7 @@ pub(crate) struct Replay {
 
 const COLUMNS: [Column; 3] = [
     Column("job", "job or share group that rejected the records"),
-    Column("origin", "topic that they came from"),
+    Column("origin", "topic that the records came from"),
     Column(
         "records",
         "number of records that had not been replayed yet",
@@ -86,23 +97,30 @@ struct Source {
 }
 
 impl Source {
+    /// Reads the source from a record's headers. Returns `None` if a header is missing or invalid.
     fn of(record: &Record) -> Option<Self> {
-        let is_name = |text: &&str| {
-            (1..250).contains(&text.len())
-                && text
-                    .chars()
-                    .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
-        };
-        let name = |key| header(record, key).filter(is_name).map(str::to_owned);
+        let job = header(record, dead_letter::JOB)?;
+        let origin = header(record, dead_letter::TOPIC)?;
+
+        let is_valid_job =
+            (1..=JOB_NAME_BYTES_MAX).contains(&job.len()) && !job.contains(char::is_control);
+        let is_valid_origin = (1..=TOPIC_NAME_BYTES_MAX).contains(&origin.len())
+            && origin
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+        if !is_valid_job || !is_valid_origin {
+            return None;
+        }
+
         Some(Self {
-            job: header(record, dead_letter::JOB)
-                .filter(|it| (1..=1024).contains(&it.len()) && !it.contains(char::is_control))?
-                .to_owned(),
-            origin: name(dead_letter::TOPIC)?,
+            job: job.to_owned(),
+            origin: origin.to_owned(),
         })
     }
 }
 
+/// Returns the last value of the dead-letter header `key`, or of the equivalent header that a share
+/// group writes.
 fn header<'a>(record: &'a Record, key: &str) -> Option<&'a str> {
     let of_share_group = key
         .replace(dead_letter::PREFIX, SHARE_PREFIX)
@@ -117,12 +135,20 @@ fn header<'a>(record: &'a Record, key: &str) -> Option<&'a str> {
 /// The records of one run.
 #[derive(Default)]
 struct Selection {
-    /// The progress of earlier runs, and the number of records after it.
-    sources: BTreeMap<Source, (Committed, u64)>,
+    sources: BTreeMap<Source, SourceProgress>,
     /// Records without valid headers, or from an origin that is not selected.
     ignored: u64,
-    /// Selected records that have only their origin and error.
+    /// Selected records that cannot be replayed because their key and value were not stored.
     omitted: u64,
+}
+
+/// How far the records of one source have been replayed.
+#[derive(Default)]
+struct SourceProgress {
+    /// The offsets in the dead-letter topic that earlier runs committed.
+    replayed: Committed,
+    /// The number of records that this run found after those offsets.
+    count: u64,
 }
 
 impl Replay {
@@ -133,6 +159,7 @@ impl Replay {
         if self.destination() == Some(&self.topic) {
             return Err(Usage(format!("cannot replay {} to itself", self.topic)).into());
         }
+
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
@@ -141,8 +168,13 @@ impl Replay {
             ignored,
             omitted,
         } = runtime.block_on(Box::pin(self.replay()))?;
-        let rows = sources.iter().map(|(source, (_, count))| {
-            vec![json!(source.job), json!(source.origin), json!(count)]
+
+        let rows = sources.iter().map(|(source, progress)| {
+            vec![
+                json!(source.job),
+                json!(source.origin),
+                json!(progress.count),
+            ]
         });
         self.output.print(&COLUMNS, rows.collect())?;
         if ignored > 0 {
@@ -157,8 +189,9 @@ impl Replay {
                 counted(omitted, "record")
             );
         }
+
         let records = counted(
-            sources.values().map(|(_, count)| count).sum::<u64>(),
+            sources.values().map(|progress| progress.count).sum::<u64>(),
             "record",
         );
         let advice = "nothing was sent: confirm the original topic with --origin TOPIC, or name another with --to TOPIC";
@@ -170,6 +203,8 @@ impl Replay {
         Ok(())
     }
 
+    /// Returns the origin to select: `--origin`, or the topic that the dead-letter topic's name
+    /// implies (`orders` for `orders-dlq`). With `--to`, no origin is implied.
     fn origin(&self) -> Option<&str> {
         let stem = self
             .topic
@@ -184,6 +219,7 @@ impl Replay {
         self.to.as_deref().or(self.origin())
     }
 
+    /// Returns the consumer group that stores the progress of `source`.
     fn group(&self, source: &Source) -> String {
         format!(
             "{ID_PREFIX}:{}:{}:{}",
@@ -191,6 +227,8 @@ impl Replay {
         )
     }
 
+    /// Reads the whole dead-letter topic and sends the selected records. In a dry run, or without a
+    /// destination, the records are only counted.
     async fn replay(&self) -> anyhow::Result<Selection> {
         let mut config = Config {
             reads_uncommitted: false,
@@ -198,6 +236,8 @@ impl Replay {
         };
         let mut client = Client::connect(Tokio, config.clone()).await?;
         let topic = TopicSnapshot::load(&mut client, &self.topic).await?;
+
+        // Check the destination, and create the producer unless this is a dry run.
         let mut sender = None;
         if let Some(name) = self.destination() {
             let destination = client
@@ -205,7 +245,8 @@ impl Replay {
                 .await
                 .context("cannot use the destination (see --origin and --to)")?;
             if !self.dry_run {
-                // This fences an earlier run and completes its transaction, so the progress is read only afterwards.
+                // Initializing the producer fences an earlier run and completes that run's
+                // transaction, so the progress must be read only afterwards.
                 config.timeout = config.timeout.max(TIMEOUT_MIN);
                 let mut transactions =
                     TransactionConfig::new(format!("{ID_PREFIX}:{}", self.topic));
@@ -219,18 +260,22 @@ impl Replay {
                 sender = Some((producer.await?, destination));
             }
         }
+
+        // Read the topic up to its current end, and send each chunk in its own transaction.
         let mut reader = TopicReader::new(client, &topic);
         for (partition, offsets) in topic.partitions {
             reader.assign(partition, offsets);
         }
         let mut selection = Selection::default();
+
         let progress = Progress::count("reading", "records", None);
         while let Some(mut chunk) = reader.next().await? {
             progress.advance(chunk.records.len() as u64);
             let sources = self
                 .select(reader.client(), &mut chunk, &mut selection)
                 .await?;
-            if let Some((producer, destination)) = sender.as_mut().filter(|_| !sources.is_empty())
+            if !sources.is_empty()
+                && let Some((producer, destination)) = &mut sender
                 && let Err(error) = self.send(producer, destination, chunk, &sources).await
             {
                 // If this fails too, the next run or the timeout ends the transaction.
@@ -251,6 +296,7 @@ impl Replay {
         let partition = (Arc::from(&*self.topic), chunk.partition);
         let mut sources = BTreeSet::new();
         for record in std::mem::take(&mut chunk.records) {
+            // Apply `--job` and the origin. Records of other jobs are not reported as ignored.
             let source = match Source::of(&record) {
                 Some(source) if self.job.as_ref().is_some_and(|job| *job != source.job) => continue,
                 Some(source) if self.origin().is_none_or(|origin| origin == source.origin) => {
@@ -261,27 +307,30 @@ impl Replay {
                     continue;
                 }
             };
-            // Its null value would be a tombstone.
+
+            // Skip a record whose content was omitted. Its null value would be a tombstone.
             if header(&record, dead_letter::OMITTED).is_some() {
                 selection.omitted += 1;
                 continue;
             }
+
+            // Load the progress of earlier runs when a source is first seen.
             let is_new = !selection.sources.contains_key(&source);
             let known = selection.sources.len();
-            let (replayed, count) = selection.sources.entry(source.clone()).or_default();
+            let progress = selection.sources.entry(source.clone()).or_default();
             if is_new {
                 ensure!(
                     known < SOURCES_MAX,
                     "the records name more than {SOURCES_MAX} jobs and origins: select one with --job and --origin"
                 );
-                *replayed = client.committed(&self.group(&source)).await?;
+                progress.replayed = client.committed(&self.group(&source)).await?;
             }
-            if replayed
-                .get(&partition)
-                .is_none_or(|next| record.offset >= *next)
-            {
-                *count += 1;
+
+            let next_offset = progress.replayed.get(&partition);
+            if next_offset.is_none_or(|next| record.offset >= *next) {
+                progress.count += 1;
                 chunk.records.push(record);
+
                 sources.insert(source);
             }
         }
@@ -298,20 +347,26 @@ impl Replay {
     ) -> anyhow::Result<()> {
         producer.begin()?;
         for mut record in chunk.records {
+            // A record that returns to its origin keeps its partition, if that partition exists.
             let original =
                 header(&record, dead_letter::PARTITION).and_then(|text| text.parse().ok());
             let partition = original
                 .filter(|index| self.to.is_none() && destination.partition(*index).is_some());
+
+            // Remove the dead-letter headers.
             record.headers.retain(|header| {
                 ![dead_letter::PREFIX, SHARE_PREFIX]
                     .iter()
-                    .any(|it| header.key.starts_with(it.as_bytes()))
+                    .any(|prefix| header.key.starts_with(prefix.as_bytes()))
             });
-            // With its original time, retention could delete the record at once.
+            // Use the current time. With the original timestamp, retention could delete the record
+            // at once.
             record.timestamp = jiff::Timestamp::now().as_millisecond();
             // The commit reports failed deliveries.
             let _delivery = producer.send(&destination.name, partition, record).await?;
         }
+
+        // Commit the end of the chunk as the progress of every source that had records in it.
         let offsets = Committed::from([(
             (Arc::from(&*self.topic), chunk.partition),
             chunk.next_offset,

@@ -12,6 +12,7 @@ pub(crate) fn unescape(text: &str) -> Result<Vec<u8>, Usage> {
             bytes.extend(c.encode_utf8(&mut utf8).as_bytes());
             continue;
         }
+
         bytes.push(match rest.next() {
             Some('n') => b'\n',
             Some('t') => b'\t',
@@ -29,7 +30,9 @@ pub(crate) fn unescape(text: &str) -> Result<Vec<u8>, Usage> {
             }
             other => {
                 let shown = other.map_or(String::new(), String::from);
-                return Err(Usage(format!("unknown escape `\\{shown}`")));
+                return Err(Usage(format!(
+                    r"unknown escape `\{shown}`: write `\\` for a backslash"
+                )));
             }
         });
     }

@@ -1,7 +1,11 @@
-//! `topics export` and `topics import`. An export file has a header line that describes the topic, then one JSON record
-//! per line, in order within each partition.
+//! `topics export` and `topics import`.
 //!
-//! An import restores the same records to the same partitions, byte for byte. Offsets are not preserved.
+//! An export file has a header line that describes the topic, then one JSON record per line, in
+//! order within each partition, and then a trailer line with the record count. The trailer lets an
+//! import detect a truncated file.
+//!
+//! An import restores the same records to the same partitions, byte for byte. Offsets are not
+//! preserved.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, BufWriter, IsTerminal, Read, Write};
@@ -81,33 +85,47 @@ pub(crate) fn write_output(
     path: Option<&Path>,
     fill: impl FnOnce(&mut dyn Write, bool) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    // Only regular files are replaced by renaming; devices and pipes are written directly.
-    let is_file = |path: &&Path| path.metadata().map_or(true, |metadata| metadata.is_file());
-    let path = path.filter(|path| path.as_os_str() != "-");
-    let Some(path) = path.filter(is_file) else {
-        let (out, is_terminal): (Box<dyn Write>, _) = match path {
-            Some(path) => {
-                let device = OpenOptions::new().write(true).open(path)?;
-                let is_terminal = device.is_terminal();
-                (Box::new(device), is_terminal)
-            }
-            None => (
-                Box::new(std::io::stdout().lock()),
-                std::io::stdout().is_terminal(),
-            ),
-        };
-        let mut out = TerminalSafe::new(BufWriter::new(out), is_terminal);
-        fill(&mut out, is_terminal)?;
-        return Ok(out.flush()?);
-    };
+    match path.filter(|path| path.as_os_str() != "-") {
+        None => {
+            let stdout = std::io::stdout();
+            write_stream(stdout.lock(), stdout.is_terminal(), fill)
+        }
+        // Only regular files can be replaced by renaming, so devices and pipes are written directly.
+        Some(path) if path.metadata().is_ok_and(|metadata| !metadata.is_file()) => {
+            let device = OpenOptions::new().write(true).open(path)?;
+            let is_terminal = device.is_terminal();
+            write_stream(device, is_terminal, fill)
+        }
+        Some(path) => write_atomically(path, fill),
+    }
+}
+
+/// Calls `fill` to write to a stream, and escapes control characters if the stream is a terminal.
+fn write_stream(
+    stream: impl Write,
+    is_terminal: bool,
+    fill: impl FnOnce(&mut dyn Write, bool) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let mut out = TerminalSafe::new(BufWriter::new(stream), is_terminal);
+    fill(&mut out, is_terminal)?;
+    Ok(out.flush()?)
+}
+
+/// Calls `fill` to write `PATH.partial`, and renames that file to `path` once it is complete.
+fn write_atomically(
+    path: &Path,
+    fill: impl FnOnce(&mut dyn Write, bool) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let mut partial = path.as_os_str().to_owned();
     partial.push(".partial");
     let partial = PathBuf::from(partial);
     let named = || path.display().to_string();
+
     // Register signals before creating the file, so that they are queued until the cleanup thread is running.
     let signals = Signals::new([SIGINT, SIGTERM])?;
     let mut out = BufWriter::new(File::create(&partial).with_context(named)?);
     remove_on_signal(signals, partial.clone())?;
+
     let done = fill(&mut out, false).and_then(|()| {
         out.into_inner()?.sync_all()?;
         std::fs::rename(&partial, path).with_context(named)
@@ -136,6 +154,8 @@ impl Export {
 
     fn export(&self, target: &Target) -> anyhow::Result<()> {
         let mut client = target.connect()?;
+
+        // The header line has what an import needs to create the topic.
         let topic = block_on(client.topic(&self.topic))?;
         let configs = block_on(client.configs(&self.topic))?.into_iter();
         let configs = configs.filter(|config| config.is_override);
@@ -145,6 +165,8 @@ impl Export {
         let partitions = topic.partitions.len();
         let definition = json!({"topic": self.topic, "partitions": partitions, "configs": configs});
         let definition = json!({ "export": definition });
+
+        // Export everything up to the current end of each partition.
         let mut reader = RangeReader::begin(client, &self.topic, &[], false)?;
         reader.limit_to(Range {
             from: OffsetSpec::Start,
@@ -153,17 +175,19 @@ impl Export {
         let offsets = reader.offsets_left();
         let mut exported = 0_u64;
         write_output(self.output.as_deref(), |mut out, is_terminal| {
-            let progress = match is_terminal {
+            let progress = if is_terminal {
                 // Redrawing the bar would overwrite the records.
-                true => Progress::hidden(),
-                false => Progress::count("exporting", "offsets", Some(offsets)),
+                Progress::hidden()
+            } else {
+                Progress::count("exporting", "offsets", Some(offsets))
             };
+
             writeln!(out, "{definition}")?;
             while !reader.is_done() {
                 for fetched in reader.poll()? {
-                    let below = reader.stop_offset(fetched.partition);
+                    let stop_offset = reader.stop_offset(fetched.partition);
                     let records = fetched.records.iter();
-                    for record in records.take_while(|record| record.offset < below) {
+                    for record in records.take_while(|record| record.offset < stop_offset) {
                         json::write_record(&mut out, &fetched.topic, fetched.partition, record)?;
                         exported += 1;
                     }
@@ -173,6 +197,7 @@ impl Export {
             writeln!(out, "{}", json!({ "exported": exported }))?;
             Ok(())
         })?;
+
         reader.report_open_transactions();
         let is_to_file = self
             .output
@@ -201,17 +226,18 @@ impl Import {
     fn definition(&self, line: &str) -> anyhow::Result<(NewTopic, bool)> {
         let first: Value = serde_json::from_str(line).unwrap_or_default();
         let is_export = first["export"].is_object();
-        let of = if is_export { &first["export"] } else { &first };
-        let name = of["topic"].as_str().with_context(|| {
+        let description = if is_export { &first["export"] } else { &first };
+        let name = description["topic"].as_str().with_context(|| {
             let file = self.file.display();
             format!("{file} is not a topic export: its first line has no topic name")
         })?;
-        let configs = of["configs"].as_object().into_iter().flatten();
+
+        let configs = description["configs"].as_object().into_iter().flatten();
         let configs =
             configs.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())));
         let topic = NewTopic {
             name: self.topic.clone().unwrap_or_else(|| name.to_owned()),
-            partitions: of["partitions"]
+            partitions: description["partitions"]
                 .as_i64()
                 .and_then(|count| i32::try_from(count).ok()),
             replicas: None,
@@ -228,6 +254,7 @@ impl Import {
             Err(error) if error.code() == Some(TOPIC_UNKNOWN) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
+
         let needed = topic
             .partitions
             .and_then(|count| usize::try_from(count).ok());
@@ -247,6 +274,8 @@ impl Import {
         let mut lines = self.open()?.lines();
         let first = lines.next().transpose()?.unwrap_or_default();
         let (topic, is_export) = self.definition(&first)?;
+
+        // Show the destination topic, and stop there unless `--execute` is given.
         let mut partitions = None;
         let row = |client: &mut BlockingClient| {
             partitions = Self::partitions(client, &topic)?;
@@ -265,6 +294,7 @@ impl Import {
         if !self.execute.is_confirmed() {
             return Ok(());
         }
+
         if partitions.is_none() {
             block_on(client.create_topic(&topic, false))?;
         }
@@ -274,9 +304,12 @@ impl Import {
         let lines = lines.inspect(|line| {
             progress.advance(line.as_ref().map_or(0, |line| line.len() as u64 + 1))
         });
+
+        // The first line is a record too, unless it is an export header. Lines are numbered from 1.
+        let first_record = if is_export { None } else { Some(Ok(first)) };
+        let first_number = if is_export { 2 } else { 1 };
+        let numbered = (first_number..).zip(first_record.into_iter().chain(lines));
         let mut records = 0;
-        let record = (!is_export).then_some(Ok(first));
-        let numbered = (if is_export { 2.. } else { 1.. }).zip(record.into_iter().chain(lines));
         let sent = send(
             &mut producer,
             &topic.name,
@@ -284,9 +317,11 @@ impl Import {
             is_export,
             &mut records,
         );
+
         // Flush after an error too, so that the reported count tells the user where to resume.
         block_on(producer.flush())?;
         drop(progress);
+
         sent.with_context(|| {
             format!(
                 "import failed after importing {}",
@@ -314,15 +349,16 @@ fn send(
     for (number, line) in lines {
         let line = line?;
         if is_export && line.starts_with("{\"exported\":") {
-            let last: Value = serde_json::from_str(&line)?;
-            let whole = last["exported"] == *records;
+            let trailer: Value = serde_json::from_str(&line)?;
+            let is_complete = trailer["exported"] == *records;
             anyhow::ensure!(
-                whole,
+                is_complete,
                 "record count mismatch: the file's trailer says {}",
-                counted(&last["exported"], "record")
+                counted(&trailer["exported"], "record")
             );
             return Ok(());
         }
+
         let (partition, record) =
             json::to_record(&line).with_context(|| format!("line {number}"))?;
         block_on(producer.send(&topic, partition, &record))?;

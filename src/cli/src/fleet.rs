@@ -1,4 +1,8 @@
 //! `fleet`: enrolls, lists, configures and revokes edge sites.
+//!
+//! The commands connect to the central cluster, never to a site. They assign a YAML file to a site,
+//! and show the status that the site last reported. The requests are implemented in
+//! `tailwater_fleet`.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -29,15 +33,15 @@ pub(crate) enum Fleet {
     /// List the sites with their state, lag and problems
     #[command(alias = "ls")]
     List {
-        /// Only the sites with all of these labels
+        /// List only the sites that have all of these labels
         #[arg(short = 'l', long, value_name = "KEY=VALUE,...", value_parser = parse_labels)]
         selector: Option<Labels>,
         #[command(flatten)]
         cluster_args: ClusterArgs,
     },
-    /// Assign a file or labels to sites
+    /// Assign a configuration file or labels to sites
     Configure(Configure),
-    /// Print the file that is assigned to a site
+    /// Print the configuration file that is assigned to a site
     Export {
         /// Site name
         name: SiteName,
@@ -57,7 +61,8 @@ pub(crate) enum Fleet {
 
 #[derive(Debug, Args)]
 struct UpdateArgs {
-    /// YAML file with the section `edge` and those of `tailwater apply`, or - for standard input
+    /// YAML file with an `edge` section and any sections of `tailwater apply`, or - for standard
+    /// input
     #[arg(short, long = "file", value_name = "FILE")]
     filename: Option<PathBuf>,
     /// Labels, which replace the site's current ones
@@ -69,7 +74,8 @@ struct UpdateArgs {
 pub(crate) struct Enroll {
     /// Site name: lowercase letters, digits and hyphens
     name: SiteName,
-    /// New file for the site's --edge-upstream [default: NAME.properties]
+    /// File to create with the site's credentials, for use with --edge-upstream [default:
+    /// NAME.properties]
     #[arg(long, value_name = "FILE")]
     credentials: Option<PathBuf>,
     /// Addresses at which the site reaches this cluster [default: those that the brokers advertise to you]
@@ -89,7 +95,7 @@ pub(crate) struct Configure {
     /// Site names
     #[arg(required_unless_present = "selector", conflicts_with = "selector")]
     names: Vec<SiteName>,
-    /// All sites with these labels
+    /// Configure all sites that have these labels
     #[arg(short = 'l', long, value_name = "KEY=VALUE,...", value_parser = parse_labels)]
     selector: Option<Labels>,
     /// Fail unless the site still has this revision
@@ -124,13 +130,13 @@ const COLUMNS: [Column; 12] = [
     ),
     Column(
         "resets",
-        "times that a log was found replaced or rolled back",
+        "number of times that a log was found to be replaced or rolled back",
     ),
     Column("labels", "labels for --selector"),
     Column("user", "the site's user in this cluster"),
     Column("messages", "current problems and recent incidents"),
 ];
-/// The columns that fit into a table.
+/// The number of leading columns that the table format shows. The other formats show all columns.
 const TABLE_COLUMNS: usize = 10;
 
 const EXPORT_COLUMNS: [Column; 3] = [
@@ -147,13 +153,13 @@ fn row(site: &Site) -> Vec<Value> {
     vec![
         json!(site.name),
         json!(site.state),
-        json!(seen.map(|it| it.to_string())),
-        json!(status.map(|it| &it.version)),
+        json!(seen.map(|time| time.to_string())),
+        json!(status.map(|status| &status.version)),
         json!(site.revision),
-        json!(status.and_then(|it| it.revision)),
-        json!(status.and_then(|it| it.lag)),
-        json!(site.incidents().map(|it| it.lost)),
-        json!(site.incidents().map(|it| it.resets)),
+        json!(status.and_then(|status| status.revision)),
+        json!(status.and_then(|status| status.lag)),
+        json!(site.incidents().map(|incidents| incidents.lost)),
+        json!(site.incidents().map(|incidents| incidents.resets)),
         json!(format_labels(&site.labels)),
         json!(site.user),
         json!(site.messages()),
@@ -169,6 +175,7 @@ fn command_error(error: FleetError) -> anyhow::Error {
     }
 }
 
+/// Runs a fleet request to completion.
 fn call<T>(request: impl Future<Output = Result<T, FleetError>>) -> anyhow::Result<T> {
     block_on(request).map_err(command_error)
 }
@@ -225,6 +232,7 @@ fn list(selector: &Labels, cluster_args: &ClusterArgs) -> anyhow::Result<()> {
     } else {
         COLUMNS.len()
     };
+
     let mut sites = Vec::new();
     cluster_args.show(&COLUMNS[..width], |client| {
         sites = call(list_sites(client, selector))?;
@@ -233,9 +241,13 @@ fn list(selector: &Labels, cluster_args: &ClusterArgs) -> anyhow::Result<()> {
             .map(|site| row(site)[..width].to_vec())
             .collect())
     })?;
-    for site in sites.iter().filter(|_| is_table) {
-        for message in site.messages() {
-            notice!("{}: {}", site.name, one_line(message));
+
+    // The table has no column for messages, so print them below it.
+    if is_table {
+        for site in &sites {
+            for message in site.messages() {
+                notice!("{}: {}", site.name, one_line(message));
+            }
         }
     }
     Ok(())
@@ -252,6 +264,7 @@ impl UpdateArgs {
     }
 }
 
+/// Reads and validates a site's configuration file. The path `-` means standard input.
 fn read_file(path: &Path) -> anyhow::Result<SiteFile> {
     let text = if path.as_os_str() == "-" {
         std::io::read_to_string(std::io::stdin())
@@ -259,6 +272,7 @@ fn read_file(path: &Path) -> anyhow::Result<SiteFile> {
         fs::read_to_string(path)
     };
     let text = text.map_err(|error| Usage(format!("cannot read {}: {error}", path.display())))?;
+
     let file = SiteFile::parse(&text).map_err(command_error)?;
     if !file.sections.is_empty() {
         crate::apply::validate(
@@ -276,6 +290,8 @@ fn certificates(trust: Keystore) -> Option<String> {
         Keystore::File(path, _) => fs::read_to_string(path).ok()?,
         Keystore::Text(text) => text.0,
     };
+
+    // Split the text after each end marker, and cut each part down to its certificate.
     let parts = text.split_inclusive(END).filter(|part| part.ends_with(END));
     let blocks: Vec<_> = parts
         .filter_map(|part| part.get(part.rfind("-----BEGIN CERTIFICATE-----")?..))
@@ -288,6 +304,8 @@ impl Enroll {
         let name = &self.name;
         let update = self.update.load()?;
         let enrollment = Enrollment::new(name.clone(), &self.read).map_err(command_error)?;
+
+        // Build the client properties with which the site will connect to this cluster.
         let mut client = target.connect()?;
         let uses_tls = target.config()?.tls.is_some();
         let cluster = block_on(client.describe(Some(&[])))?;
@@ -315,14 +333,16 @@ impl Enroll {
                     path.display()
                 )
             })?;
+
         call(FleetAdmin::new(client).enroll(&enrollment, &update))
             .inspect_err(|_| _ = fs::remove_file(&path))?;
+
         let path = path.display();
         notice!(
-            "enrolled site {name}; copy {path} there and run: tailwater serve --services edge --edge-upstream {path}"
+            "enrolled site {name}; copy {path} to the site and run: tailwater serve --services edge --edge-upstream {path}"
         );
         if !uses_tls {
-            notice!("warning: like this command, the site will connect without TLS");
+            notice!("warning: the site will connect without TLS, because this command did");
         } else if ca == Some(None) {
             notice!("warning: your truststore is not PEM, so add ssl.ca.location to {path}");
         }
@@ -340,6 +360,8 @@ impl Configure {
             if update.file.is_none() && update.labels.is_none() {
                 return Err(Usage("nothing to change: pass --file or --labels".to_owned()).into());
             }
+
+            // Check that every named site exists before changing any site.
             let mut client = target.connect()?;
             for name in &self.names {
                 call(read_config(&mut client, name))?;
@@ -348,6 +370,7 @@ impl Configure {
                 Some(selector) => call(select_sites(&mut client, selector))?,
                 None => self.names.clone(),
             };
+
             let mut admin = FleetAdmin::new(client);
             for name in names {
                 if !self.dry_run {

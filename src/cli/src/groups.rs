@@ -1,4 +1,8 @@
 //! `groups`: lists, describes, resets and deletes consumer groups, and shows their lag.
+//!
+//! [`Groups::run`] dispatches to one type per subcommand. `reset` and `delete` first print what
+//! they would change, and apply the change only with `--execute`. Share groups have their own
+//! columns, which are in the module `share_groups`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +36,7 @@ pub(crate) enum Groups {
     },
     /// Show the state, offsets, lag and members of groups
     Describe(Describe),
-    /// Show the lag per partition of one group or all, in offsets and seconds
+    /// Show each partition's lag in offsets and seconds, for one group or for all groups
     Lag(ShowLag),
     /// Reset the committed offsets of an inactive consumer group
     #[command(aliases = ["seek", "reset-offsets"])]
@@ -195,21 +199,27 @@ const DELETED: [Column; 3] = [
     Column("partitions", "number of partitions with committed offsets"),
 ];
 
-/// A partition, its committed offset (-1 if none) and its new offset.
-type OffsetChange = ((Arc<str>, i32), i64, i64);
+/// The planned reset of one partition.
+struct OffsetChange {
+    partition: Position,
+    /// The committed offset, or -1 if the group has not committed one.
+    current_offset: i64,
+    new_offset: i64,
+}
 
-/// Looks up the offset at `when` for each partition. Returns the end offset if no record is that recent.
+/// Looks up the offset at `when` for each of the partitions. Returns a partition's end offset if no
+/// record is that recent.
 fn offsets(
     client: &mut BlockingClient,
-    of: &Committed,
+    partitions: &Committed,
     when: OffsetQuery,
 ) -> anyhow::Result<Committed> {
-    let wanted: Vec<_> = of
+    let wanted: Vec<_> = partitions
         .keys()
         .map(|(topic, index)| (Arc::clone(topic), *index, when))
         .collect();
     let found = block_on(client.offsets_or_end(&wanted))?;
-    Ok(of.keys().cloned().zip(found).collect())
+    Ok(partitions.keys().cloned().zip(found).collect())
 }
 
 /// Returns the age in seconds of the oldest unconsumed record, for each partition that has one.
@@ -232,7 +242,8 @@ pub(crate) fn lagging(lag: &BTreeMap<Position, Lag>) -> Committed {
         .collect()
 }
 
-/// Returns the timestamp in milliseconds of the first record from each offset on. Fetches a batch for each.
+/// Returns the timestamp in milliseconds of the first record at or after each offset. This fetches
+/// one batch per partition.
 pub(crate) fn timestamps_at(
     client: BlockingClient,
     offsets: &Committed,
@@ -303,10 +314,11 @@ fn member_rows(group: &Group) -> Vec<Row> {
     rows.collect()
 }
 
-/// Returns one row for each partition that is assigned or has a committed offset. A group without any gets one row
-/// with only its state.
+/// Returns one row for each partition that is assigned or has a committed offset. A group without
+/// such partitions gets one row that has only its state.
 fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<Vec<Row>> {
     let committed = block_on(client.committed(&group.group))?;
+
     let mut share_lag = BTreeMap::new();
     if group.is_share_group() {
         notice!(
@@ -315,17 +327,26 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
         );
         share_lag = block_on(client.lag(&group.group))?;
     }
+
+    // Find the member that each partition is assigned to, and include assigned partitions that have
+    // no committed offset yet.
     let mut owners = BTreeMap::new();
     for member in &group.members {
         owners.extend(member.assigned.iter().map(|partition| (partition, member)));
     }
     let mut partitions = committed.clone();
     partitions.extend(owners.keys().map(|partition| ((*partition).clone(), -1)));
+
     let mut rows = Vec::new();
     for (partition, end) in offsets(client, &partitions, OffsetQuery::HighWatermark)? {
         let committed = committed.get(&partition).copied();
         let owner = owners.get(&partition);
-        let finished = share_lag.get(&partition).map_or(0, |it| it.finished);
+        let finished = share_lag.get(&partition).map_or(0, |lag| lag.finished);
+        let lag = committed.map(|committed| Lag {
+            committed,
+            finished,
+            end,
+        });
         rows.push(vec![
             json!(group.group),
             json!(group.state),
@@ -333,18 +354,12 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
             json!(partition.1),
             json!(committed),
             json!(end),
-            json!(committed.map(|committed| {
-                Lag {
-                    committed,
-                    finished,
-                    end,
-                }
-                .offsets()
-            })),
+            json!(lag.map(|lag| lag.offsets())),
             json!(owner.map(|member| &member.client_id)),
             json!(owner.map(|member| member.host.trim_start_matches('/'))),
         ]);
     }
+
     if rows.is_empty() {
         let mut row = vec![json!(group.group), json!(group.state)];
         row.resize(DESCRIBED.len(), json!(null));
@@ -354,19 +369,22 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
 }
 
 impl Describe {
-    /// Returns the groups whose offsets are to be shown, if all of them are share groups.
+    /// Returns the named groups if their offsets are to be shown and all of them are share groups.
     fn share_groups(&self) -> anyhow::Result<Option<Vec<Group>>> {
         if self.state || self.members || self.all_groups || self.cluster_args.output.is_help() {
             return Ok(None);
         }
+
         let mut client = self.cluster_args.target.connect()?;
-        Ok(self
-            .groups
-            .iter()
-            .map(|name| {
-                block_on(client.describe_group(name)).map(|it| it.is_share_group().then_some(it))
-            })
-            .collect::<Result<_, _>>()?)
+        let mut groups = Vec::new();
+        for name in &self.groups {
+            let group = block_on(client.describe_group(name))?;
+            if !group.is_share_group() {
+                return Ok(None);
+            }
+            groups.push(group);
+        }
+        Ok(Some(groups))
     }
 
     fn rows(&self, client: &mut BlockingClient, name: &str) -> anyhow::Result<Vec<Row>> {
@@ -379,9 +397,11 @@ impl Describe {
                 json!(group.members.len()),
             ]]);
         }
+
         if self.offsets || !self.members {
             return partition_rows(client, &group);
         }
+
         if group.members.is_empty() {
             notice!("group {name} has no members; its state is {}", group.state);
         }
@@ -391,13 +411,14 @@ impl Describe {
     fn run(&self) -> anyhow::Result<()> {
         if let Some(groups) = self.share_groups()? {
             return self.cluster_args.show(&share_groups::COLUMNS, |client| {
-                Ok(groups
-                    .iter()
-                    .map(|it| share_groups::rows(client, it))
-                    .collect::<Result<Vec<_>, _>>()?
-                    .concat())
+                let mut rows = Vec::new();
+                for group in &groups {
+                    rows.extend(share_groups::rows(client, group)?);
+                }
+                Ok(rows)
             });
         }
+
         let columns: &[Column] = if self.state {
             &STATE
         } else if self.members {
@@ -405,6 +426,7 @@ impl Describe {
         } else {
             &DESCRIBED
         };
+
         self.cluster_args.show(columns, |client| {
             if self.all_groups {
                 return rows_of_all_groups(client, |client, name| self.rows(client, name));
@@ -419,18 +441,22 @@ impl Describe {
 }
 
 impl ShowLag {
-    /// Returns a group's rows. They start with its name if all groups are shown.
+    /// Returns a group's rows. Each row starts with the group's name if all groups are shown.
     fn rows(&self, client: &mut BlockingClient, name: &str) -> anyhow::Result<Vec<Row>> {
         let lag = block_on(client.lag(name))?;
         if lag.is_empty() {
             // This fails if the group does not exist.
             block_on(client.describe_group(name))?;
         }
+
+        // The age of the oldest unconsumed record takes a fetch, so look it up only if there is a
+        // lag.
         let lag_seconds = if lag.values().any(|lag| lag.offsets() > 0) {
             lag_seconds(self.cluster_args.target.connect()?, &lag)?
         } else {
             BTreeMap::new()
         };
+
         let rows = lag.iter().map(|(topic_partition, lag)| {
             let group = self.group.is_none().then(|| json!(name));
             let cells = [
@@ -469,10 +495,13 @@ impl ResetTarget {
                 )),
             };
         }
+
         if let Some(time) = &self.to_datetime {
             let now = Timestamp::now().to_zoned(TimeZone::UTC);
             return times::parse_time(time, &now).map(OffsetSpec::At);
         }
+
+        // For a reset, `BeforeEnd` and `AfterStart` count from the committed offset.
         Ok(match self.shift_by {
             Some(count @ ..0) => OffsetSpec::BeforeEnd(count.unsigned_abs()),
             Some(count) => OffsetSpec::AfterStart(count.unsigned_abs()),
@@ -490,6 +519,9 @@ impl Reset {
         if self.all_topics || self.topic.is_empty() {
             return Ok(committed);
         }
+
+        // Select every partition of the named topics, including partitions without a committed
+        // offset.
         committed.retain(|(topic, _), _| self.topic.iter().any(|wanted| **wanted == **topic));
         for name in &self.topic {
             let topic = block_on(client.topic(name))?;
@@ -504,45 +536,59 @@ impl Reset {
     /// Returns each selected partition with its current and new offset.
     fn changes(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<OffsetChange>> {
         let to = self.position.parse()?;
-        let now = self.current_offsets(client)?;
-        if now.is_empty() {
+        let current = self.current_offsets(client)?;
+        if current.is_empty() {
             let group = &self.group;
             anyhow::bail!("group {group} has no committed offsets: select a topic with --topic");
         }
-        let first = offsets(client, &now, OffsetQuery::Earliest)?;
-        let end = offsets(client, &now, OffsetQuery::HighWatermark)?;
+
+        let first = offsets(client, &current, OffsetQuery::Earliest)?;
+        let end = offsets(client, &current, OffsetQuery::HighWatermark)?;
         let timed = match to {
-            OffsetSpec::At(ms) => offsets(client, &now, OffsetQuery::At(ms))?,
+            OffsetSpec::At(ms) => offsets(client, &current, OffsetQuery::At(ms))?,
             _ => Committed::new(),
         };
-        let change = |(topic_partition, from): ((Arc<str>, i32), i64)| {
-            let first = first[&topic_partition];
-            let end = end[&topic_partition];
-            let at = if from < 0 { first } else { from };
-            let to = match to {
+
+        let change = |(partition, current_offset): (Position, i64)| {
+            let first = first[&partition];
+            let end = end[&partition];
+
+            // A shift starts at the committed offset, or at the log start if none is committed.
+            let base = if current_offset < 0 {
+                first
+            } else {
+                current_offset
+            };
+            let requested = match to {
                 OffsetSpec::Start => first,
                 OffsetSpec::End => end,
                 OffsetSpec::Offset(offset) => offset,
-                OffsetSpec::BeforeEnd(count) => at.saturating_sub_unsigned(count),
-                OffsetSpec::AfterStart(count) => at.saturating_add_unsigned(count),
-                OffsetSpec::At(_) => timed[&topic_partition],
+                OffsetSpec::BeforeEnd(count) => base.saturating_sub_unsigned(count),
+                OffsetSpec::AfterStart(count) => base.saturating_add_unsigned(count),
+                OffsetSpec::At(_) => timed[&partition],
             };
-            (topic_partition, from, to.clamp(first, end))
+            OffsetChange {
+                partition,
+                current_offset,
+                new_offset: requested.clamp(first, end),
+            }
         };
-        Ok(now.into_iter().map(change).collect())
+        Ok(current.into_iter().map(change).collect())
     }
 
     fn run(&self) -> anyhow::Result<()> {
+        // Print the plan and any warnings, then commit the plan if `--execute` is given.
         let mut changes = Vec::new();
         let rows = |client: &mut BlockingClient| {
             changes = self.changes(client)?;
-            let rows = changes.iter().map(|(topic_partition, from, to)| {
-                let from = Some(*from).filter(|from| *from >= 0);
+            let rows = changes.iter().map(|change| {
+                let (topic, index) = &change.partition;
+                let current_offset = (change.current_offset >= 0).then_some(change.current_offset);
                 vec![
-                    json!(&*topic_partition.0),
-                    json!(topic_partition.1),
-                    json!(from),
-                    json!(to),
+                    json!(&**topic),
+                    json!(index),
+                    json!(current_offset),
+                    json!(change.new_offset),
                 ]
             });
             Ok(rows.collect())
@@ -552,10 +598,11 @@ impl Reset {
         };
         self.warn_if_active(&mut client);
         crate::share_groups::warn_of_pending_dead_letters(&mut client, &self.group);
+
         if self.execute.is_confirmed() {
             let offsets: Committed = changes
                 .into_iter()
-                .map(|(topic_partition, _, to)| (topic_partition, to))
+                .map(|change| (change.partition, change.new_offset))
                 .collect();
             block_on(client.commit(&self.group, &offsets))?;
             let partitions = counted(offsets.len(), "partition");
@@ -564,10 +611,12 @@ impl Reset {
         Ok(())
     }
 
+    /// Warns if the group has members, which prevent a reset.
     fn warn_if_active(&self, client: &mut BlockingClient) {
         let Ok(group) = block_on(client.describe_group(&self.group)) else {
             return;
         };
+
         if !group.members.is_empty() {
             let members = group.members.iter().map(|member| {
                 format!(
@@ -598,6 +647,7 @@ impl Delete {
         let Some(mut client) = self.cluster_args.query(&DELETED, rows)? else {
             return Ok(());
         };
+
         if self.execute.is_confirmed() {
             for name in &self.groups {
                 block_on(client.delete_group(name))?;

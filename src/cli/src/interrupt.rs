@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::flag;
 
-/// The first terminating signal, once it has arrived. A second one terminates the process immediately.
+/// Records the first terminating signal. A second signal terminates the process immediately.
 #[derive(Debug)]
 pub(crate) struct Interrupt {
     /// The signal's number, or 0.
@@ -19,7 +19,8 @@ impl Interrupt {
         Self::catch_signals(&[SIGINT, SIGTERM, SIGHUP, SIGQUIT])
     }
 
-    /// Like [`Interrupt::catch`], for a command that may run under `nohup`.
+    /// Like [`Interrupt::catch`], but catches only SIGINT and SIGTERM, for a command that may run
+    /// under `nohup`.
     pub(crate) fn catch_termination() -> std::io::Result<Self> {
         Self::catch_signals(&[SIGINT, SIGTERM])
     }
@@ -28,7 +29,9 @@ impl Interrupt {
         let signal = Arc::new(AtomicUsize::new(0));
         let is_raised = Arc::new(AtomicBool::new(false));
         for &number in numbers {
-            // A closed terminal may cause two SIGHUPs, from the kernel and from the shell.
+            // The handlers run in this order, so the first one terminates the process only if an
+            // earlier signal has set `is_raised`. SIGHUP never does, because a closed terminal may
+            // cause two SIGHUPs, from the kernel and from the shell.
             if number != SIGHUP {
                 flag::register_conditional_default(number, Arc::clone(&is_raised))?;
             }

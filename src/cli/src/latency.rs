@@ -1,4 +1,8 @@
 //! `latency`: shows request latency broken down by stage.
+//!
+//! The command has three modes. By default, it queries every node's admin API for a percentile and
+//! draws the stages of the slowest node as a waterfall chart. `--slow` lists the slowest recent
+//! requests. `--probe` measures round trips from this client, and needs no admin API.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -80,6 +84,7 @@ pub(crate) fn seconds(text: &str) -> Result<u64, Usage> {
             "invalid duration `{text}`: expected a value such as 30s, 1m or 1h"
         ))
     };
+
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let count: u64 = digits.parse().map_err(|_| invalid())?;
     let unit = match text.get(digits.len()..) {
@@ -91,7 +96,14 @@ pub(crate) fn seconds(text: &str) -> Result<u64, Usage> {
     count.checked_mul(unit).ok_or_else(invalid)
 }
 
-/// Draws one bar of the waterfall chart, starting where the previous bar ends.
+/// Draws the bar of a stage that starts after `before` nanoseconds and takes `nanos`, on a scale of
+/// `all` nanoseconds. The bars of consecutive stages form a waterfall:
+///
+/// ```text
+/// ####
+///     ##########
+///               ##
+/// ```
 fn bar(before: u64, nanos: u64, all: u64) -> String {
     const WIDTH: u64 = 40;
     let scaled = |nanos: u64| (nanos * WIDTH).div_ceil(all.max(1));
@@ -109,6 +121,7 @@ pub(crate) fn waterfall(stages: &Value) -> Vec<Vec<Value>> {
         .filter(|(_, nanos)| *nanos > 0);
     let passed: Vec<_> = passed.collect();
     let all: u64 = passed.iter().map(|(_, nanos)| nanos).sum();
+
     let mut before = 0;
     let mut rows = Vec::new();
     for (name, nanos) in passed {
@@ -130,8 +143,9 @@ pub(crate) fn print_waterfall(output: &Output, stages: &Value) -> anyhow::Result
     output.print(&STAGES, waterfall(stages))
 }
 
-/// Returns the follower with the largest total of `replication` time in a `/v1/slow` response, and that total in
-/// nanoseconds. Counting requests would mislead, because one of the followers is last even when all are fast.
+/// Returns the follower with the largest total of `replication` time in a `/v1/slow` response, and
+/// that total in nanoseconds. Counting requests instead would mislead, because some follower is
+/// last even when all followers are fast.
 fn slowest_follower(response: &Value) -> Option<(i64, u64)> {
     let mut totals_ns: BTreeMap<i64, u64> = BTreeMap::new();
     for slow in response["slowest"].as_array()? {
@@ -154,8 +168,8 @@ fn name_slowest_follower(node: &Node) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints the likely causes of a node's latency, with their remedies, each after `label`. Only the slowest node gets the
-/// findings that every healthy node has.
+/// Prints the likely causes of a node's latency with their remedies, each prefixed with `label`.
+/// Causes that every healthy node has are printed only for the slowest node.
 fn print_diagnosis(node: &Node, query: &str, label: &str, is_slowest: bool) {
     const ORDINARY_CAUSES: [&str; 5] = [
         "none",
@@ -212,13 +226,16 @@ impl Latency {
         }
     }
 
+    /// Prints the summary of every node, the stages of the slowest node, and the diagnoses.
     fn stages(&self) -> anyhow::Result<()> {
+        // The API name is optional, so the first argument may be the percentile: `latency p99.9`.
         let is_percentile = |text: &str| text.trim_start_matches('p').parse::<f64>().is_ok();
         let (api_name, percentile) = match self.api.as_deref() {
             Some(percentile) if is_percentile(percentile) => ("Produce", percentile),
             api => (api.unwrap_or("Produce"), self.percentile.as_str()),
         };
         let percentile = percentile.trim_start_matches('p');
+
         let mut query = format!("api={api_name}&percentile={percentile}");
         if let Some(last) = &self.last {
             query += &format!("&last={}", seconds(last)?);
@@ -226,6 +243,8 @@ impl Latency {
         if let Some(shard) = self.shard {
             query += &format!("&shard={shard}");
         }
+
+        // Print a summary for each node that has handled such requests.
         let nodes = self.nodes()?;
         let mut responses = nodes
             .query(|node| Ok((node, node.api.json(&format!("/v1/latency?{query}"))?)))?
@@ -239,6 +258,8 @@ impl Latency {
                 notice!("{}", summary(response, percentile))
             }
         }
+
+        // Break down the latency of the slowest node.
         let percentiles = responses
             .iter()
             .map(|(node, response)| (node, &response["apis"][0]["percentiles"][0]));
@@ -246,8 +267,9 @@ impl Latency {
         else {
             anyhow::bail!("no {api_name} requests in this period");
         };
+
         if responses.len() > 1 {
-            notice!("the stages are those of {}, the slowest", node.name());
+            notice!("showing the stages of the slowest node, {}", node.name());
         }
         if at["stages"]["replication"]
             .as_u64()
@@ -256,14 +278,15 @@ impl Latency {
             name_slowest_follower(node)?;
         }
         print_waterfall(&self.output, &at["stages"])?;
+
         for (other, _) in &responses {
-            let label = is_cluster.then(|| format!("{}: ", other.name()));
-            print_diagnosis(
-                other,
-                &query,
-                &label.unwrap_or_default(),
-                other.name() == node.name(),
-            );
+            let label = if is_cluster {
+                format!("{}: ", other.name())
+            } else {
+                String::new()
+            };
+            let is_slowest = other.name() == node.name();
+            print_diagnosis(other, &query, &label, is_slowest);
         }
         Ok(())
     }
@@ -274,12 +297,15 @@ impl Latency {
             .inspect(unoptimized::warn_of_nodes)
     }
 
+    /// Prints the `count` slowest recent requests of all nodes.
     fn slow(&self, count: usize) -> anyhow::Result<()> {
         let slowest = self
             .nodes()?
             .query(|node| node.list("/v1/slow", "slowest"))?;
         let mut slowest = slowest.or_warn().concat();
         slowest.sort_by_key(|slow| std::cmp::Reverse(slow["duration_ns"].as_u64()));
+
+        // Apply `--shard` and the API name.
         let is_wanted = |slow: &&Value| {
             let is_requested = |api: &String| {
                 slow["api"]
@@ -289,6 +315,7 @@ impl Latency {
             self.shard.is_none_or(|shard| slow["shard"] == shard)
                 && self.api.as_ref().is_none_or(is_requested)
         };
+
         let rows = slowest.iter().filter(is_wanted).take(count).map(|slow| {
             let (stage, nanos) = longest(&slow["stages"]).unwrap_or(("", 0));
             let us = |nanos: u64| json!(nanos / 1_000);
@@ -307,19 +334,25 @@ impl Latency {
         self.output.print(&SLOW, rows.collect())
     }
 
+    /// Sends `count` Metadata requests one after another, and prints percentiles of their
+    /// round-trip times.
     fn probe(&self, count: u32) -> anyhow::Result<()> {
         let mut client = self.target.connect()?;
         unoptimized::warn_of_client_and_brokers(self.target.config()?);
-        let mut took: Vec<Duration> = Vec::new();
+
+        let mut round_trips: Vec<Duration> = Vec::new();
         for _ in 0..count.max(1) {
             let began = Instant::now();
             block_on(client.describe(Some(&[])))?;
-            took.push(began.elapsed());
+            round_trips.push(began.elapsed());
         }
-        took.sort_unstable();
+
+        // Compute the percentiles by the nearest-rank method.
+        round_trips.sort_unstable();
         let at = |percent: f64| {
-            let rank = (percent / 100.0 * took.len() as f64).ceil() as usize;
-            took.get(rank.saturating_sub(1))
+            let rank = (percent / 100.0 * round_trips.len() as f64).ceil() as usize;
+            round_trips
+                .get(rank.saturating_sub(1))
                 .copied()
                 .unwrap_or_default()
         };

@@ -1,8 +1,12 @@
 //! The client commands. They work with any broker that implements the Kafka protocol.
 //!
-//! Results go to standard output and everything else to standard error. Exit codes: 0 success, 1 request rejected or
-//! problem found, 2 usage error, 3 no response in time, 4 differences found by `apply --diff`. An interrupted command
-//! terminates by the signal, which shells report as 130.
+//! [`augment`] adds the commands to the program's argument parser, and [`run`] dispatches to the
+//! module of the selected command. A command returns an error instead of printing it. [`finish`]
+//! prints that error with a hint on how to fix it, and chooses the exit code.
+//!
+//! Results go to standard output and everything else to standard error. Exit codes: 0 success, 1
+//! request rejected or problem found, 2 usage error, 3 no response in time, 4 differences found by
+//! `apply --diff`. An interrupted command terminates by the signal, which shells report as 130.
 //!
 //! ```
 //! use tailwater_cli::{augment, run};
@@ -146,14 +150,14 @@ pub(crate) enum Command {
     /// Manage materialized views, which keep the result of an SQL query up to date
     #[command(alias = "view")]
     Views(analytics::Jobs<analytics::ViewOptions>),
-    /// Show the jobs, topics, groups and tables before and after a topic
+    /// Show the jobs, topics, groups and tables upstream and downstream of a topic
     Lineage(analytics::Lineage),
     /// Replay the records of a dead-letter topic
     #[command(subcommand)]
     Dlq(dlq::Dlq),
     /// Show live throughput and latency by shard, stage, topic, partition, client or group
     Top(top::Top),
-    /// Measure throughput and latency with a named load, on a temporary topic
+    /// Measure throughput and latency with a predefined workload, on a temporary topic
     Bench(bench::Bench),
     /// Show request latency broken down by stage
     Latency(latency::Latency),
@@ -210,12 +214,16 @@ pub(crate) struct NoResponse(pub(crate) String);
 
 /// Returns whether the error means that the reader of standard output has closed the pipe.
 fn is_closed_pipe(error: &anyhow::Error) -> bool {
-    let mut io = error
+    let is_broken_pipe = error
         .chain()
-        .filter_map(|cause| cause.downcast_ref::<std::io::Error>());
-    io.any(|error| error.kind() == ErrorKind::BrokenPipe) && error.downcast_ref::<Error>().is_none()
+        .filter_map(|cause| cause.downcast_ref::<std::io::Error>())
+        .any(|error| error.kind() == ErrorKind::BrokenPipe);
+
+    // A broken pipe inside a client error is a lost broker connection, not standard output.
+    is_broken_pipe && error.downcast_ref::<Error>().is_none()
 }
 
+/// Returns the exit code for a command's error, according to the error's type.
 fn exit_code(error: &anyhow::Error) -> u8 {
     match error.downcast_ref::<Error>() {
         Some(error) if error.is_connection_failure() => NO_RESPONSE,
@@ -235,7 +243,8 @@ pub fn augment(root: clap::Command) -> clap::Command {
     Command::augment_subcommands(root)
 }
 
-/// Runs the subcommand in `matches` and returns its exit code. `completed` adds the commands that `shell` completes.
+/// Runs the subcommand in `matches` and returns its exit code. `completed` builds the set of
+/// commands that `shell` offers for tab completion.
 ///
 /// # Errors
 /// The subcommand is not one that [`augment`] added.
@@ -286,6 +295,7 @@ pub fn run(
         Command::Shell(shell) => shell.run(completed),
         Command::Completions(completions) => completions.run(),
     };
+
     Ok(finish(done))
 }
 
@@ -320,6 +330,8 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
     const TRANSACTIONAL_ID_UNKNOWN: i16 = 105;
     const NOT_JOINED: &str = "check the broker's log; a cluster node accepts clients only once it has joined the cluster, \
          which needs a majority of the voters, or all of them for a new cluster";
+
+    // Errors of the schema registry, the analytics service and links have their own hints.
     if let Some(error) = error.downcast_ref() {
         return registry::hint(error);
     }
@@ -331,9 +343,12 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
             "check --from; for TLS or SASL, pass --from-config FILE, because only the brokers read the link's --secret",
         );
     }
-    // A broker that is running says more about the cause than one that is down.
+
+    // The client may have tried several brokers. Prefer the error of a broker that was reachable,
+    // because that error says more about the cause.
     let attempts = error.downcast_ref::<Error>()?.attempts();
     let error = attempts.min_by_key(|error| matches!(error, Error::Unreachable { .. }))?;
+
     let step = match error {
         Error::TimedOut { .. } => NOT_JOINED,
         Error::TlsHandshake { reason, .. } if reason.kind() == ErrorKind::TimedOut => NOT_JOINED,
@@ -389,11 +404,13 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
             _ => return None,
         },
     };
+
     Some(step)
 }
 
 /// Returns a hint for a rejected tiered storage configuration. These errors differ only in Kafka's message.
 fn tiered_storage_hint(message: &str) -> Option<&'static str> {
+    // Each entry is a fragment of Kafka's message and the hint for that message.
     const HINTS: [(&str, &str); 4] = [
         (
             "invalid to disable remote storage",
@@ -412,6 +429,7 @@ fn tiered_storage_hint(message: &str) -> Option<&'static str> {
             "set local.retention.ms=-2 and local.retention.bytes=-2 in the same command",
         ),
     ];
+
     let found = HINTS.iter().find(|(text, _)| message.contains(text));
     found.map(|(_, hint)| *hint)
 }

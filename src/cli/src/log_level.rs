@@ -17,7 +17,8 @@ pub(crate) struct LogLevel {
     /// New level, which lasts until the broker restarts; `default` undoes a change
     #[arg(ignore_case = true, value_parser = ["off", "error", "warn", "info", "debug", "trace", "default"])]
     level: Option<String>,
-    /// Logger, such as `tailwater_storage` [default: change root, or show all]
+    /// Logger, such as `tailwater_storage` [default: root when changing the level, otherwise all
+    /// loggers]
     #[arg(long, value_name = "NAME")]
     logger: Option<String>,
     /// Broker ID [default: all running brokers]
@@ -31,7 +32,7 @@ const COLUMNS: [Column; 3] = [
     Column("broker", "broker ID"),
     Column(
         "logger",
-        "prefix of log targets; root applies to those without a level of their own",
+        "prefix of log targets; root applies to the targets without a level of their own",
     ),
     Column("level", "effective log level"),
 ];
@@ -48,6 +49,8 @@ impl LogLevel {
                     notice!("warning: skipping broker {id}, which is fenced");
                 }
             }
+
+            // Stop at the first broker that fails, and name the brokers that were already changed.
             let mut rows = Vec::new();
             for (done, id) in brokers.iter().enumerate() {
                 let mut result = self.apply(client, *id);
@@ -62,7 +65,8 @@ impl LogLevel {
         })
     }
 
-    /// Changes the level on one broker if that was requested, and returns the selected loggers.
+    /// Changes the level on one broker if a level was given, and returns the rows of the selected
+    /// loggers.
     fn apply(&self, client: &mut BlockingClient, id: i32) -> anyhow::Result<Vec<Row>> {
         let resource = ConfigResource::BrokerLoggers(id);
         let mut logger = self.logger.as_deref();
@@ -75,6 +79,7 @@ impl LogLevel {
             };
             block_on(client.alter_resource_configs(&resource, &[change], false))?;
         }
+
         let mut levels = block_on(client.resource_configs(&resource))?;
         if let Some(logger) = logger {
             levels.retain(|name, _| name == logger);

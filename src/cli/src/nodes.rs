@@ -1,4 +1,9 @@
-//! Finds the admin APIs of a cluster's nodes, queries them together, and says which nodes a result lacks.
+//! Finds the admin APIs of a cluster's nodes and queries them in parallel.
+//!
+//! [`NodeArgs::find`] uses the addresses that the user has named. Without addresses it *discovers*
+//! the nodes: it asks each broker, over the Kafka protocol, where the broker's admin API listens.
+//! Some nodes may be down, so every result is a [`Partial`], which also says which nodes are
+//! missing and why.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +24,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most nodes that are queried at once.
 const THREADS_MAX: usize = 64;
 
-/// The option that replaces discovery.
+/// The `--admin` option, which names the nodes instead of discovering them.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NodeArgs {
     /// Admin APIs to query (`serve --admin`) [default: those of all brokers; without -b, $TAILWATER_ADMIN_URL if it is set]
@@ -30,7 +35,7 @@ pub(crate) struct NodeArgs {
 /// A broker process whose admin API has responded.
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
-    /// The response of `/v1/node`, or null from a version that lacks it.
+    /// The response of `/v1/node`, or null if the broker's version lacks that endpoint.
     identity: Value,
     pub(crate) api: AdminApiClient,
 }
@@ -46,15 +51,18 @@ pub(crate) struct Partial<T> {
 pub(crate) type Nodes = Partial<Node>;
 
 impl NodeArgs {
-    /// Returns the addresses that the user has named. The variable may be meant for another cluster than `-b`.
+    /// Returns the addresses that the user has named. The environment variable is ignored if a
+    /// cluster is selected explicitly, as with `-b`, because the variable may be meant for another
+    /// cluster.
     pub(crate) fn named(&self, target: &Target) -> Option<String> {
-        let variable = std::env::var(ADDRESS_VARIABLE).ok();
-        self.admin
-            .clone()
-            .or(variable.filter(|_| !target.is_explicit()))
+        if self.admin.is_some() || target.is_explicit() {
+            return self.admin.clone();
+        }
+        std::env::var(ADDRESS_VARIABLE).ok()
     }
 
-    /// Returns the named nodes, or else all that can be discovered. Fails if there are none.
+    /// Returns the named nodes, or else all nodes that can be discovered. Fails if no node
+    /// responds.
     pub(crate) fn find(&self, target: &Target) -> anyhow::Result<Nodes> {
         match self.named(target) {
             Some(addresses) => Nodes::at(&addresses, target),
@@ -66,10 +74,13 @@ impl NodeArgs {
 impl Node {
     fn connect(address: &str, kafka: &Config) -> anyhow::Result<Self> {
         let api = AdminApiClient::at(address, kafka);
-        let identity = serde_json::from_str(&api.get("/v1/node")?.1).unwrap_or_default();
+        let (_, body) = api.get("/v1/node")?;
+        let identity = serde_json::from_str(&body).unwrap_or_default();
         Ok(Self { identity, api })
     }
 
+    /// Connects to the admin API that a broker has reported, and checks that the same process
+    /// answers there. Seen from this host, the address may belong to another process.
     fn connect_discovered(
         listener: AdminListener,
         advertised: &Address,
@@ -77,16 +88,20 @@ impl Node {
     ) -> anyhow::Result<Self> {
         let scheme = if listener.uses_tls { "https://" } else { "" };
         let address = format!("{scheme}{}", listener.address(advertised));
+
         match Self::connect(&address, kafka) {
             Ok(node) if node.is(listener) => Ok(node),
             _ if listener.bound.ip().is_loopback() && !listener.uses_tls => Err(anyhow!(
                 "its admin API at {address} accepts only local clients; start it with --admin 0.0.0.0:PORT --admin-token FILE"
             )),
-            Ok(_) => Err(anyhow!("from here, {address} is not its admin API")),
+            Ok(_) => Err(anyhow!(
+                "from this host, {address} reaches another process instead of its admin API"
+            )),
             Err(error) => Err(error),
         }
     }
 
+    /// Returns whether this node is the process that reported `listener`.
     fn is(&self, listener: AdminListener) -> bool {
         self.identity["instance"]
             .as_str()
@@ -111,6 +126,7 @@ impl Node {
         else {
             anyhow::bail!("invalid response from the admin API: `{field}` is missing");
         };
+
         items.retain(Value::is_object);
         for item in &mut items {
             item["broker"] = self.id().into();
@@ -134,6 +150,7 @@ impl<T> Partial<T> {
                 }
             }
         }
+
         match first_error {
             Some(error) if found.is_empty() => Err(error),
             _ => Ok(Self { found, missing }),
@@ -165,6 +182,9 @@ impl Nodes {
         let mut nodes = Self::of(in_parallel(&addresses, |address| {
             ((*address).to_owned(), Node::connect(address, &kafka))
         }))?;
+
+        // The nodes report the size of their cluster. Note it if fewer addresses than that were
+        // named.
         let sizes = nodes
             .found
             .iter()
@@ -172,19 +192,23 @@ impl Nodes {
         if let Some(size) = sizes.max().filter(|size| *size > addresses.len() as u64) {
             let names: Vec<_> = nodes.found.iter().map(Node::name).collect();
             nodes.missing.push(format!(
-                "only {} of {size} brokers; -b without --admin finds all",
+                "only {} of {size} brokers; to query all brokers, use -b without --admin",
                 names.join(", ")
             ));
         }
         Ok(nodes)
     }
 
-    /// Discovers all brokers, or `only` one. Fails if there are none. A broker at the default address needs no Kafka
-    /// credentials, because its admin API is then tried at the default address too.
+    /// Discovers all brokers, or `only` one. Fails if no broker is found.
+    ///
+    /// If discovery fails for a broker at the default address, this tries the admin API at its
+    /// default address too, so that a local broker needs no Kafka credentials.
     pub(crate) fn discover_or_local(target: &Target, only: Option<i32>) -> anyhow::Result<Self> {
-        let is_default =
-            |it: &Address| matches!(&*it.host, "localhost" | "127.0.0.1") && it.port == PORT;
+        let is_default = |address: &Address| {
+            matches!(&*address.host, "localhost" | "127.0.0.1") && address.port == PORT
+        };
         let is_local = target.config()?.bootstrap.iter().all(is_default);
+
         let discovered = Self::discover(target, only, &[]).and_then(|nodes| {
             ensure!(
                 !nodes.found.is_empty(),
@@ -203,7 +227,8 @@ impl Nodes {
         }
     }
 
-    /// Asks all brokers, or `only` one, for their admin APIs. For those that are `known`, it uses the known address.
+    /// Asks all brokers, or `only` one, for their admin APIs. The `known` nodes are included in the
+    /// result without being asked again.
     pub(crate) fn discover(
         target: &Target,
         only: Option<i32>,
@@ -214,10 +239,13 @@ impl Nodes {
         let fenced = block_on(client.fenced_brokers())?;
         brokers.extend(fenced.clone());
         brokers.retain(|id, _| only.is_none_or(|only| only == *id));
+
+        // Ask each broker where its admin API listens.
         let mut nodes = Self {
             found: known.to_vec(),
             missing: Vec::new(),
         };
+
         let mut listeners = Vec::new();
         let mut instances = BTreeSet::new();
         for (id, broker) in brokers {
@@ -230,17 +258,23 @@ impl Nodes {
                 listener_of(&mut client, id)
             };
             match listener {
-                // With `--shard-direct`, several brokers are one process.
-                Ok(it)
-                    if known.iter().any(|node| node.is(it)) || !instances.insert(it.instance) => {}
-                Ok(it) => listeners.push((id, it, broker.addr)),
+                Ok(listener) => {
+                    // With `--shard-direct`, several brokers are one process. Connect to it only once.
+                    let is_known = known.iter().any(|node| node.is(listener));
+                    if !is_known && instances.insert(listener.instance) {
+                        listeners.push((id, listener, broker.addr));
+                    }
+                }
                 Err(error) => nodes.missing.push(format!("broker {id}: {error:#}")),
             }
         }
+
+        // Connect to all of the admin APIs at once.
         let kafka = target.config()?;
-        let connected = in_parallel(&listeners, |(id, it, address)| {
-            (*id, Node::connect_discovered(*it, address, &kafka))
+        let connected = in_parallel(&listeners, |(id, listener, address)| {
+            (*id, Node::connect_discovered(*listener, address, &kafka))
         });
+
         for (id, node) in connected {
             match node {
                 Ok(node) => nodes.found.push(node),
@@ -250,7 +284,7 @@ impl Nodes {
         Ok(nodes)
     }
 
-    /// Runs `query` for all nodes at once. Fails only if it fails for all.
+    /// Runs `query` for all nodes at once. Fails only if the query fails for every node.
     pub(crate) fn query<'a, T: Send>(
         &'a self,
         query: impl Fn(&'a Node) -> anyhow::Result<T> + Sync,
@@ -282,6 +316,8 @@ fn listener_of(client: &mut BlockingClient, id: i32) -> anyhow::Result<AdminList
         .context("it reports no admin API; start it with --admin HOST:PORT")
 }
 
+/// Calls `run` for each input, on up to [`THREADS_MAX`] threads at a time. Returns the outputs in
+/// the order of the inputs.
 fn in_parallel<'a, I: Sync, T: Send>(inputs: &'a [I], run: impl Fn(&'a I) -> T + Sync) -> Vec<T> {
     let mut outputs = Vec::new();
     let run = &run;

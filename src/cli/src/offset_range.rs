@@ -1,4 +1,9 @@
 //! Resolves offset ranges and reads each partition within its range.
+//!
+//! [`RangeReader::begin`] records each partition's log start and end offset.
+//! [`RangeReader::limit_to`] turns a range such as `-5` or `@-1h:end` into a start and a *stop
+//! offset* per partition. The caller then polls until [`RangeReader::is_done`]. Unless the reader
+//! follows the topic, records that arrive after `begin` are beyond the stop offsets.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -31,14 +36,31 @@ pub(crate) fn report_reset(reset: &OffsetReset) {
     }
 }
 
+/// An [`OffsetSpec`] resolved in one partition.
+pub(crate) struct ResolvedOffset {
+    pub(crate) partition: i32,
+    pub(crate) log_start_offset: i64,
+    /// The resolved offset, clamped to the partition's log.
+    pub(crate) offset: i64,
+}
+
+/// The offsets of a partition when the reader was created.
+#[derive(Clone, Copy)]
+struct Bounds {
+    /// The log start offset.
+    first: i64,
+    /// The offset after the last readable record.
+    end: i64,
+}
+
 /// A consumer that reads a topic's partitions up to their stop offsets.
 pub(crate) struct RangeReader {
     consumer: Consumer<Thread>,
     topic: Arc<str>,
-    /// Each partition's log start and end offset when the reader was created.
-    bounds: BTreeMap<i32, (i64, i64)>,
-    /// The partitions in which an open transaction then hid records after the end offset.
+    bounds: BTreeMap<i32, Bounds>,
+    /// The partitions in which an open transaction hid records when the reader was created.
     blocked: Vec<i32>,
+    /// The exclusive offset at which reading stops in each partition.
     stops: BTreeMap<i32, i64>,
     /// Whether reading continues past the stop offsets.
     follows: bool,
@@ -57,7 +79,8 @@ impl RangeReader {
         Self::with_end(client, topic, requested, follows, OffsetQuery::Latest)
     }
 
-    /// Like [`Self::begin`], to follow from the start. It needs no end offsets, which a node without a quorum does not give.
+    /// Like [`Self::begin`], for following a topic from its start. This does not look up the end
+    /// offsets, which a node without a quorum does not report.
     pub(crate) fn begin_unbounded(
         client: BlockingClient,
         topic: &str,
@@ -73,6 +96,7 @@ impl RangeReader {
         follows: bool,
         end: OffsetQuery,
     ) -> anyhow::Result<Self> {
+        // Select the partitions, and check that they exist.
         let known = block_on(client.topic(topic))?;
         let indexes: Vec<i32> = match requested {
             [] => known
@@ -94,34 +118,48 @@ impl RangeReader {
                 format!("partition {missing} does not exist: topic {topic} has {partitions}");
             return Err(Usage(text).into());
         }
+
         let topic = Arc::clone(&known.name);
         let mut resolve_offsets = |when| {
             let requested: Vec<_> = indexes
                 .iter()
-                .map(|at| (Arc::clone(&topic), *at, when))
+                .map(|index| (Arc::clone(&topic), *index, when))
                 .collect();
             block_on(client.offsets(&requested))
         };
         let first = resolve_offsets(OffsetQuery::Earliest)?;
-        // This comes first, so that only a transaction can keep the end below it.
+        // Look up the high watermarks before the end offsets. In this order, an end offset can be
+        // below its high watermark only because a transaction is open.
         let high_watermarks = match end {
             OffsetQuery::Latest => resolve_offsets(OffsetQuery::HighWatermark)?,
             _ => Vec::new(),
         };
-        let end = resolve_offsets(end)?;
-        let blocked = (indexes.iter().zip(end.iter().zip(&high_watermarks)))
-            .filter(|(_, (end, high_watermark))| end < high_watermark)
-            .map(|(index, _)| *index)
-            .collect();
-        let bounds = first.into_iter().zip(end);
-        let bounds = bounds.map(|(first, end)| (first.unwrap_or(0), end.unwrap_or(0)));
-        let bounds: BTreeMap<i32, (i64, i64)> = indexes.iter().copied().zip(bounds).collect();
+        let ends = resolve_offsets(end)?;
+
+        let mut blocked = Vec::new();
+        for ((index, end), high_watermark) in indexes.iter().zip(&ends).zip(&high_watermarks) {
+            if end < high_watermark {
+                blocked.push(*index);
+            }
+        }
+
+        let mut bounds = BTreeMap::new();
+        for ((index, first), end) in indexes.iter().zip(first).zip(ends) {
+            bounds.insert(
+                *index,
+                Bounds {
+                    first: first.unwrap_or(0),
+                    end: end.unwrap_or(0),
+                },
+            );
+        }
+
         Ok(Self {
             consumer: Consumer::new(client),
             topic,
             stops: bounds
                 .iter()
-                .map(|(index, (_, end))| (*index, *end))
+                .map(|(index, bounds)| (*index, bounds.end))
                 .collect(),
             bounds,
             blocked,
@@ -142,15 +180,19 @@ impl RangeReader {
         }
     }
 
-    /// Resolves `spec` in each partition. Returns the partition number, its log start offset and the resolved offset.
+    /// Resolves `spec` in each partition.
     pub(crate) fn resolve_offsets(
         &mut self,
         spec: OffsetSpec,
-    ) -> anyhow::Result<Vec<(i32, i64, i64)>> {
+    ) -> anyhow::Result<Vec<ResolvedOffset>> {
         let bounds = self.bounds.clone().into_iter();
-        let resolved = bounds.map(|(index, (first, end))| {
+        let resolved = bounds.map(|(index, Bounds { first, end })| {
             let at = self.offset(index, spec)?;
-            Ok((index, first, at.clamp(first, end)))
+            Ok(ResolvedOffset {
+                partition: index,
+                log_start_offset: first,
+                offset: at.clamp(first, end),
+            })
         });
         resolved.collect()
     }
@@ -163,16 +205,21 @@ impl RangeReader {
             );
             return Err(Usage(text).into());
         }
+
         let mut begins = Vec::new();
-        for (index, (first, end)) in self.bounds.clone() {
+        for (index, Bounds { first, end }) in self.bounds.clone() {
             let from = self.offset(index, range.from)?;
             let stop = match range.to {
                 Some(to) => self.offset(index, to)?.min(end),
                 None => end,
             };
+
+            // `+N` counts records, not offsets, so start at the log start and skip records while
+            // reading.
             if let OffsetSpec::AfterStart(count) = range.from {
                 self.skips.insert(index, count);
             }
+
             let topic = &self.topic;
             if from > end && matches!(range.from, OffsetSpec::Offset(_)) {
                 notice!(
@@ -183,6 +230,7 @@ impl RangeReader {
                     "{topic}-{index}: offset {from} has been deleted; starting at the log start offset, {first}"
                 );
             }
+
             self.stops.insert(index, stop);
             begins.push((index, from.clamp(first, end)));
         }
@@ -193,8 +241,9 @@ impl RangeReader {
         Ok(())
     }
 
+    /// Resolves `spec` in one partition. The result may lie outside of the partition's bounds.
     fn offset(&mut self, index: i32, spec: OffsetSpec) -> anyhow::Result<i64> {
-        let (first, end) = self.bounds[&index];
+        let Bounds { first, end } = self.bounds[&index];
         Ok(match spec {
             OffsetSpec::Start | OffsetSpec::AfterStart(_) => first,
             OffsetSpec::End => end,
@@ -210,9 +259,12 @@ impl RangeReader {
     /// Returns the offset of the `count`-th record from the end. This needs a scan, because compaction and transactions
     /// leave offsets without visible records.
     fn before_end(&mut self, index: i32, count: u64) -> anyhow::Result<i64> {
-        let (first, end) = self.bounds[&index];
+        let Bounds { first, end } = self.bounds[&index];
         let count = usize::try_from(count).unwrap_or(usize::MAX);
         let mut back = i64::try_from(count).unwrap_or(i64::MAX);
+
+        // Scan the last `back` offsets, and keep the offsets of the last `count` records. If those
+        // offsets hold too few records, scan a range that is four times as long.
         loop {
             let from = end.saturating_sub(back).max(first);
             let mut found: VecDeque<i64> = VecDeque::new();
@@ -229,6 +281,7 @@ impl RangeReader {
                 }
             }
             self.consumer.drop_partition(&self.topic, index);
+
             if found.len() == count || from == first {
                 return Ok(found.front().copied().unwrap_or(end));
             }
@@ -236,6 +289,7 @@ impl RangeReader {
         }
     }
 
+    /// Returns the next offset to fetch, or `i64::MAX` for a partition that is no longer assigned.
     fn position(&self, index: i32) -> i64 {
         let topic_partition = (Arc::clone(&self.topic), index);
         self.consumer
@@ -250,7 +304,7 @@ impl RangeReader {
         let fetched = block_on(self.consumer.poll(WAIT))?;
         for reset in self.consumer.resets() {
             let (topic, index) = &reset.partition;
-            // The stop offset might never be reached again.
+            // After a truncation the stop offset might never be reached, so fail unless following.
             anyhow::ensure!(
                 reset.from < reset.to || self.follows,
                 "{topic}-{index} was truncated or recreated while it was being read, and no longer has offset {}",
@@ -277,7 +331,8 @@ impl RangeReader {
     /// Tells the user if reading stops before records that an open transaction hides.
     pub(crate) fn report_open_transactions(&self) {
         let blocked = self.blocked.iter();
-        let mut blocked = blocked.filter(|index| self.stop_offset(**index) == self.bounds[index].1);
+        let mut blocked =
+            blocked.filter(|index| self.stop_offset(**index) == self.bounds[index].end);
         if let Some(index) = blocked.next() {
             let others = match blocked.count() {
                 0 => String::new(),
@@ -312,8 +367,11 @@ impl RangeReader {
             .filter(|(index, stop)| self.position(**index) >= **stop)
             .map(|(index, _)| *index)
             .collect();
-        for index in done.iter().filter(|_| !self.follows) {
-            self.consumer.drop_partition(&self.topic, *index);
+
+        if !self.follows {
+            for index in &done {
+                self.consumer.drop_partition(&self.topic, *index);
+            }
         }
         done.len() == self.stops.len()
     }

@@ -49,16 +49,20 @@ fn parse_offset(text: &str) -> Result<OffsetSpec, Usage> {
         ))
     };
     let count = |text: &str| text.parse::<u64>().map_err(|_| invalid());
+
     match text {
         "start" | "beginning" | "earliest" | "oldest" => Ok(OffsetSpec::Start),
         "end" | "latest" | "newest" => Ok(OffsetSpec::End),
-        _ => match (text.strip_prefix('-'), text.strip_prefix('+')) {
-            (Some(last), _) => Ok(OffsetSpec::BeforeEnd(count(last)?)),
-            (_, Some(after)) => Ok(OffsetSpec::AfterStart(count(after)?)),
-            _ => Ok(OffsetSpec::Offset(
-                i64::try_from(count(text)?).map_err(|_| invalid())?,
-            )),
-        },
+        _ => {
+            if let Some(last) = text.strip_prefix('-') {
+                Ok(OffsetSpec::BeforeEnd(count(last)?))
+            } else if let Some(skipped) = text.strip_prefix('+') {
+                Ok(OffsetSpec::AfterStart(count(skipped)?))
+            } else {
+                let offset = i64::try_from(count(text)?).map_err(|_| invalid())?;
+                Ok(OffsetSpec::Offset(offset))
+            }
+        }
     }
 }
 
@@ -69,21 +73,21 @@ fn between_times(text: &str, now: &Zoned) -> Result<Range, Usage> {
         "end" => Ok(OffsetSpec::End),
         _ => times::parse_time(text, now).map(OffsetSpec::At),
     };
-    let whole = at(text);
-    if let Ok(from) = whole {
-        return Ok(Range { from, to: None });
+
+    let error = match at(text) {
+        Ok(from) => return Ok(Range { from, to: None }),
+        Err(error) => error,
+    };
+
+    for (colon, _) in text.match_indices(':') {
+        let (from, to) = text.split_at(colon);
+        if let Ok(from) = at(from)
+            && let Ok(to) = at(to.trim_start_matches(':'))
+        {
+            return Ok(Range { from, to: Some(to) });
+        }
     }
-    let splits = text
-        .match_indices(':')
-        .map(|(colon, _)| text.split_at(colon));
-    let mut ranges = splits.filter_map(|(from, to)| {
-        let from = at(from).ok()?;
-        let to = at(to.trim_start_matches(':')).ok()?;
-        Some(Range { from, to: Some(to) })
-    });
-    ranges
-        .next()
-        .map_or_else(|| whole.map(|from| Range { from, to: None }), Ok)
+    Err(error)
 }
 
 #[cfg(test)]

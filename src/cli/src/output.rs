@@ -1,4 +1,8 @@
 //! Prints command results as tables or JSON.
+//!
+//! A command declares its [`Column`]s and computes rows of JSON values. [`Output::print`] renders
+//! the rows in the format that `--format` selects. [`ClusterArgs`] also connects to the cluster,
+//! except for `--format help`, which only describes the columns.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -55,6 +59,7 @@ impl ClusterArgs {
             self.output.print(columns, Vec::new())?;
             return Ok(None);
         }
+
         let mut client = self.target.connect()?;
         let rows = rows(&mut client)?;
         self.output.print(columns, rows)?;
@@ -70,6 +75,7 @@ impl ClusterArgs {
         if self.output.is_non_default() {
             return self.query(columns, rows);
         }
+
         let mut client = self.target.connect()?;
         let rows = rows(&mut client)?;
         if !rows.is_empty() {
@@ -87,7 +93,8 @@ impl ClusterArgs {
         self.query(columns, rows).map(drop)
     }
 
-    /// Like [`ClusterArgs::show`], for rows that all may lack some of the last columns, which are then not printed.
+    /// Like [`ClusterArgs::show`], but the rows may all omit the same trailing columns, which are
+    /// then not printed.
     pub(crate) fn show_present_columns(
         &self,
         columns: &[Column],
@@ -111,8 +118,9 @@ impl ClusterArgs {
         self.output.change(name, || change(&self.target))
     }
 
-    /// Like [`ClusterArgs::change`], for several resources. `change` adds the name of each resource that succeeded, and
-    /// whether it was changed. Those rows are printed even if it then fails.
+    /// Like [`ClusterArgs::change`], for several resources. `change` adds a row for each resource
+    /// that succeeded, with its name and whether it was changed. These rows are printed even if
+    /// `change` fails later.
     pub(crate) fn change_many(
         &self,
         change: impl FnOnce(&Target, &mut Vec<Row>) -> anyhow::Result<()>,
@@ -121,10 +129,12 @@ impl ClusterArgs {
         if self.output.is_help() {
             return self.print(&CHANGED, rows);
         }
+
         let result = change(&self.target, &mut rows);
         if rows.is_empty() || !self.output.is_non_default() {
             return result;
         }
+
         let printed = self.print(&CHANGED, rows);
         result.and(printed)
     }
@@ -145,7 +155,8 @@ impl ClusterArgs {
     }
 }
 
-/// Framing for lines of JSON that are printed as they arrive. It makes them one array for `--format json`.
+/// Framing for lines of JSON that are printed as they arrive. For `--format json`, the framing
+/// joins the lines into one array.
 pub(crate) struct JsonStream {
     is_array: bool,
     is_empty: bool,
@@ -161,20 +172,19 @@ impl JsonStream {
 
     /// Writes what precedes the next line.
     pub(crate) fn begin_item(&mut self, out: &mut impl Write) -> io::Result<()> {
-        match (self.is_array, std::mem::take(&mut self.is_empty)) {
-            (false, _) => Ok(()),
-            (true, true) => out.write_all(b"[\n"),
-            (true, false) => out.write_all(b","),
+        let is_first = std::mem::take(&mut self.is_empty);
+        if !self.is_array {
+            return Ok(());
         }
+        out.write_all(if is_first { b"[\n" } else { b"," })
     }
 
     /// Writes what follows the last line.
     pub(crate) fn finish(&self, out: &mut impl Write) -> io::Result<()> {
-        match (self.is_array, self.is_empty) {
-            (false, _) => Ok(()),
-            (true, true) => out.write_all(b"[]\n"),
-            (true, false) => out.write_all(b"]\n"),
+        if !self.is_array {
+            return Ok(());
         }
+        out.write_all(if self.is_empty { b"[]\n" } else { b"]\n" })
     }
 }
 
@@ -228,6 +238,7 @@ impl Output {
         sections: impl IntoIterator<Item = (&'static str, &'a [Column], Vec<Row>)>,
         rows_max: impl Fn(&str) -> Option<usize>,
     ) -> anyhow::Result<()> {
+        // In JSON, each table becomes one more field of the summary object.
         if self.is_non_default() && !self.is_help() {
             let mut columns = columns.to_vec();
             let mut row = summary.concat();
@@ -241,11 +252,14 @@ impl Output {
             }
             return self.print(&columns, vec![row]);
         }
+
+        // Otherwise, print the tables one after another, each under its name.
         self.print(columns, summary)?;
         for (name, columns, mut rows) in sections {
             if rows.is_empty() && !self.is_help() {
                 continue;
             }
+
             let count = rows.len();
             rows.truncate(rows_max(name).unwrap_or(count));
             let omitted = count - rows.len();
@@ -280,6 +294,7 @@ impl Output {
                 lines.collect()
             }
         };
+
         Ok(TerminalSafe::stdout(io::stdout().lock()).write_all(text.as_bytes())?)
     }
 }

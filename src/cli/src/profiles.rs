@@ -58,43 +58,48 @@ const COLUMNS: [Column; 4] = [
 impl Profile {
     pub(crate) fn run(&self, output: &Output) -> anyhow::Result<()> {
         let mut store = profiles::read()?;
-        let known = |store: &ProfileStore, name: &str| {
+        let check_exists = |store: &ProfileStore, name: &str| {
             if store.profiles.contains_key(name) {
                 Ok(())
             } else {
-                Err(Usage(format!("profile {name} does not exist")))
+                Err(Usage(format!(
+                    "profile {name} does not exist: see `tailwater profile list`"
+                )))
             }
         };
+
+        // Change the profiles in memory. The read-only subcommands return early.
         let (name, done) = match self {
             Profile::Add(add) => {
                 // Validate the settings before saving them.
-                add.setting
-                    .iter()
-                    .try_for_each(|one| credentials::check_no_secret(one))?;
+                for setting in &add.setting {
+                    credentials::check_no_secret(setting)?;
+                }
                 client_config(&add.bootstrap, &add.setting)?;
+
                 let cluster = Cluster {
                     bootstrap: add.bootstrap.clone(),
                     settings: add.setting.clone(),
                 };
                 store.profiles.insert(add.name.clone(), cluster);
+
+                // The new profile becomes active if no other profile is.
                 store.used.get_or_insert_with(|| add.name.clone());
                 let is_active = store.used.as_ref() == Some(&add.name);
-                (
-                    &add.name,
-                    if is_active {
-                        "was saved and is active"
-                    } else {
-                        "was saved"
-                    },
-                )
+                let done = if is_active {
+                    "was saved and is active"
+                } else {
+                    "was saved"
+                };
+                (&add.name, done)
             }
             Profile::Use { name } => {
-                known(&store, name)?;
+                check_exists(&store, name)?;
                 store.used = Some(name.clone());
                 (name, "is now active")
             }
             Profile::Remove { name } => {
-                known(&store, name)?;
+                check_exists(&store, name)?;
                 store.profiles.remove(name);
                 store.used = store.used.filter(|used| used != name);
                 (name, "was removed")
@@ -107,11 +112,12 @@ impl Profile {
                             .to_owned(),
                     )
                 })?;
-                known(&store, &name)?;
+                check_exists(&store, &name)?;
                 store.profiles.retain(|other, _| *other == name);
                 return output.print(&COLUMNS, rows(&store));
             }
         };
+
         output.change(name, || {
             profiles::write(&store)?;
             notice!("profile {name} {done}");

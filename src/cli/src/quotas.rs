@@ -73,6 +73,8 @@ pub(crate) fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
         ))
     };
     let (name, value) = text.split_once('=').ok_or_else(invalid)?;
+
+    // Accept the short name or Kafka's name.
     let known = NAMES
         .iter()
         .find(|(short_name, quota_key, _)| *short_name == name || quota_key.name() == name);
@@ -83,6 +85,8 @@ pub(crate) fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
             known.join(", ")
         ))
     })?;
+
+    // Accept a plain number, or a size such as 10MB.
     let value = match value {
         "none" => None,
         value => {
@@ -106,19 +110,26 @@ fn unit(kafka_name: &str) -> Option<&'static str> {
 
 impl Set {
     fn entity(&self) -> Result<QuotaEntity, Usage> {
-        let parts = [
+        let flags = [
             ("user", &self.user),
             ("client-id", &self.client_id),
             ("ip", &self.ip),
         ];
-        let named = parts.into_iter().filter_map(|(kind, name)| {
-            let name = name.as_ref()?;
-            Some((
-                kind.to_owned(),
-                Some(name.clone()).filter(|name| name != "default"),
-            ))
-        });
-        let entity: QuotaEntity = named.collect();
+        let mut parts = Vec::new();
+        for (kind, name) in flags {
+            let Some(name) = name else {
+                continue;
+            };
+            // In the protocol, the default entity has a null name.
+            let name = if name == "default" {
+                None
+            } else {
+                Some(name.clone())
+            };
+            parts.push((kind.to_owned(), name));
+        }
+
+        let entity: QuotaEntity = parts.into_iter().collect();
         if entity.is_empty() {
             Err(Usage("specify --user, --client-id or --ip".to_owned()))
         } else {
@@ -133,7 +144,7 @@ impl Quotas {
             Quotas::Set(set) => {
                 let entity = set.entity()?;
                 let quotas: Result<Vec<_>, Usage> =
-                    set.quotas.iter().map(|one| quota(one)).collect();
+                    set.quotas.iter().map(|text| quota(text)).collect();
                 let quotas = quotas?;
                 set.cluster_args.change(&format_entity(&entity), |target| {
                     block_on(target.connect()?.set_quotas(&entity, &quotas))?;

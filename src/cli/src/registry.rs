@@ -14,8 +14,8 @@ use crate::service_url::ServiceUrl;
 /// The argument that selects a schema registry.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct RegistryArgs {
-    /// Schema registry, which is sent your Kafka credentials [default, without credentials: $TAILWATER_REGISTRY_URL, or
-    /// port 8081 if the broker is localhost:9092]
+    /// Schema registry URL. Your Kafka credentials are sent only to a URL given with this flag
+    /// [default: $TAILWATER_REGISTRY_URL, or port 8081 if the broker is localhost:9092]
     #[arg(long, global = true, value_name = "URL")]
     registry_url: Option<String>,
 }
@@ -56,7 +56,7 @@ pub(crate) fn hint(error: &RegistryError) -> Option<&'static str> {
             "start it with `tailwater serve --services registry`, or select another one with --registry-url URL",
         ),
         RegistryError::Rejected { status: 401, .. } => Some(
-            "the registry takes your Kafka credentials, which are sent only if you name it with --registry-url URL",
+            "the registry requires your Kafka credentials, which are sent only if you name it with --registry-url URL",
         ),
         RegistryError::Rejected {
             error_code: 40401, ..
@@ -95,6 +95,9 @@ impl EncodeArgs {
             let Some(selected) = selected else {
                 return anyhow::Ok(None);
             };
+
+            // A number is a schema ID, and any other text is a subject. The bare flag selects the
+            // topic's own subject.
             let registry = self.registry.client(target)?;
             Ok(Some(match selected.parse() {
                 Ok(id) => registry.schema(id)?,
@@ -102,6 +105,7 @@ impl EncodeArgs {
                 Err(_) => registry.latest(selected)?,
             }))
         };
+
         Ok(RecordEncoder {
             key: fetch(&self.key_schema, true)?,
             value: fetch(&self.schema, false)?,

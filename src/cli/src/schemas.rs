@@ -32,7 +32,7 @@ pub(crate) struct Schemas {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List the latest version of every subject, or all versions of one
+    /// List the latest version of every subject, or all versions of one subject
     List {
         /// Subject, such as orders-value for the values of the topic orders
         subject: Option<String>,
@@ -62,7 +62,7 @@ enum Action {
         /// Version [default: all]
         #[arg(long, value_name = "N")]
         version: Option<i32>,
-        /// Permanently remove what has already been deleted
+        /// Permanently remove a subject or version that has already been deleted
         #[arg(long)]
         permanent: bool,
     },
@@ -78,7 +78,8 @@ struct SchemaFile {
     /// avro, protobuf or json [default: by the extension .avsc, .proto or .json]
     #[arg(long = "type", value_name = "TYPE")]
     schema_type: Option<SchemaType>,
-    /// Schema that this one refers to by NAME, by default in its latest version; may be repeated
+    /// Another schema that this schema refers to as NAME, by default its latest version; may be
+    /// repeated
     #[arg(long, value_name = "NAME=SUBJECT[:VERSION]", value_parser = parse_reference)]
     reference: Vec<Reference>,
 }
@@ -102,6 +103,9 @@ fn parse_reference(text: &str) -> Result<Reference, String> {
     let (name, subject) = text
         .split_once('=')
         .ok_or("expected NAME=SUBJECT[:VERSION]")?;
+
+    // A subject may contain colons, so only a numeric suffix is a version. Version -1 is the
+    // latest.
     let versioned = subject.rsplit_once(':');
     let versioned = versioned.and_then(|(subject, version)| Some((subject, version.parse().ok()?)));
     let (subject, version) = versioned.unwrap_or((subject, -1));
@@ -132,6 +136,7 @@ impl SchemaFile {
         };
         let schema_type = self.schema_type.or_else(|| type_of_file(&self.file));
         let schema_type = schema_type.ok_or_else(unknown)?;
+
         let schema = if self.file == Path::new("-") {
             std::io::read_to_string(std::io::stdin())
         } else {
@@ -208,10 +213,11 @@ impl Schemas {
                 .map(|name| (name, None))
                 .collect(),
         };
+
         let mut rows = Vec::new();
         for (subject, version) in wanted {
             match registry.version(&subject, version) {
-                // It was deleted in the meantime.
+                // The subject or version was deleted after it was listed.
                 Err(RegistryError::Rejected { status: 404, .. }) => {}
                 found => rows.push(version_row(&found?)),
             }
@@ -228,8 +234,15 @@ impl Schemas {
             let columns = [&VERSION_COLUMNS[..], &SCHEMA_COLUMNS].concat();
             return self.output.print(&columns, vec![row]);
         }
-        for one in references {
-            notice!("references {}={}:{}", one.name, one.subject, one.version);
+
+        // Print only the schema to standard output, indented if it is JSON.
+        for reference in references {
+            notice!(
+                "references {}={}:{}",
+                reference.name,
+                reference.subject,
+                reference.version
+            );
         }
         let indented = Json::parse(schema).and_then(|json| serde_json::to_string_pretty(&json));
         let text = indented.as_deref().unwrap_or(schema);
@@ -246,9 +259,14 @@ impl Schemas {
     ) -> anyhow::Result<()> {
         let subject = &file.subject;
         let source = file.read()?;
+
+        // Set the compatibility level first. If the registration fails, restore the previous level.
         let mut previous = None;
         if let Some(level) = compatibility {
-            previous = Some(registry.compatibility(Some(subject))?).filter(|it| *it != level);
+            let current = registry.compatibility(Some(subject))?;
+            if current != level {
+                previous = Some(current);
+            }
             registry.set_compatibility(Some(subject), level)?;
         }
         let registered = registry.register(subject, &source);
@@ -257,11 +275,15 @@ impl Schemas {
             restored
                 .with_context(|| format!("cannot set the level of {subject} back to {level}"))?;
         }
+
         let path = file.file.display();
         let format = source.schema_type;
         let id = registered.with_context(|| format!("cannot register {path} as {format}"))?;
+
+        // Registration returns only the schema ID, so look up the version.
         let found = registry.lookup(subject, &source)?;
-        let found = found.with_context(|| format!("schema {id} was deleted again at once"))?;
+        let found = found
+            .with_context(|| format!("schema {id} was registered, but has already been deleted"))?;
         self.output
             .print(&VERSION_COLUMNS, vec![version_row(&found)])
     }
@@ -274,14 +296,18 @@ impl Schemas {
             self.output.print(&CHECK_COLUMNS, rows.collect())?;
         } else {
             let mut out = TerminalSafe::stdout(std::io::stdout());
-            messages
-                .iter()
-                .try_for_each(|message| writeln!(out, "{message}"))?;
+            for message in &messages {
+                writeln!(out, "{message}")?;
+            }
             out.flush()?;
         }
+
         if !messages.is_empty() {
             bail!("the schema is not compatible with {subject}");
         }
+
+        // Any schema passes the check against a subject that does not exist, so point out that
+        // case.
         match registry.versions(subject) {
             Err(RegistryError::Rejected { status: 404, .. }) => {
                 notice!("{subject} has no versions to compare the schema with")

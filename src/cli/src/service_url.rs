@@ -39,22 +39,26 @@ impl ServiceUrl<'_> {
     pub(crate) fn resolve(&self, target: &Target) -> anyhow::Result<Option<Endpoint>> {
         let (bootstrap, settings) = target.resolved()?;
         let Some(url) = self.named() else {
-            // Any local user could be listening on this port, so it gets no credentials.
+            // Any local user could be listening on the default port, so send no credentials to it.
             return Ok(is_default_broker(&bootstrap)?.then(|| Endpoint {
                 url: self.local.to_owned(),
                 trust: None,
                 authorization: None,
             }));
         };
-        // The variable may have been set for another cluster than this profile's.
+
+        // Send credentials only to a URL from the flag, because the environment variable may have
+        // been set for another cluster than this profile's.
         let mut credentials = match self.flag {
             Some(_) => client_config(&bootstrap, &settings)?.sasl,
             None => None,
         };
-        if credentials.take_if(|_| !is_confidential(&url)).is_some() {
+        if credentials.is_some() && !is_confidential(&url) {
+            credentials = None;
             let url = tailwater_security::http::redact_url(&url);
             notice!("warning: not sending your credentials to {url}, because it is not https://");
         }
+
         Ok(Some(Endpoint {
             url,
             trust: target.truststore()?,
@@ -68,5 +72,6 @@ pub(crate) fn is_default_broker(bootstrap: &str) -> anyhow::Result<bool> {
     let is_local =
         |host: &str| host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     let brokers = client_config(bootstrap, &[])?.bootstrap;
-    Ok(brokers.iter().all(|one| is_local(&one.host)) && brokers.iter().any(|one| one.port == PORT))
+    Ok(brokers.iter().all(|broker| is_local(&broker.host))
+        && brokers.iter().any(|broker| broker.port == PORT))
 }

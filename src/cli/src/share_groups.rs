@@ -16,46 +16,53 @@ pub(crate) const COLUMNS: [Column; 10] = [
         "first offset that the group has not finished",
     ),
     Column("lag", "number of unfinished offsets"),
-    Column("in_flight", "records that members hold"),
-    Column("redeliveries", "deliveries of records after their first"),
+    Column(
+        "in_flight",
+        "records that members have acquired and not yet acknowledged",
+    ),
+    Column("redeliveries", "number of repeated deliveries"),
     Column(
         "pending_dead_letters",
-        "records that wait for the dead-letter topic",
+        "records that are waiting to be written to the dead-letter topic",
     ),
-    Column("error", "why they cannot be written"),
+    Column("error", "why the dead letters cannot be written"),
 ];
 
+/// Returns one row per partition. A group without partitions gets one row that has only its state.
 pub(crate) fn rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<Vec<Row>> {
+    // A negative offset or lag means that the value is unknown.
     let known = |number: i64| json!((number >= 0).then_some(number));
-    let partitions = block_on(client.share_offsets(&group.group))?
-        .into_iter()
-        .map(|((topic, index), it)| {
-            if it.lag < 0 && it.start_offset >= 0 {
-                notice!("warning: the leader of {topic}-{index} did not respond");
-            }
-            let status = it.status.into_iter().flat_map(|it| {
-                [
-                    json!(it.in_flight),
-                    json!(it.redeliveries),
-                    json!(it.pending_dead_letters),
-                    json!(it.dead_letter_error.as_deref()),
-                ]
-            });
-            Row::from_iter(
-                [
-                    json!(&*topic),
-                    json!(index),
-                    known(it.start_offset),
-                    known(it.lag),
-                ]
-                .into_iter()
-                .chain(status),
-            )
-        });
-    let mut rows = Vec::from_iter(partitions);
-    rows.resize(rows.len().max(1), Row::new());
+    let group_cells = || vec![json!(group.group), json!(group.state)];
+
+    let mut rows = Vec::new();
+    for ((topic, index), partition) in block_on(client.share_offsets(&group.group))? {
+        if partition.lag < 0 && partition.start_offset >= 0 {
+            notice!("warning: the leader of {topic}-{index} did not respond");
+        }
+
+        let mut row = group_cells();
+        row.extend([
+            json!(&*topic),
+            json!(index),
+            known(partition.start_offset),
+            known(partition.lag),
+        ]);
+        if let Some(status) = partition.status {
+            row.extend([
+                json!(status.in_flight),
+                json!(status.redeliveries),
+                json!(status.pending_dead_letters),
+                json!(status.dead_letter_error.as_deref()),
+            ]);
+        }
+        rows.push(row);
+    }
+    if rows.is_empty() {
+        rows.push(group_cells());
+    }
+
+    // Fill the missing cells with null.
     for row in &mut rows {
-        row.splice(..0, [json!(group.group), json!(group.state)]);
         row.resize(COLUMNS.len(), json!(null));
     }
     Ok(rows)
@@ -63,8 +70,8 @@ pub(crate) fn rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result
 
 /// Warns if resetting or deleting a group would discard dead letters. Other kinds of group have none.
 pub(crate) fn warn_of_pending_dead_letters(client: &mut BlockingClient, group: &str) {
-    for ((topic, index), it) in block_on(client.share_offsets(group)).unwrap_or_default() {
-        if let Some(count @ 1..) = it.status.map(|it| it.pending_dead_letters) {
+    for ((topic, index), partition) in block_on(client.share_offsets(group)).unwrap_or_default() {
+        if let Some(count @ 1..) = partition.status.map(|status| status.pending_dead_letters) {
             notice!(
                 "warning: group {group} has {} in {topic}-{index}; resetting or deleting that offset discards them",
                 tailwater_terminal::counted(count, "pending dead letter")

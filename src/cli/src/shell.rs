@@ -38,20 +38,24 @@ impl Completer for ShellHelper {
         position: usize,
         _: &Context<'_>,
     ) -> rustyline::Result<(usize, Vec<String>)> {
+        // Split the text before the cursor into words. After a space, the word to complete is empty.
         let typed = line.get(..position).unwrap_or_default();
-        let begins = typed.rfind(char::is_whitespace).map_or(0, |at| at + 1);
+        let word_start = typed.rfind(char::is_whitespace).map_or(0, |at| at + 1);
         let mut words: Vec<OsString> = typed.split_whitespace().map(OsString::from).collect();
-        if begins == typed.len() {
+        if word_start == typed.len() {
             words.push(OsString::new());
         }
+
         // The completion engine expects the program name first.
         words.insert(0, OsString::from("tailwater"));
-        let at = words.len() - 1;
+        let word_index = words.len() - 1;
+
         let mut command = self.0.borrow_mut();
-        let found = clap_complete::engine::complete(&mut command, words, at, None);
+        let found = clap_complete::engine::complete(&mut command, words, word_index, None);
         let found = found.unwrap_or_default().into_iter();
-        let found = found.map(|one| one.get_value().to_string_lossy().into_owned() + " ");
-        Ok((begins, found.collect()))
+        let found =
+            found.map(|candidate| candidate.get_value().to_string_lossy().into_owned() + " ");
+        Ok((word_start, found.collect()))
     }
 }
 
@@ -73,11 +77,14 @@ impl Shell {
         for line in earlier.unwrap_or_default() {
             editor.add_history_entry(line)?;
         }
+
         let completed = add_commands(clap::Command::new("tailwater").subcommand_required(true));
         editor.set_helper(Some(ShellHelper(RefCell::new(completed.clone()))));
+
         // Catch SIGINT instead of ignoring it, because child processes would inherit an ignored signal.
         let unread = Arc::new(AtomicBool::new(false));
         signal_hook::flag::register(signal_hook::consts::SIGINT, unread)?;
+
         loop {
             match editor.readline("tailwater> ") {
                 Ok(line) => {
@@ -101,7 +108,7 @@ impl Shell {
         }
     }
 
-    /// Opens the history file, unless the input is a script. The shell also works without one.
+    /// Opens the history file, unless the input is a script. A failure is only a warning.
     fn open_history(&self) -> Option<(HistoryFile, Vec<String>)> {
         if self.no_history || !std::io::stdin().is_terminal() {
             return None;
@@ -112,18 +119,24 @@ impl Shell {
     }
 }
 
-/// Runs a line in a child process, so that Ctrl-C stops the command but not the shell, and then saves it.
+/// Runs a line in a child process, so that Ctrl-C stops the command but not the shell. Then saves
+/// the line in the history, unless it may contain a secret.
 fn run_line(line: &str, root: &clap::Command, history: Option<&HistoryFile>) -> anyhow::Result<()> {
     let words = shlex::split(line).ok_or_else(|| Usage("unterminated quote".to_owned()))?;
     if words.is_empty() {
         return Ok(());
     }
+
     // The child prints its own errors.
-    let status = std::process::Command::new(std::env::current_exe()?)
-        .args(&words)
-        .envs((!is_color_allowed()).then_some(("NO_COLOR", "1")))
-        .status()?;
-    // A line that is not a valid command may be a password in the wrong place.
+    let mut command = std::process::Command::new(std::env::current_exe()?);
+    command.args(&words);
+    if !is_color_allowed() {
+        command.env("NO_COLOR", "1");
+    }
+    let status = command.status()?;
+
+    // A line that is not a valid command may be a password in the wrong place. A leading space
+    // also keeps a line out of the history file.
     let is_private = status.code() == Some(USAGE_ERROR.into())
         || line.starts_with(' ')
         || may_have_secret(root, &words);

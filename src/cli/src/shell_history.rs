@@ -37,7 +37,7 @@ impl HistoryFile {
     pub(crate) fn open() -> anyhow::Result<(Self, Vec<String>)> {
         let variable = |name| {
             std::env::var_os(name)
-                .filter(|it| !it.is_empty())
+                .filter(|value| !value.is_empty())
                 .map(PathBuf::from)
         };
         let state =
@@ -56,6 +56,8 @@ impl HistoryFile {
             .create(true)
             .mode(0o600)
             .open(dir.join("history"))?;
+
+        // Load the history, and rewrite the file without its oldest lines if it has grown too long.
         let mut text = String::new();
         file.read_to_string(&mut text)?;
         let mut lines = Vec::from_iter(text.lines().map(str::to_owned));
@@ -74,32 +76,41 @@ impl HistoryFile {
     }
 }
 
-/// Returns whether the words of a command may include a secret. It errs towards yes.
+/// Returns whether the words of a command may include a secret. When in doubt, it returns true.
 pub(crate) fn may_have_secret(root: &clap::Command, words: &[String]) -> bool {
     let program = std::iter::once(OsString::from("tailwater"));
     let words = canonical_arguments(
         root,
         program.chain(words.iter().map(OsString::from)).collect(),
     );
+
+    // Skip the subcommand names, so that only the arguments are searched.
     let mut command = root;
     let mut rest = &words[1..];
     while let Some(next) = rest.first().and_then(|word| command.find_subcommand(word)) {
         command = next;
         rest = &rest[1..];
     }
-    command.get_arguments().any(|it| it.get_id() == "password")
+
+    command
+        .get_arguments()
+        .any(|argument| argument.get_id() == "password")
         || rest.iter().any(|word| is_suspect(&word.to_string_lossy()))
 }
 
+/// Returns whether one argument looks like a secret or like the name of a secret.
 fn is_suspect(word: &str) -> bool {
     let (name, value) = word.split_once('=').unwrap_or((word, ""));
+
+    // A reference to a secret is safe to save.
     if (value.starts_with("file:") || value.starts_with("env:")) && !value.contains('=') {
         return false;
     }
+
     let lower_case = word.to_lowercase();
     FREE_FORM_FLAGS.iter().any(|flag| word.starts_with(flag))
         || value.starts_with("command:")
-        || SECRET_MARKERS.iter().any(|it| lower_case.contains(it))
+        || SECRET_MARKERS.iter().any(|marker| lower_case.contains(marker))
         // A value can hold further settings, so it counts as a name too.
         || [name.trim_start_matches('-'), value].iter().any(|name| redact(name, word) != word)
 }

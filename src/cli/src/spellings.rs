@@ -50,23 +50,31 @@ const ARGUMENT_FLAGS: [(&str, [&str; 2]); 3] = [
     ("transactional-id", ["transactional_id", "transactional_id"]),
 ];
 
-/// Returns the arguments, which start with the program name, in the form that `root` parses. Anything that is not
-/// recognized stays as it is, for clap to report.
+/// Rewrites the arguments, which start with the program name, to the form that `root` parses: the
+/// subcommands, then the positional values, the shared flags, and everything else. For example, `-b
+/// HOST topics --describe --topic orders` becomes `topics describe orders -b HOST`.
+///
+/// Anything that is not recognized stays as it is, for clap to report.
 pub fn canonical_arguments(root: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
     let mut rest = VecDeque::from(arguments);
     let mut path: Vec<OsString> = rest.pop_front().into_iter().collect();
     let mut command = root;
     let mut shared = Vec::new();
+
+    // Descend through the command tree, one subcommand per iteration.
     while command.has_subcommands() {
         take_shared_flags(&mut rest, &mut shared);
         let word = |index| rest.get(index).and_then(|word: &OsString| word.to_str());
+
+        // Look for one of rpk's command paths, and count the words that it takes from `rest`.
         // `security` is not a command here, so it is matched together with the word after it.
-        let moved = match (path.len(), word(0), word(1)) {
-            (1, Some(parent), Some(name)) => moved_command(root, parent, name).zip(Some(2)),
-            (2, Some(name), _) => moved_command(root, command.get_name(), name).zip(Some(1)),
-            _ => None,
+        let (moved, words) = match (path.len(), word(0), word(1)) {
+            (1, Some(parent), Some(name)) => (moved_command(root, parent, name), 2),
+            (2, Some(name), _) => (moved_command(root, command.get_name(), name), 1),
+            _ => (None, 0),
         };
-        if let Some((moved, words)) = moved {
+
+        if let Some(moved) = moved {
             rest.drain(..words);
             path.truncate(1);
             command = moved;
@@ -81,10 +89,13 @@ pub fn canonical_arguments(root: &Command, arguments: Vec<OsString>) -> Vec<OsSt
         }
         path.push(command.get_name().into());
     }
+
     path.extend(take_argument_flags(command, &mut rest));
     path.into_iter().chain(shared).chain(rest).collect()
 }
 
+/// Returns the top-level command for rpk's `parent name`, if [`MOVED_COMMANDS`] has an entry for
+/// it.
 fn moved_command<'a>(root: &'a Command, parent: &str, name: &str) -> Option<&'a Command> {
     let mut all = MOVED_COMMANDS.iter();
     let (_, _, moved) =
@@ -95,16 +106,20 @@ fn moved_command<'a>(root: &'a Command, parent: &str, name: &str) -> Option<&'a 
 /// Moves the leading shared flags and their values from `rest` to `shared`.
 fn take_shared_flags(rest: &mut VecDeque<OsString>, shared: &mut Vec<OsString>) {
     while let Some(word) = rest.front().and_then(|word| word.to_str()) {
+        // A value may be attached to its flag: `--format=json`, or `-bHOST` for a short flag.
         let has_value = |flag: &&str| {
             let value = word.strip_prefix(*flag);
             value.is_some_and(|value| value.starts_with('=') || flag.len() == 2)
         };
+
         let words = if SHARED_FLAGS.contains(&word) {
             2
+        } else if word == "--no-color" || SHARED_FLAGS.iter().any(has_value) {
+            1
         } else {
-            usize::from(word == "--no-color" || SHARED_FLAGS.iter().any(has_value))
+            return;
         };
-        if words == 0 || words > rest.len() {
+        if words > rest.len() {
             return;
         }
         shared.extend(rest.drain(..words));
@@ -128,21 +143,28 @@ fn action_flag<'a>(
 
 /// Removes the flags that stand for the command's first argument, and returns their values.
 fn take_argument_flags(command: &Command, rest: &mut VecDeque<OsString>) -> Vec<OsString> {
-    let first = command.get_arguments().find(|it| it.is_positional());
+    let first = command
+        .get_arguments()
+        .find(|argument| argument.is_positional());
     let stands_for_first =
-        |ids: &[&str; 2]| first.is_some_and(|it| ids.contains(&it.get_id().as_str()));
+        |ids: &[&str; 2]| first.is_some_and(|argument| ids.contains(&argument.get_id().as_str()));
     let Some((name, _)) = ARGUMENT_FLAGS.iter().find(|(_, ids)| stands_for_first(ids)) else {
         return Vec::new();
     };
+
     let flag = format!("--{name}");
     let mut values = Vec::new();
     let mut index = 0;
     while let Some(word) = rest.get(index).filter(|word| *word != "--") {
+        // Find the value of `--flag VALUE` or `--flag=VALUE`, and the number of words that it spans.
         let found = match word.to_str().and_then(|word| word.strip_prefix(&flag)) {
-            Some("") => rest.get(index + 1).cloned().zip(Some(2)),
-            Some(suffix) => suffix.strip_prefix('=').map(OsString::from).zip(Some(1)),
+            Some("") => rest.get(index + 1).map(|value| (value.clone(), 2)),
+            Some(suffix) => suffix
+                .strip_prefix('=')
+                .map(|value| (OsString::from(value), 1)),
             None => None,
         };
+
         // As an argument, a value such as `-y` would be read as a flag.
         match found.filter(|(value, _)| !value.as_encoded_bytes().starts_with(b"-")) {
             Some((value, words)) => {

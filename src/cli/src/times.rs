@@ -14,6 +14,8 @@ pub(crate) fn parse_time(text: &str, now: &Zoned) -> Result<i64, Usage> {
     };
     let ms = |at: &Zoned| at.timestamp().as_millisecond();
     let day = |at: &Zoned| at.start_of_day().map(|at| ms(&at)).map_err(|_| invalid());
+
+    // Try the relative forms first.
     match text {
         "now" => return Ok(ms(now)),
         "today" => return day(now),
@@ -23,6 +25,8 @@ pub(crate) fn parse_time(text: &str, now: &Zoned) -> Result<i64, Usage> {
     if let Some(ago) = text.strip_prefix('-') {
         return time_before(ago, now).ok_or_else(invalid);
     }
+
+    // Then try Unix milliseconds, a time with an offset, and a local time.
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
         return text.parse().map_err(|_| invalid());
     }

@@ -66,13 +66,15 @@ fn time(ms: i64) -> serde_json::Value {
 
 /// Returns a client properties file for the token, usable by Java clients and by these commands.
 fn settings(token: &DelegationToken, target: &Target) -> anyhow::Result<String> {
-    // The id comes from the broker, and must not add options or lines to the file.
+    // The ID comes from the broker, so check that it cannot inject options or lines into the file.
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
     anyhow::ensure!(
         token.id.chars().all(is_plain),
         "the broker returned an invalid token id: {}",
         token.id
     );
+
+    // Keep the user's connection settings, and replace the SASL settings with the token.
     let (bootstrap, others) = target.resolved()?;
     let is_sasl = |setting: &&String| setting.starts_with("sasl.");
     let others = others.iter().filter(|setting| !is_sasl(setting));
@@ -88,8 +90,9 @@ fn settings(token: &DelegationToken, target: &Target) -> anyhow::Result<String> 
 }
 
 impl Create {
-    /// Creates the file before the token, so that no token is issued that cannot be saved.
-    fn make(&self, target: &Target) -> anyhow::Result<bool> {
+    /// Creates the token and writes its properties file. The file is created first, so that no
+    /// token is issued that cannot be saved.
+    fn issue(&self, target: &Target) -> anyhow::Result<bool> {
         let path = &self.to;
         let file = std::fs::OpenOptions::new()
             .write(true)
@@ -97,17 +100,19 @@ impl Create {
             .mode(0o600)
             .open(path);
         let mut file = file.with_context(|| format!("cannot create {}", path.display()))?;
-        let made = target.connect().and_then(|mut client| {
+
+        let created = target.connect().and_then(|mut client| {
             let lifetime_ms = self.hours.map(|hours| i64::from(hours) * 3_600_000);
             Ok(block_on(client.create_token(&self.renewer, lifetime_ms))?)
         });
-        let token = match made {
+        let token = match created {
             Ok(token) => token,
             Err(error) => {
                 std::fs::remove_file(path)?;
                 return Err(error);
             }
         };
+
         file.write_all(settings(&token, target)?.as_bytes())?;
         notice!(
             "created token {} for {}; client properties written to {}",
@@ -126,7 +131,7 @@ impl Tokens {
                 let name = create.to.to_string_lossy();
                 create
                     .cluster_args
-                    .change(&name, |target| create.make(target))
+                    .change(&name, |target| create.issue(target))
             }
             Tokens::Expire { id, cluster_args } => cluster_args.change(id, |target| {
                 block_on(target.connect()?.expire_token(id))?;
@@ -135,12 +140,12 @@ impl Tokens {
             }),
             Tokens::List { cluster_args } => cluster_args.show(&COLUMNS, |client| {
                 let all = block_on(client.tokens())?.into_iter();
-                let row = |of: DelegationToken| {
+                let row = |token: DelegationToken| {
                     vec![
-                        json!(of.id),
-                        json!(of.owner),
-                        time(of.ends_ms.0),
-                        time(of.ends_ms.1),
+                        json!(token.id),
+                        json!(token.owner),
+                        time(token.ends_ms.0),
+                        time(token.ends_ms.1),
                     ]
                 };
                 Ok(all.map(row).collect())

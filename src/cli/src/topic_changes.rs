@@ -5,8 +5,8 @@ use tailwater_terminal::notice;
 
 /// Calls `change` for each topic. Continues after a rejection, but stops at a connection failure.
 ///
-/// Returns the last error and prints the earlier ones. If there are several topics, the error names all that failed or
-/// were not attempted. `verb` is the action, such as `create`.
+/// Returns the last error and prints the earlier errors. If there are several topics, the error
+/// names all topics that failed or were not attempted. `verb` is the action, such as `create`.
 pub(crate) fn change_each(
     verb: &str,
     topics: &[String],
@@ -15,24 +15,29 @@ pub(crate) fn change_each(
     if let [topic] = topics {
         return change(topic);
     }
+
     let mut failed: Vec<&str> = Vec::new();
     let mut last_error: Option<anyhow::Error> = None;
     for (index, topic) in topics.iter().enumerate() {
         let Err(error) = change(topic) else {
             continue;
         };
+
         let is_disconnected = error
             .downcast_ref::<Error>()
             .is_some_and(Error::is_connection_failure);
         if let Some(earlier) = last_error.replace(error) {
             notice!("tailwater: {earlier:#}");
         }
+
+        // Without a connection, the remaining topics count as failed too.
         if is_disconnected {
             failed.extend(topics.iter().skip(index).map(String::as_str));
             break;
         }
         failed.push(topic);
     }
+
     let Some(error) = last_error else {
         return Ok(());
     };

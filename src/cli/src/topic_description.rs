@@ -51,8 +51,14 @@ const PARTITIONS: [Column; 14] = [
     Column("remote_bytes", "if tiered: size in the bucket"),
     Column("local_start_offset", "if tiered: first offset on disk"),
     Column("remote_end_offset", "if tiered: next offset to upload"),
-    Column("upload_lag_bytes", "if tiered: closed segments to upload"),
-    Column("upload_lag_ms", "if tiered: age of the oldest of them"),
+    Column(
+        "upload_lag_bytes",
+        "if tiered: size of the closed segments to upload",
+    ),
+    Column(
+        "upload_lag_ms",
+        "if tiered: age of the oldest segment to upload",
+    ),
     Column("storage_mode", "if tiered: hybrid or diskless"),
 ];
 
@@ -69,15 +75,18 @@ const LOAD: [Column; 7] = [
     Column("partition", "partition number"),
     Column("leader", "leader's broker ID"),
     Column("in_bytes_per_s", "rate of writes in the last 30 to 60 s"),
-    Column("out_bytes_per_s", "rate of consumers' reads in that time"),
+    Column(
+        "out_bytes_per_s",
+        "rate of consumers' reads in the last 30 to 60 s",
+    ),
     Column("percent", "share of the topic's traffic"),
     Column(
         "hot",
-        "whether it has at least 64 KiB/s, and over twice the mean of the others",
+        "whether the partition has at least 64 KiB/s, and over twice the mean of the other partitions",
     ),
     Column(
         "suggested_partitions",
-        "partition count for the topic's traffic",
+        "suggested partition count for the topic's traffic",
     ),
 ];
 
@@ -100,29 +109,42 @@ impl Describe {
         } else if self.load {
             cluster_args.show(&LOAD, |client| self.load(client, &mut advice))?;
         } else {
-            let mut overrides = None;
-            cluster_args.show_present_columns(&PARTITIONS, |client| {
+            self.show_partitions(&mut advice)?;
+        }
+
+        if let Some(advice) = advice {
+            notice!("{advice} Use --hot-keys to see the most frequent keys.");
+        }
+        Ok(())
+    }
+
+    /// Prints the partitions. The table format also shows the configuration overrides, and sets
+    /// `advice` from the topic's load.
+    fn show_partitions(&self, advice: &mut Option<String>) -> anyhow::Result<()> {
+        let mut overrides = None;
+        self.cluster_args
+            .show_present_columns(&PARTITIONS, |client| {
                 let topic = block_on(client.topic(&self.topic))?;
                 let rows = Self::partitions(client, &topic)?;
                 for (name, link) in block_on(client.mirror_links(&[&self.topic]))? {
                     notice!("{name} is a read-only mirror: see `tailwater links status {link}`");
                 }
-                if !cluster_args.has_non_default_format() {
-                    // Not every user may see the traffic; `--load` says why.
+
+                if !self.cluster_args.has_non_default_format() {
+                    // Ignore errors, because not every user may see the traffic. `--load` reports them.
                     let load = block_on(client.topic_load(&topic)).unwrap_or_default();
-                    advice = load.and_then(|load| load.advice());
-                    overrides = (!self.print_partitions).then(|| self.configs(client));
+                    *advice = load.and_then(|load| load.advice());
+                    if !self.print_partitions {
+                        overrides = Some(self.configs(client));
+                    }
                 }
                 Ok(rows)
             })?;
-            match overrides {
-                Some(Ok(rows)) => self.print_overrides(&rows)?,
-                Some(Err(error)) => notice!("warning: the configuration is not shown: {error:#}"),
-                None => {}
-            }
-        }
-        if let Some(advice) = advice {
-            notice!("{advice} Use --hot-keys to see the most frequent keys.");
+
+        match overrides {
+            Some(Ok(rows)) => self.print_overrides(&rows)?,
+            Some(Err(error)) => notice!("warning: the configuration is not shown: {error:#}"),
+            None => {}
         }
         Ok(())
     }
@@ -137,6 +159,7 @@ impl Describe {
         self.cluster_args.print(&CONFIGS[..2], rows.collect())
     }
 
+    /// Returns the rows of [`LOAD`], and sets `advice` from the topic's load.
     fn load(
         &self,
         client: &mut BlockingClient,
@@ -146,14 +169,15 @@ impl Describe {
         let load = block_on(client.topic_load(&topic))?
             .context("these brokers do not report traffic; --hot-keys works without it")?;
         *advice = load.advice();
+
         let rows = topic.partitions.iter().map(|partition| {
             let index = partition.index;
             let traffic = load.partitions.get(&partition.index);
             vec![
                 json!(index),
                 json!(partition.leader),
-                json!(traffic.map(|it| it.in_bytes_per_s)),
-                json!(traffic.map(|it| it.out_bytes_per_s)),
+                json!(traffic.map(|traffic| traffic.in_bytes_per_s)),
+                json!(traffic.map(|traffic| traffic.out_bytes_per_s)),
                 json!(traffic.map(|_| (100.0 * load.share(index)).round() as u8)),
                 json!(traffic.map(|_| load.is_hot(index))),
                 json!(load.suggested_partitions()),
@@ -167,7 +191,9 @@ impl Describe {
         let load = block_on(client.topic_load(&topic)).unwrap_or_default();
         let keys = block_on(client.hot_keys(&topic, load.as_ref()))?;
         if keys.is_empty() {
-            notice!("no key has a tenth of the newest records of a sampled partition");
+            notice!(
+                "no hot keys: no key accounts for a tenth of the newest records of a sampled partition"
+            );
         }
         Ok(keys.iter().map(hot_key_row).collect())
     }
@@ -175,6 +201,7 @@ impl Describe {
     fn configs(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
         // Check that the topic exists, because some brokers return configurations for unknown topics.
         block_on(client.topic(&self.topic))?;
+
         let entries = block_on(client.configs(&self.topic))?.into_iter();
         let entries = entries.filter(|entry| self.all || entry.is_override);
         let rows = entries.map(|entry| {
@@ -190,15 +217,24 @@ impl Describe {
     /// Returns the topic's `storage.mode`, if the user may read it.
     fn storage_mode(client: &mut BlockingClient, topic: &Topic) -> Option<String> {
         let mut entries = block_on(client.configs(&topic.name)).ok()?.into_iter();
-        entries.find(|it| it.name == STORAGE_MODE_CONFIG)?.value
+        entries
+            .find(|entry| entry.name == STORAGE_MODE_CONFIG)?
+            .value
     }
 
+    /// Returns the rows of [`PARTITIONS`]. The tiered storage columns are omitted unless the topic
+    /// is tiered.
     fn partitions(client: &mut BlockingClient, topic: &Topic) -> anyhow::Result<Vec<Row>> {
         let bounds = block_on(client.bounds(topic))?;
         // Not every broker reports sizes.
         let sizes = block_on(client.sizes()).unwrap_or_default();
         let statuses = block_on(client.remote_statuses(topic));
-        let storage_mode = (!statuses.is_empty()).then(|| Self::storage_mode(client, topic));
+        let storage_mode = if statuses.is_empty() {
+            None
+        } else {
+            Self::storage_mode(client, topic)
+        };
+
         let rows = topic.partitions.iter().map(|partition| {
             // A partition without a leader has no known offsets.
             let bounds = bounds.get(&partition.index);
@@ -215,11 +251,11 @@ impl Describe {
             if !statuses.is_empty() {
                 let remote = statuses.get(&partition.index);
                 row.extend([
-                    json!(remote.map(|it| it.size_bytes)),
-                    json!(remote.map(|it| it.local_log_start)),
-                    json!(remote.map(|it| it.end_offset)),
-                    json!(remote.map(|it| it.upload_lag_bytes)),
-                    json!(remote.map(|it| it.upload_lag_ms)),
+                    json!(remote.map(|status| status.size_bytes)),
+                    json!(remote.map(|status| status.local_log_start)),
+                    json!(remote.map(|status| status.end_offset)),
+                    json!(remote.map(|status| status.upload_lag_bytes)),
+                    json!(remote.map(|status| status.upload_lag_ms)),
                     json!(storage_mode),
                 ]);
             }

@@ -1,4 +1,8 @@
-//! `topics`: topic administration.
+//! `topics`: lists, creates, alters, deletes, trims and watches topics.
+//!
+//! [`Topics::run`] dispatches to one type per subcommand. The subcommands that destroy records,
+//! `delete` and `trim`, first print what they would remove, and apply the change only with
+//! `--execute`. `describe`, `export` and `import` have their own modules.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +18,7 @@ use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{Usage, counted, notice};
 
 use crate::dry_run::{Execute, report_change};
-use crate::offset_range::RangeReader;
+use crate::offset_range::{RangeReader, ResolvedOffset};
 use crate::offsets::{OffsetSpec, Range};
 use crate::output::ClusterArgs;
 use crate::topic_changes::change_each;
@@ -72,7 +76,8 @@ pub(crate) struct Create {
     /// Replication factor [default: the broker's setting]
     #[arg(short, long, visible_alias = "replication-factor")]
     replicas: Option<i16>,
-    /// Where records are stored: on disks, on disks and later in the bucket, or in the bucket at once [default: local]
+    /// Where records are stored: on the brokers' disks (local), on disks and later in the bucket
+    /// (hybrid), or directly in the bucket (diskless) [default: local]
     #[arg(long, value_name = "MODE", value_parser = ["local", "hybrid", "diskless"])]
     storage_mode: Option<String>,
     /// Topic configuration, such as retention.ms=3600000; may be repeated
@@ -188,7 +193,10 @@ const LIST: [Column; 5] = [
         "unhealthy_partitions",
         "number of offline or under-replicated partitions",
     ),
-    Column("mirrored_by", "if there are read-only mirrors: their link"),
+    Column(
+        "mirrored_by",
+        "link that mirrors the topic; shown only if some topic is a read-only mirror",
+    ),
 ];
 
 const TRIMMED: [Column; 4] = [
@@ -250,11 +258,15 @@ impl List {
             let shown = cluster.topics.values();
             let shown = shown
                 .filter(|topic| (self.internal && !self.exclude_internal) || !topic.is_internal);
+
+            // Add the column `mirrored_by` only if at least one topic is a mirror.
             let names = Vec::from_iter(shown.clone().map(|topic| &*topic.name));
             let links = block_on(client.mirror_links(&names))?;
             let rows = shown.map(|topic| {
                 let mut row = listed(topic);
-                row.extend((!links.is_empty()).then(|| json!(links.get(&*topic.name))));
+                if !links.is_empty() {
+                    row.push(json!(links.get(&*topic.name)));
+                }
                 row
             });
             Ok(rows.collect())
@@ -263,6 +275,7 @@ impl List {
     }
 }
 
+/// Returns a topic's row of [`LIST`], without the last column.
 fn listed(topic: &Topic) -> Row {
     let unhealthy = topic.partitions.iter().filter(|partition| {
         partition.leader.is_none() || partition.isr.len() < partition.replicas.len()
@@ -281,11 +294,13 @@ impl Create {
         let mut configs = pairs(&self.config)?;
         if let Some(mode) = &self.storage_mode {
             if configs.iter().any(|(key, _)| key == STORAGE_MODE_CONFIG) {
-                let message = format!("pass either --storage-mode or {STORAGE_MODE_CONFIG}");
+                let message =
+                    format!("pass either --storage-mode or {STORAGE_MODE_CONFIG}, not both");
                 return Err(Usage(message).into());
             }
             configs.push((STORAGE_MODE_CONFIG.to_owned(), mode.clone()));
         }
+
         self.cluster_args.change_many(|target, rows| {
             let mut client = target.connect()?;
             change_each("create", &self.topics, |name| {
@@ -302,7 +317,7 @@ impl Create {
         })
     }
 
-    /// Creates one topic and confirms it. Returns whether it was created.
+    /// Creates one topic and reports the result. Returns whether the topic was created.
     fn create(&self, client: &mut BlockingClient, topic: &NewTopic) -> anyhow::Result<bool> {
         const ALREADY_EXISTS: i16 = 36;
         let name = &topic.name;
@@ -329,6 +344,7 @@ impl Alter {
         let set = set.map(|(key, value)| ConfigChange::Set(key, value));
         let reset = self.reset.iter().cloned().map(ConfigChange::Reset);
         let changes: Vec<_> = set.chain(reset).collect();
+
         self.cluster_args.change(&self.topic, |target| {
             let mut client = target.connect()?;
             match self.partitions {
@@ -357,6 +373,7 @@ impl Delete {
             };
             self.topics.iter().map(row).collect()
         };
+
         let Some(mut client) = self.cluster_args.query(&DELETED, rows)? else {
             return Ok(());
         };
@@ -391,10 +408,13 @@ impl AddPartitions {
                 Usage("the number of partitions to add must be at least 1".to_owned()).into(),
             );
         }
+
         self.cluster_args.change(&self.topic, |target| {
             let mut client = target.connect()?;
-            let now = block_on(client.topic(&self.topic))?.partitions.len();
-            let count = i32::try_from(now).unwrap_or(i32::MAX).saturating_add(added);
+            let current = block_on(client.topic(&self.topic))?.partitions.len();
+            let count = i32::try_from(current)
+                .unwrap_or(i32::MAX)
+                .saturating_add(added);
             grow(&mut client, &self.topic, count, self.dry_run)
         })
     }
@@ -402,12 +422,17 @@ impl AddPartitions {
 
 impl Trim {
     /// Returns the partitions that have records to delete, with their current and new log start offsets.
-    fn changes(&self) -> anyhow::Result<Vec<(i32, i64, i64)>> {
+    fn changes(&self) -> anyhow::Result<Vec<ResolvedOffset>> {
         let spec = match Range::parse(&self.before, &Zoned::now())? {
             Range {
                 from: OffsetSpec::AfterStart(_),
                 ..
-            } => return Err(Usage("--before does not accept +N".to_owned()).into()),
+            } => {
+                return Err(Usage(
+                    "--before does not accept +N: pass an offset, end, -N or @TIME".to_owned(),
+                )
+                .into());
+            }
             Range { from, to: None } => from,
             Range { .. } => {
                 return Err(Usage(
@@ -416,39 +441,43 @@ impl Trim {
                 .into());
             }
         };
+
         let requested: Vec<i32> = self.partition.into_iter().collect();
         let client = self.cluster_args.target.connect()?;
         let mut reader = RangeReader::begin(client, &self.topic, &requested, false)?;
-        let resolve_offsets = reader.resolve_offsets(spec)?.into_iter();
-        Ok(resolve_offsets
-            .filter(|(_, first, below)| below > first)
-            .collect())
+        let mut changes = reader.resolve_offsets(spec)?;
+        changes.retain(|change| change.offset > change.log_start_offset);
+        Ok(changes)
     }
 
     fn run(&self) -> anyhow::Result<()> {
         let mut changes = Vec::new();
         let rows = |_: &mut BlockingClient| {
             changes = self.changes()?;
-            let rows = changes.iter().map(|(partition, first, below)| {
+            let rows = changes.iter().map(|change| {
                 vec![
                     json!(self.topic),
-                    json!(partition),
-                    json!(first),
-                    json!(below),
+                    json!(change.partition),
+                    json!(change.log_start_offset),
+                    json!(change.offset),
                 ]
             });
             Ok(rows.collect())
         };
+
         let Some(mut client) = self.cluster_args.query(&TRIMMED, rows)? else {
             return Ok(());
         };
         if changes.is_empty() {
             notice!("no records are before that position, nothing was changed");
         } else if self.execute.is_confirmed() {
-            for (partition, _, below) in changes {
-                block_on(client.trim(&self.topic, partition, below))?;
+            for ResolvedOffset {
+                partition, offset, ..
+            } in changes
+            {
+                block_on(client.trim(&self.topic, partition, offset))?;
                 notice!(
-                    "deleted the records of {}-{partition} before offset {below}",
+                    "deleted the records of {}-{partition} before offset {offset}",
                     self.topic
                 );
             }
@@ -464,6 +493,7 @@ impl Watch {
         let requested = Some(names.as_slice()).filter(|names| !names.is_empty());
         let cluster = block_on(client.describe(requested))?;
         let topics = cluster.topics.values().filter(|topic| !topic.is_internal);
+
         let end = |topic: &Arc<Topic>| {
             if topic.error != 0 {
                 // This fails with an error that names the topic and the cause.
@@ -482,26 +512,29 @@ impl Watch {
         if self.count != Some(1) {
             self.cluster_args.check_repeatable()?;
         }
+
+        // Each measurement waits one second, and compares the end offsets with the previous ones.
         let mut before = BTreeMap::new();
-        let mut second = |client: &mut BlockingClient| {
+        let mut measure = |client: &mut BlockingClient| {
             if before.is_empty() {
                 before = self.ends(client)?;
             }
             std::thread::sleep(Duration::from_secs(1));
             let now = self.ends(client)?;
-            let come = |topic, next: &i64| next - before.get(topic).unwrap_or(&0);
-            let rows = now
-                .iter()
-                .map(|(topic, next)| vec![json!(&**topic), json!(come(topic, next)), json!(next)]);
+            let produced = |topic, next: &i64| next - before.get(topic).unwrap_or(&0);
+            let rows = now.iter().map(|(topic, next)| {
+                vec![json!(&**topic), json!(produced(topic, next)), json!(next)]
+            });
             let rows = rows.collect();
             before = now;
             Ok(rows)
         };
-        let Some(mut client) = self.cluster_args.query(&RATES, &mut second)? else {
+
+        let Some(mut client) = self.cluster_args.query(&RATES, &mut measure)? else {
             return Ok(());
         };
         for _ in 1..self.count.unwrap_or(u64::MAX) {
-            let rows = second(&mut client)?;
+            let rows = measure(&mut client)?;
             self.cluster_args.print(&RATES, rows)?;
         }
         Ok(())

@@ -1,7 +1,12 @@
 //! `transactions`: lists, describes and aborts transactions, and finds hanging ones (KIP-664).
 //!
-//! A transaction is hanging if it is open in a partition but no coordinator includes that partition in it. Nothing
-//! ends it, so it blocks `read_committed` consumers and compaction until it is aborted.
+//! A transaction is *hanging* if it is open in a partition, but no coordinator includes that
+//! partition in the transaction. Nothing ends a hanging transaction, so it blocks `read_committed`
+//! consumers and compaction until it is aborted.
+//!
+//! `find-hanging` compares the partitions' open transactions with the coordinators' transactions.
+//! `abort` either fences a transactional ID, so that its coordinator aborts the transaction, or
+//! writes an abort marker directly to one partition.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -72,7 +77,8 @@ pub(crate) struct Abort {
     /// Offset of a hanging transaction's first record
     #[arg(long, value_name = "OFFSET")]
     start_offset: Option<i64>,
-    /// Do not check that the transaction is hanging and has been idle for 15 minutes. If it is not hanging, it may still commit in its other partitions
+    /// Skip the check that the transaction is hanging and has been idle for 15 minutes. A
+    /// transaction that is not hanging may still commit in its other partitions
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -167,11 +173,13 @@ fn open_row(open: &OpenTransaction) -> Row {
     ]
 }
 
-/// Fails if the metadata shows that a coordinator is unavailable, because its transactions would look hanging.
+/// Fails if the metadata shows that a coordinator is unavailable, because that coordinator's
+/// transactions would appear to be hanging.
 fn require_coordinators(cluster: &Cluster) -> anyhow::Result<()> {
     let Some(topic) = cluster.topics.get(STATE_TOPIC) else {
         return Ok(());
     };
+
     let problem = match ErrorCode::try_from_code(topic.error) {
         // There are no coordinators, or the user may not see them.
         Some(ErrorCode::UnknownTopicOrPartition | ErrorCode::TopicAuthorizationFailed) => None,
@@ -179,10 +187,11 @@ fn require_coordinators(cluster: &Cluster) -> anyhow::Result<()> {
         None => {
             let is_online = |id: i32| cluster.brokers.contains_key(&id);
             let mut partitions = topic.partitions.iter();
-            let offline = partitions.find(|it| !it.leader.is_some_and(is_online));
-            offline.map(|it| format!("{STATE_TOPIC}-{} has no leader", it.index))
+            let offline = partitions.find(|partition| !partition.leader.is_some_and(is_online));
+            offline.map(|partition| format!("{STATE_TOPIC}-{} has no leader", partition.index))
         }
     };
+
     match problem {
         Some(problem) => bail!(
             "cannot tell whether a transaction is hanging while {problem}: try again when the cluster has recovered"
@@ -191,7 +200,8 @@ fn require_coordinators(cluster: &Cluster) -> anyhow::Result<()> {
     }
 }
 
-/// Returns the transactional ID whose coordinator will end each of the transactions, or `None` for a hanging one.
+/// Returns, for each open transaction, the transactional ID whose coordinator will end it, or
+/// `None` if the transaction is hanging.
 fn owners(
     client: &mut BlockingClient,
     open: &[OpenTransaction],
@@ -199,11 +209,17 @@ fn owners(
     if open.is_empty() {
         return Ok(Vec::new());
     }
-    // A coordinator may become available or unavailable during the listing.
+
+    // Check before and after the listing, because a coordinator may become available or
+    // unavailable in between.
     require_coordinators(&block_on(client.describe(Some(&[STATE_TOPIC])))?)?;
     let listed = block_on(client.list_transactions())?.into_iter();
     require_coordinators(&block_on(client.describe(Some(&[STATE_TOPIC])))?)?;
-    let ids: BTreeMap<i64, String> = listed.map(|it| (it.producer_id, it.id)).collect();
+
+    // A transaction has an owner if its producer is listed, and the producer's current transaction
+    // includes the partition.
+    let ids: BTreeMap<i64, String> = listed.map(|entry| (entry.producer_id, entry.id)).collect();
+
     let owner = |open: &OpenTransaction| {
         let Some(id) = ids.get(&open.producer_id) else {
             return Ok(None);
@@ -214,15 +230,19 @@ fn owners(
     open.iter().map(owner).collect()
 }
 
-/// Returns those of the transactions that are still open. One that ended during [`owners`] would look hanging.
+/// Returns the transactions that are still open. A transaction that ended while [`owners`] ran
+/// would otherwise appear to be hanging.
 fn still_open(
     client: &mut BlockingClient,
     mut open: Vec<OpenTransaction>,
 ) -> anyhow::Result<Vec<OpenTransaction>> {
-    let mut partitions: Vec<Position> = open.iter().map(|it| it.partition.clone()).collect();
+    let mut partitions: Vec<Position> = open
+        .iter()
+        .map(|transaction| transaction.partition.clone())
+        .collect();
     partitions.dedup();
     let now = block_on(client.open_transactions(&partitions))?;
-    open.retain(|it| now.contains(it));
+    open.retain(|transaction| now.contains(transaction));
     Ok(open)
 }
 
@@ -234,17 +254,17 @@ impl Transactions {
                 cluster_args,
             } => cluster_args.show(&LIST, |client| {
                 let mut all = block_on(client.list_transactions())?;
-                all.retain(|it| {
+                all.retain(|transaction| {
                     state
                         .as_ref()
-                        .is_none_or(|state| state.eq_ignore_ascii_case(&it.state))
+                        .is_none_or(|state| state.eq_ignore_ascii_case(&transaction.state))
                 });
-                let rows = all.iter().map(|it| {
+                let rows = all.iter().map(|transaction| {
                     vec![
-                        json!(it.id),
-                        json!(it.state),
-                        json!(it.producer_id),
-                        json!(it.coordinator),
+                        json!(transaction.id),
+                        json!(transaction.state),
+                        json!(transaction.producer_id),
+                        json!(transaction.coordinator),
                     ]
                 });
                 Ok(rows.collect())
@@ -273,11 +293,13 @@ impl Transactions {
 }
 
 impl FindHanging {
+    /// Returns the hanging transactions whose producers last wrote at or before `before_ms`.
     fn find(
         &self,
         client: &mut BlockingClient,
         before_ms: i64,
     ) -> anyhow::Result<Vec<OpenTransaction>> {
+        // Collect the partitions that have a leader to ask.
         let topics = match &self.topic {
             Some(name) => vec![block_on(client.topic(name))?],
             None => block_on(client.describe(None))?
@@ -298,8 +320,11 @@ impl FindHanging {
                 }
             }
         }
+
+        // Keep the idle transactions that no coordinator owns.
         let mut open = block_on(client.open_transactions(&partitions))?;
-        open.retain(|it| it.last_write_ms <= before_ms);
+        open.retain(|transaction| transaction.last_write_ms <= before_ms);
+
         let owners = owners(client, &open)?;
         let unowned = open
             .into_iter()
@@ -315,11 +340,13 @@ impl FindHanging {
                 "invalid duration `{age}`: expected a value such as 15m or 2h"
             ))
         })?;
+
         let mut hanging = Vec::new();
         let client = self.cluster_args.query(&OPEN, |client| {
             hanging = self.find(client, before_ms)?;
             Ok(hanging.iter().map(open_row).collect())
         })?;
+
         if let Some(first) = hanging.first() {
             bail!(
                 "found {}; abort the first with `tailwater transactions abort --topic {} --partition {} --start-offset {}`",
@@ -331,7 +358,7 @@ impl FindHanging {
         }
         if client.is_some() {
             notice!(
-                "no hanging transaction is older than {age}; `tailwater transactions list` shows the open ones, which block consumers too"
+                "no hanging transaction is older than {age}; `tailwater transactions list` shows the ongoing transactions, which also block consumers"
             );
         }
         Ok(())
@@ -339,6 +366,7 @@ impl FindHanging {
 }
 
 impl Abort {
+    /// Aborts the ongoing transaction of a transactional ID by fencing its producer.
     fn fence(&self, id: &str) -> anyhow::Result<()> {
         let mut timeout_ms = 0;
         let client = self.cluster_args.query(&DESCRIBED, |client| {
@@ -352,11 +380,12 @@ impl Abort {
             timeout_ms = found.timeout_ms;
             Ok(vec![described_row(id, &found)])
         })?;
+
         if let Some(mut client) = client
             && self.execute.is_confirmed()
         {
             block_on(client.fence_producer(id, timeout_ms))?;
-            // The producer may have committed just before.
+            // Check the outcome, because the producer may have committed just before it was fenced.
             match &*block_on(client.describe_transaction(id))?.state {
                 ONGOING | "PrepareCommit" | "CompleteCommit" => {
                     bail!(
@@ -369,6 +398,8 @@ impl Abort {
         Ok(())
     }
 
+    /// Returns the open transaction that starts at `--start-offset`. Without `--force`, fails
+    /// unless the transaction is hanging.
     fn find(
         &self,
         client: &mut BlockingClient,
@@ -378,8 +409,11 @@ impl Abort {
         if block_on(client.topic(topic))?.partition(*index).is_none() {
             bail!("topic {topic} has no partition {index}");
         }
+
         let mut open = block_on(client.open_transactions(std::slice::from_ref(partition)))?;
-        open.retain(|it| Some(it.start_offset) == self.start_offset);
+        open.retain(|transaction| Some(transaction.start_offset) == self.start_offset);
+
+        // Aborting a live transaction in one partition would break its atomicity.
         if !self.force {
             if let Some(id) = owners(client, &open)?.into_iter().flatten().next() {
                 bail!(
@@ -388,25 +422,34 @@ impl Abort {
                 );
             }
             open = still_open(client, open)?;
-            // The listing omits the transactional IDs that the user may not describe.
+
+            // The listing omits the transactional IDs that the user may not describe, so a recent write
+            // suggests an owner that the user cannot see.
             let before_ms = times::time_before(TRANSACTION_TIMEOUT_MAX, &Zoned::now());
-            if open.iter().any(|it| Some(it.last_write_ms) > before_ms) {
+            if open
+                .iter()
+                .any(|transaction| Some(transaction.last_write_ms) > before_ms)
+            {
                 bail!(
-                    "the transaction may not be hanging: its producer wrote less than {TRANSACTION_TIMEOUT_MAX} ago, and may have a transactional ID that you may not describe. Try again later, or pass --force"
+                    "the transaction may not be hanging: its producer wrote less than {TRANSACTION_TIMEOUT_MAX} ago, and may use a transactional ID that you lack permission to describe. Try again later, or pass --force"
                 );
             }
         }
+
         open.pop().with_context(|| {
             format!("no open transaction starts at that offset of {topic}-{index}: see `tailwater transactions find-hanging`")
         })
     }
 
+    /// Aborts a hanging transaction by writing an abort marker to its partition.
     fn write_marker(&self, partition: &Position) -> anyhow::Result<()> {
         let mut found = None;
         let client = self.cluster_args.query(&OPEN, |client| {
             Ok(vec![open_row(found.insert(self.find(client, partition)?))])
         })?;
-        if let Some((mut client, open)) = client.zip(found)
+
+        if let Some(mut client) = client
+            && let Some(open) = found
             && self.execute.is_confirmed()
         {
             block_on(client.write_abort_marker(&open))?;

@@ -28,7 +28,7 @@ pub(crate) fn warn_if_reported(response: &Value) {
 
 /// Warns once if any of `nodes` is unoptimized.
 pub(crate) fn warn_of_nodes(nodes: &Nodes) {
-    // The measurement itself reports a node that fails.
+    // Ignore errors, because the measurement itself reports a node that fails.
     let responses = nodes.query(|node| node.api.json("/v1/slow"));
     if let Some(response) = responses
         .into_iter()
@@ -39,18 +39,20 @@ pub(crate) fn warn_of_nodes(nodes: &Nodes) {
     }
 }
 
-/// Warns of this binary and of the cluster's brokers, for a measurement that this process takes.
+/// Warns if this binary or any of the cluster's brokers is unoptimized. It is for measurements that
+/// this process takes itself.
 pub(crate) fn warn_of_client_and_brokers(config: Config) {
     if !IS_OPTIMIZED {
         notice!("warning: this client is an {UNOPTIMIZED}");
     }
-    // The measurement itself reports an unreachable cluster.
+    // Ignore errors, because the measurement itself reports an unreachable cluster.
     for id in unoptimized_brokers(config).unwrap_or_default() {
         notice!("warning: broker {id} is an {UNOPTIMIZED}");
     }
 }
 
-/// Returns the IDs of the brokers that report an unoptimized build. That needs DescribeConfigs on the cluster.
+/// Returns the IDs of the brokers that report an unoptimized build. This needs the DescribeConfigs
+/// permission on the cluster.
 fn unoptimized_brokers(mut config: Config) -> Result<Vec<i32>, Error> {
     config.timeout = RETRY_TIMEOUT;
     let mut client = block_on(Client::connect(Thread::default(), config))?;

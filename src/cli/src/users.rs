@@ -68,11 +68,11 @@ impl Users {
         match self {
             Users::List { cluster_args } => cluster_args.show(&COLUMNS, |client| {
                 let all = block_on(client.credentials())?.into_iter();
-                let row = |of: tailwater_client::ScramCredentialInfo| {
+                let row = |credential: tailwater_client::ScramCredentialInfo| {
                     vec![
-                        json!(of.user),
-                        json!(of.mechanism.map(Scram::name)),
-                        json!(of.iterations),
+                        json!(credential.user),
+                        json!(credential.mechanism.map(Scram::name)),
+                        json!(credential.iterations),
                     ]
                 };
                 Ok(all.map(row).collect())
@@ -90,6 +90,7 @@ impl Users {
                 if password.0.is_empty() {
                     return Err(Usage("the password must not be empty".to_owned()).into());
                 }
+
                 let mut client = target.connect()?;
                 let set = client.set_password(&add.name, &password, &Scram::ALL, add.iterations);
                 block_on(set)?;
@@ -103,11 +104,16 @@ impl Users {
             } => cluster_args.change(name, |target| {
                 let mut client = target.connect()?;
                 let all = block_on(client.credentials())?;
-                let existing = all.into_iter().filter(|of| of.user == *name);
-                let existing: Vec<Scram> = existing.filter_map(|of| of.mechanism).collect();
+                let existing = all
+                    .into_iter()
+                    .filter(|credential| credential.user == *name);
+                let existing: Vec<Scram> = existing
+                    .filter_map(|credential| credential.mechanism)
+                    .collect();
                 if existing.is_empty() {
-                    bail!("user {name} does not exist");
+                    bail!("user {name} does not exist: see `tailwater users list`");
                 }
+
                 let is_confirmed = execute.is_confirmed();
                 if is_confirmed {
                     block_on(client.delete_credentials(name, &existing))?;
@@ -122,7 +128,9 @@ impl Users {
 /// Reads a password from standard input, with echo disabled on a terminal.
 fn prompt_password(name: &str) -> anyhow::Result<Secret> {
     let input = std::io::stdin();
-    let mut before = None;
+
+    // On a terminal, print a prompt and turn the echo off.
+    let mut original_mode = None;
     if input.is_terminal() {
         write!(std::io::stderr(), "Password for {name}: ")?;
         std::io::stderr().flush()?;
@@ -130,11 +138,13 @@ fn prompt_password(name: &str) -> anyhow::Result<Secret> {
         let mut hidden = shown.clone();
         hidden.local_modes.remove(LocalModes::ECHO);
         tcsetattr(&input, OptionalActions::Now, &hidden)?;
-        before = Some(shown);
+        original_mode = Some(shown);
     }
+
+    // Restore the terminal even if reading fails.
     let mut line = String::new();
     let read = input.lock().read_line(&mut line);
-    if let Some(shown) = before {
+    if let Some(shown) = original_mode {
         tcsetattr(&input, OptionalActions::Now, &shown)?;
         writeln!(std::io::stderr())?;
     }

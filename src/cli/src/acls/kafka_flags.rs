@@ -68,20 +68,25 @@ impl ResourceFlags {
             PatternType::Literal => NamePattern::Literal,
             PatternType::Prefixed => NamePattern::Prefixed,
         };
+
         let mut all = Vec::new();
         for (kind, names) in [
             (ResourceType::Topic, &self.topic),
             (ResourceType::Group, &self.group),
             (ResourceType::TransactionalId, &self.transactional_id),
         ] {
-            all.extend(names.iter().map(|name| (kind, pattern, name.clone())));
+            all.extend(names.iter().map(|name| Resource {
+                kind,
+                pattern,
+                name: name.clone(),
+            }));
         }
         if self.cluster {
-            all.push((
-                ResourceType::Cluster,
-                NamePattern::Literal,
-                "kafka-cluster".to_owned(),
-            ));
+            all.push(Resource {
+                kind: ResourceType::Cluster,
+                pattern: NamePattern::Literal,
+                name: "kafka-cluster".to_owned(),
+            });
         }
         all
     }
@@ -92,6 +97,7 @@ impl EntryFlags {
         self.operation.iter().map(|word| operation(word)).collect()
     }
 
+    /// Returns the operations that the flags select for a type of resource. The default is `All`.
     fn operations_on(&self, kind: ResourceType) -> Result<Vec<Operation>, Usage> {
         use Operation::{All, Create, Describe, Read, Write};
         let mut all = self.named_operations()?;
@@ -105,10 +111,11 @@ impl EntryFlags {
             ResourceType::Group if self.consumer => all.push(Read),
             _ => {}
         }
+
         if all.is_empty() && (self.producer || self.consumer) {
             let kind = kind.name().to_lowercase();
             return Err(Usage(format!(
-                "--producer or --consumer has no operation on this {kind}: use --operation"
+                "--producer or --consumer implies no operation on this {kind}: use --operation"
             )));
         }
         if all.is_empty() {
@@ -119,32 +126,33 @@ impl EntryFlags {
 
     /// Returns the ACLs that the flags describe, of which there is at least one.
     pub(super) fn acls(&self) -> Result<Vec<Acl>, Usage> {
+        // Combine every principal with each of its hosts.
         let any_host = vec!["*".to_owned()];
         let mut clients = Vec::new();
         for (permission, principals, hosts) in [
             (Permission::Allow, &self.allow_principal, &self.allow_host),
             (Permission::Deny, &self.deny_principal, &self.deny_host),
         ] {
-            for host in if hosts.is_empty() { &any_host } else { hosts } {
-                clients.extend(
-                    principals
-                        .iter()
-                        .map(|name| ((&**name, &**host), permission)),
-                );
+            let hosts = if hosts.is_empty() { &any_host } else { hosts };
+            for host in hosts {
+                for principal in principals {
+                    clients.push((principal, host, permission));
+                }
             }
         }
+
+        // Create one ACL for each resource, operation and client.
         let mut acls = Vec::new();
         for resource in self.resources.resources() {
-            for operation in self.operations_on(resource.0)? {
-                acls.extend(
-                    clients
-                        .iter()
-                        .map(|(who, permission)| new_acl(*who, *permission, operation, &resource)),
-                );
+            for operation in self.operations_on(resource.kind)? {
+                for &(principal, host, permission) in &clients {
+                    acls.push(new_acl(principal, host, permission, operation, &resource));
+                }
             }
         }
         acls.sort_unstable();
         acls.dedup();
+
         if acls.is_empty() {
             Err(Usage(
                 "specify --allow-principal or --deny-principal, and --topic, --group, --transactional-id or --cluster"

@@ -1,5 +1,9 @@
-//! `acls`: lists, adds and removes ACLs. A resource is written as `topic:orders` (literal), `topic:orders-*` (prefix)
-//! or `topic:*` (wildcard).
+//! `acls`: lists, adds and removes ACLs.
+//!
+//! A resource is written as `topic:orders` (literal), `topic:orders-*` (prefix) or `topic:*`
+//! (wildcard). The flags of kafka-acls and rpk are accepted too, and are translated in the module
+//! `kafka_flags`. `remove` reads all ACLs, prints the matching ones, and with `--execute` deletes
+//! exactly those.
 
 mod kafka_flags;
 
@@ -28,7 +32,8 @@ pub(crate) enum Acls {
     /// Add ACLs, with the flags of kafka-acls and rpk
     #[command(alias = "create")]
     Add(Add),
-    /// Remove a principal's ACLs, both allow and deny: all of them, or those of some operations or of one resource
+    /// Remove a principal's allow and deny ACLs, optionally only for some operations or one
+    /// resource
     #[command(alias = "delete")]
     Remove(Remove),
 }
@@ -76,7 +81,8 @@ pub(crate) struct Remove {
     /// User name, User:* or Role:NAME
     #[arg(value_name = "PRINCIPAL", required_unless_present_any = ["allow_principal", "deny_principal"])]
     principal_name: Option<String>,
-    /// Only remove ACLs of these comma-separated operations, or on this resource, or both: write topic:orders
+    /// Only remove the ACLs for these comma-separated operations, for this resource, or for both,
+    /// as in `write topic:orders`
     #[arg(value_name = "OPERATIONS|RESOURCE")]
     selectors: Vec<String>,
     #[command(flatten)]
@@ -105,8 +111,13 @@ pub(super) fn principal(principal_name: &str) -> String {
     }
 }
 
-/// The resource type, pattern type and name of an ACL.
-pub(super) type Resource = (ResourceType, NamePattern, String);
+/// The resources that an ACL applies to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Resource {
+    pub(super) kind: ResourceType,
+    pub(super) pattern: NamePattern,
+    pub(super) name: String,
+}
 
 /// Makes `DescribeConfigs`, `describe-configs` and `DESCRIBE_CONFIGS` equal.
 fn normalize(word: &str) -> String {
@@ -116,9 +127,11 @@ fn normalize(word: &str) -> String {
 /// Parses the name of an operation, in any case.
 pub(super) fn operation(word: &str) -> Result<Operation, Usage> {
     let all = || Operation::ALL.iter().copied();
-    let found = all().find(|of| normalize(of.name()) == normalize(word));
+    let found = all().find(|operation| normalize(operation.name()) == normalize(word));
     found.ok_or_else(|| {
-        let names: Vec<_> = all().map(|of| of.name().to_lowercase()).collect();
+        let names: Vec<_> = all()
+            .map(|operation| operation.name().to_lowercase())
+            .collect();
         Usage(format!(
             "unknown operation `{word}`: expected one of {}",
             names.join(", ")
@@ -128,10 +141,15 @@ pub(super) fn operation(word: &str) -> Result<Operation, Usage> {
 
 /// Builds an ACL for a principal that connects from `host`.
 pub(super) fn new_acl(
-    (principal_name, host): (&str, &str),
+    principal_name: &str,
+    host: &str,
     permission: Permission,
     operation: Operation,
-    (kind, pattern, name): &Resource,
+    Resource {
+        kind,
+        pattern,
+        name,
+    }: &Resource,
 ) -> Acl {
     Acl {
         resource: *kind,
@@ -146,8 +164,8 @@ pub(super) fn new_acl(
 
 /// Formats an ACL like the arguments of `acls allow`: `allow User:alice read topic:orders`.
 pub(super) fn format_acl(acl: &Acl) -> String {
-    let [permission, operation] =
-        [acl.permission.name(), acl.operation.name()].map(str::to_lowercase);
+    let permission = acl.permission.name().to_lowercase();
+    let operation = acl.operation.name().to_lowercase();
     let text = format!(
         "{permission} {} {operation} {}",
         acl.principal,
@@ -164,10 +182,11 @@ pub(super) fn resource(text: &str) -> Result<Resource, Usage> {
     let (kind, name) = text.split_once(':').unwrap_or((text, ""));
     let found = ResourceType::ALL
         .iter()
-        .find(|of| normalize(of.name()) == normalize(kind));
+        .find(|candidate| normalize(candidate.name()) == normalize(kind));
     let kind = *found.ok_or_else(|| {
         Usage(format!("invalid resource `{text}`: expected topic:NAME, group:NAME, transactional-id:NAME or cluster"))
     })?;
+
     let (pattern, name) = match (kind, name) {
         (ResourceType::Cluster, _) => (NamePattern::Literal, "kafka-cluster"),
         (_, "") => {
@@ -181,7 +200,11 @@ pub(super) fn resource(text: &str) -> Result<Resource, Usage> {
             None => (NamePattern::Literal, name),
         },
     };
-    Ok((kind, pattern, name.to_owned()))
+    Ok(Resource {
+        kind,
+        pattern,
+        name: name.to_owned(),
+    })
 }
 
 /// Formats an ACL's resource in the syntax that [`resource`] parses.
@@ -207,8 +230,15 @@ fn add(cluster_args: &ClusterArgs, name: &str, acls: &[Acl]) -> anyhow::Result<(
 impl Entry {
     fn add(&self, permission: Permission) -> anyhow::Result<()> {
         let resource = resource(&self.resource)?;
-        let who = (&*self.principal_name, &*self.host);
-        let acl = |word| Ok(new_acl(who, permission, operation(word)?, &resource));
+        let acl = |word| {
+            Ok(new_acl(
+                &self.principal_name,
+                &self.host,
+                permission,
+                operation(word)?,
+                &resource,
+            ))
+        };
         let acls: Result<Vec<Acl>, Usage> = self.operations.split(',').map(acl).collect();
         add(&self.cluster_args, &self.resource, &acls?)
     }
@@ -224,14 +254,19 @@ struct Selection {
 
 impl Selection {
     fn matches(&self, acl: &Acl) -> bool {
-        let is_on = |(kind, pattern, name): &Resource| {
-            (acl.resource, acl.pattern, &*acl.name) == (*kind, *pattern, name.as_str())
+        let is_on = |resource: &Resource| {
+            acl.resource == resource.kind
+                && acl.pattern == resource.pattern
+                && *acl.name == *resource.name
         };
-        self.principal
+
+        let has_principal = self
+            .principal
             .as_deref()
-            .is_none_or(|name| name == &*acl.principal)
-            && (self.operations.is_empty() || self.operations.contains(&acl.operation))
-            && (self.resources.is_empty() || self.resources.iter().any(is_on))
+            .is_none_or(|name| name == &*acl.principal);
+        let has_operation = self.operations.is_empty() || self.operations.contains(&acl.operation);
+        let has_resource = self.resources.is_empty() || self.resources.iter().any(is_on);
+        has_principal && has_operation && has_resource
     }
 }
 
@@ -242,9 +277,10 @@ impl List {
             resources: self.resources.resources(),
             ..Selection::default()
         };
-        selection
-            .resources
-            .extend(self.on.as_deref().map(resource).transpose()?);
+        if let Some(text) = &self.on {
+            selection.resources.push(resource(text)?);
+        }
+
         self.cluster_args.show(&COLUMNS, |client| {
             let mut acls = block_on(client.acls())?;
             acls.retain(|acl| selection.matches(acl));
@@ -254,19 +290,23 @@ impl List {
 }
 
 impl Remove {
-    /// Splits the cluster's ACLs into those to remove and the others.
+    /// Splits the cluster's ACLs into the ACLs to remove and the ACLs to keep.
     fn select(&self, client: &mut BlockingClient) -> anyhow::Result<(Vec<Acl>, Vec<Acl>)> {
+        // Without a PRINCIPAL argument, the flags describe the exact ACLs.
         let Some(name) = &self.principal_name else {
             let exact = self.flags.acls()?;
             let all = block_on(client.acls())?.into_iter();
             return Ok(all.partition(|acl| exact.contains(acl)));
         };
+
         let (operations, resources) = self.flags.filters()?;
         let mut selection = Selection {
             principal: Some(principal(name)),
             operations,
             resources,
         };
+
+        // Each selector is either a resource or a list of operations.
         for selector in &self.selectors {
             if selector.contains(':') || normalize(selector) == "CLUSTER" {
                 selection.resources.push(resource(selector)?);
@@ -276,6 +316,7 @@ impl Remove {
                 }
             }
         }
+
         let all = block_on(client.acls())?.into_iter();
         Ok(all.partition(|acl| selection.matches(acl)))
     }
@@ -294,6 +335,8 @@ impl Remove {
         let Some(mut client) = client else {
             return Ok(());
         };
+
+        // Removing an ACL has no effect while an otherwise equal ACL for all operations remains.
         for acl in kept.iter().filter(|acl| acl.operation == Operation::All) {
             let is_included = |other: &Acl| {
                 Acl {
@@ -308,6 +351,7 @@ impl Remove {
                 );
             }
         }
+
         if self.execute.is_confirmed() {
             block_on(client.remove_acls(&removed))?;
             for acl in &removed {
@@ -365,7 +409,11 @@ mod tests {
             "cluster",
             "transactional-id:t",
         ] {
-            let (resource, pattern, name) = resource(text).unwrap();
+            let Resource {
+                kind: resource,
+                pattern,
+                name,
+            } = resource(text).unwrap();
             let acl = Acl {
                 resource,
                 pattern,

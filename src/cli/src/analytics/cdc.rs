@@ -25,10 +25,12 @@ pub(crate) struct EncodingOptions {
 
 #[derive(Debug, Args, Serialize)]
 pub(crate) struct CdcOptions {
-    /// PostgreSQL database, such as postgres://cdc@db/shop. Another host needs verified TLS, unless you add ?sslmode=require or disable
+    /// PostgreSQL database, such as postgres://cdc@db/shop. A remote host requires verified TLS,
+    /// unless you add ?sslmode=require or ?sslmode=disable
     #[arg(long, value_name = "URL")]
     postgres: Option<String>,
-    /// MySQL or MariaDB server, such as mysql://cdc@db, with the same sslmode. Its tables are DATABASE.TABLE
+    /// MySQL or MariaDB server, such as mysql://cdc@db. It takes sslmode like --postgres, and its
+    /// tables are named DATABASE.TABLE
     #[arg(long, value_name = "URL")]
     mysql: Option<String>,
     /// All tables to capture, separated by commas. Each gets the topic NAME.SCHEMA.TABLE
@@ -43,19 +45,23 @@ pub(crate) struct CdcOptions {
     /// Columns to capture in the database's text form, separated by commas
     #[arg(long, value_name = "SCHEMA.TABLE.COLUMN", value_delimiter = ',')]
     text_columns: Option<Vec<String>>,
-    /// Let `delete` leave the replication slot, for a database that is gone
+    /// Do not drop the replication slot on `delete`, for a database that no longer exists
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     keep_slot: Option<bool>,
-    /// Accept MySQL tables with cascading foreign keys, although the topics will lack the changes that those make
+    /// Accept MySQL tables with cascading foreign keys, although the topics will lack the cascaded
+    /// changes
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     ignore_cascades: Option<bool>,
     /// Let a snapshot of busy tables take MySQL's global read lock, which can stall queries of other tables
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     global_lock: Option<bool>,
-    /// Read a table again after any DDL or unlogged write that changes its rows, or with false never. This repeats rows in its topic. An empty value restores the default [default: only to fill an added column]
+    /// Whether to read a table again after DDL or an unlogged write changes its rows, which repeats
+    /// rows in its topic: always (true) or never (false). An empty value restores the default
+    /// [default: only to fill an added column]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = bool_or_empty())]
     auto_snapshot: Option<Value>,
-    /// Time between full reads of each MySQL table, which find writes with sql_log_bin=0. 0 turns them off, and also those after DDL [default: 24h]
+    /// Time between full reads of each MySQL table, which detect writes made with sql_log_bin=0. 0
+    /// turns these reads off, including the reads after DDL [default: 24h]
     #[arg(long = "verify-interval", value_name = "DURATION", value_parser = duration_or_empty)]
     verify_interval_ms: Option<Value>,
     /// Policy for a change that is too large or cannot be converted [default: stop]
@@ -68,8 +74,8 @@ pub(crate) struct CdcOptions {
 
 /// Returns a parser of a switch whose default is neither value. The empty value removes the setting.
 fn bool_or_empty() -> impl TypedValueParser<Value = Value> {
-    let values = ["true", "false", ""].map(|it| PossibleValue::new(it).hide(it.is_empty()));
-    PossibleValuesParser::new(values).map(|it| it.parse().map_or(it.into(), Value::Bool))
+    let values = ["true", "false", ""].map(|text| PossibleValue::new(text).hide(text.is_empty()));
+    PossibleValuesParser::new(values).map(|text| text.parse().map_or(text.into(), Value::Bool))
 }
 
 fn duration_or_empty(text: &str) -> Result<Value, &'static str> {
@@ -85,11 +91,18 @@ impl JobOptions for CdcOptions {
     type Action = CdcAction;
 
     fn explain(old: &Job, new: Option<&Job>) {
-        let (Some(cdc), name) = (old.spec.capture(), &old.spec.name) else {
+        let Some(cdc) = old.spec.capture() else {
             return;
         };
-        if let Some(new) = new.and_then(|it| it.spec.capture()) {
-            for table in cdc.tables.iter().filter(|it| !new.tables.contains(it)) {
+        let name = &old.spec.name;
+
+        // The job was altered. Name the tables that it no longer captures.
+        if let Some(new) = new.and_then(|job| job.spec.capture()) {
+            for table in cdc
+                .tables
+                .iter()
+                .filter(|table| !new.tables.contains(table))
+            {
                 notice!(
                     "warning: {table} is no longer captured; to add it again, run `tailwater {} snapshot {name} {table}`",
                     old.spec.kind().plural()
@@ -97,6 +110,8 @@ impl JobOptions for CdcOptions {
             }
             return;
         }
+
+        // The capture was removed. Only PostgreSQL has a slot and a publication to clean up.
         if cdc.mysql.is_some() {
             return;
         }
@@ -116,14 +131,15 @@ impl JobOptions for CdcOptions {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CdcAction {
-    /// Start tables again from their current rows: write a TRUNCATE, which empties their lake tables, and a new snapshot
+    /// Reload tables from their current rows. This writes a TRUNCATE, which empties their lake
+    /// tables, and then a new snapshot
     Snapshot {
         /// Job name
         name: String,
         /// Tables, which are added to the job if necessary
         #[arg(value_name = "SCHEMA.TABLE", required_unless_present = "all")]
         tables: Vec<String>,
-        /// Take all tables of the job, and start at the end of the log
+        /// Reload all tables of the job, and continue from the end of the database's log
         #[arg(long, conflicts_with = "tables")]
         all: bool,
     },
@@ -135,13 +151,16 @@ impl CdcAction {
         command.change(name, "requested a snapshot in", |client| {
             let mut spec = client.job(O::KIND, name)?.spec;
             let Some(cdc) = spec.capture_mut() else {
-                anyhow::bail!("{name} reads no database")
+                anyhow::bail!("{name} reads no database, so it has no tables to snapshot")
             };
-            for table in if *all {
+
+            // Raising a table's snapshot counter requests a new snapshot.
+            let requested = if *all {
                 cdc.tables.clone()
             } else {
                 tables.clone()
-            } {
+            };
+            for table in requested {
                 *cdc.snapshots.entry(table.clone()).or_default() += 1;
                 if !cdc.tables.contains(&table) {
                     cdc.tables.push(table);

@@ -33,7 +33,7 @@ pub(crate) struct Connectors {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List the available classes, or the properties of one
+    /// List the available connector classes, or the properties of one class
     #[command(alias = "plugins")]
     Classes {
         /// Class whose properties to list
@@ -56,7 +56,7 @@ enum Action {
         #[arg(short, long, value_name = "FILE")]
         file: Option<PathBuf>,
     },
-    /// List the connectors. One with a failed task is shown as failed
+    /// List the connectors. A connector with a failed task is shown as failed
     List(Scope),
     /// Show a connector's properties, its tasks and their errors
     #[command(alias = "describe")]
@@ -83,7 +83,7 @@ enum Action {
         #[arg(long)]
         only_failed: bool,
     },
-    /// Delete a connector. A built-in one loses its position in its source
+    /// Delete a connector. A built-in connector loses its position in its source
     Delete {
         /// Connector name
         name: String,
@@ -100,7 +100,7 @@ struct Named {
 
 #[derive(Debug, Args)]
 struct Scope {
-    /// List only the built-in ones, without contacting the Kafka Connect cluster
+    /// List only what is built in, without contacting the Kafka Connect cluster
     #[arg(long)]
     built_in: bool,
 }
@@ -121,7 +121,7 @@ const COLUMNS: [Column; 8] = [
     Column("class", "connector class"),
     Column(
         "state",
-        "running, no-tasks, unassigned, restarting, paused, stopped, or failed if any task has",
+        "running, no-tasks, unassigned, restarting, paused, stopped, or failed if any task has failed",
     ),
     Column("tasks", "number of tasks"),
     Column("error", "root cause of a failure, or a warning"),
@@ -131,6 +131,7 @@ const COLUMNS: [Column; 8] = [
         "array with the id, state, worker_id and trace of the connector and of each task",
     ),
 ];
+/// The number of leading columns that the table format shows.
 const TABLE_COLUMNS: usize = 6;
 const CLASS_COLUMNS: [Column; 3] = [
     Column("class", "value for connector.class"),
@@ -139,9 +140,9 @@ const CLASS_COLUMNS: [Column; 3] = [
 ];
 const PROPERTY_COLUMNS: [Column; 4] = [
     Column("name", "property name"),
-    Column("required", "whether it must be set"),
+    Column("required", "whether the property must be set"),
     Column("default", "value if it is not set"),
-    Column("description", "what it means"),
+    Column("description", "what the property means"),
 ];
 
 fn row(name: &str, Connector { info, status }: &Connector) -> Row {
@@ -160,6 +161,8 @@ fn row(name: &str, Connector { info, status }: &Connector) -> Row {
 impl Connectors {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         use ConnectorRequest as R;
+
+        // Build the request. The read-only subcommands return early.
         let (name, done, request) = match &self.action {
             Action::Classes { class, scope } => return self.classes(class.as_deref(), scope.get()),
             Action::List(scope) => return self.list(scope.get()),
@@ -170,12 +173,13 @@ impl Connectors {
                 class,
                 file,
             } => {
-                let mut config = file
-                    .as_deref()
-                    .map(read_config)
-                    .transpose()?
-                    .unwrap_or_default();
-                config.extend(class.clone().map(|it| (CONNECTOR_CLASS.to_owned(), it)));
+                let mut config = match file {
+                    Some(path) => read_config(path)?,
+                    None => ConnectorConfig::default(),
+                };
+                if let Some(class) = class {
+                    config.insert(CONNECTOR_CLASS.to_owned(), class.clone());
+                }
                 config.extend(parse_pairs(properties)?);
                 (name, "created", R::Create(config))
             }
@@ -194,15 +198,18 @@ impl Connectors {
             } => (name, "restarted", R::Restart { only_failed }),
             Action::Delete { name, .. } => (name, "deleted", R::Delete),
         };
+
         self.output.change(name, || {
             let client = self.service.client(&self.target)?;
             if let Action::Delete { execute, .. } = self.action
                 && !execute.is_confirmed()
             {
+                // This fails if the connector does not exist.
                 client.connector_info(name)?;
                 notice!("would delete connector {name}");
                 return Ok(false);
             }
+
             client.change_connector(name, &request).map_err(|error| {
                 if self.output.is_non_default() {
                     error.into()
@@ -215,6 +222,7 @@ impl Connectors {
         })
     }
 
+    /// Connects to the service, computes the rows and prints as many cells as there are `columns`.
     fn print(
         &self,
         columns: &[Column],
@@ -225,7 +233,9 @@ impl Connectors {
         } else {
             rows(self.service.client(&self.target)?)?
         };
-        rows.iter_mut().for_each(|it| it.truncate(columns.len()));
+        for row in &mut rows {
+            row.truncate(columns.len());
+        }
         self.output.print(columns, rows)
     }
 
@@ -234,18 +244,24 @@ impl Connectors {
             None => self.print(&CLASS_COLUMNS, |client| {
                 let all = client.connector_plugins(scope)?.into_iter();
                 Ok(all
-                    .map(|it| vec![json!(it.class), json!(it.direction), json!(it.version)])
+                    .map(|plugin| {
+                        vec![
+                            json!(plugin.class),
+                            json!(plugin.direction),
+                            json!(plugin.version),
+                        ]
+                    })
                     .collect())
             }),
             Some(class) => self.print(&PROPERTY_COLUMNS, |client| {
                 let all = client.connector_properties(class)?.into_iter();
                 Ok(all
-                    .map(|it| {
+                    .map(|property| {
                         vec![
-                            json!(it.name),
-                            json!(it.required),
-                            json!(it.default_value),
-                            json!(it.documentation),
+                            json!(property.name),
+                            json!(property.required),
+                            json!(property.default_value),
+                            json!(property.documentation),
                         ]
                     })
                     .collect())
@@ -263,7 +279,7 @@ impl Connectors {
             Ok(client
                 .connectors(scope)?
                 .iter()
-                .map(|(name, it)| row(name, it))
+                .map(|(name, connector)| row(name, connector))
                 .collect())
         })
     }
@@ -274,22 +290,25 @@ impl Connectors {
                 Ok(vec![row(name, &client.connector(name)?)])
             });
         }
+
         let Connector { info, status } = self.service.client(&self.target)?.connector(name)?;
         let mut out = TerminalSafe::stdout(std::io::stdout().lock());
         writeln!(out, "state: {}\n", status.summary())?;
         for (key, value) in &info.config {
             writeln!(out, "{}", one_line(&format!("{key}={value}")))?;
         }
+
+        // Print the connector and each task, with the stack trace of any failure.
         writeln!(out)?;
-        for one in status.instances() {
+        for instance in status.instances() {
             writeln!(
                 out,
                 "{}: {} {}",
-                one.label(),
-                one.state.to_lowercase(),
-                one.worker_id
+                instance.label(),
+                instance.state.to_lowercase(),
+                instance.worker_id
             )?;
-            for line in one.trace.iter().flat_map(|it| it.lines()) {
+            for line in instance.trace.iter().flat_map(|trace| trace.lines()) {
                 writeln!(out, "  {line}")?;
             }
         }
@@ -297,6 +316,7 @@ impl Connectors {
     }
 }
 
+/// Parses `KEY=VALUE` arguments. An error names the argument by its position, not by its text.
 fn parse_pairs(pairs: &[String]) -> Result<ConnectorConfig, Usage> {
     let pairs = pairs
         .iter()
@@ -311,17 +331,19 @@ fn parse_pairs(pairs: &[String]) -> Result<ConnectorConfig, Usage> {
     pairs.collect()
 }
 
-/// Reads the body of a request that creates a connector, only its `config`, or a standalone worker's properties file.
+/// Reads a connector's properties from a file. The file may hold the JSON body of a create request,
+/// only that body's `config` object, or the properties of a standalone worker.
 fn read_config(path: &Path) -> Result<ConnectorConfig, Usage> {
     let read = || {
-        let text = std::fs::read_to_string(path).map_err(|it| it.to_string())?;
+        let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
         if !text.trim_start().starts_with('{') {
             return Ok(properties::parse(&text)?
                 .into_iter()
-                .map(|it| (it.key, it.value))
+                .map(|property| (property.key, property.value))
                 .collect());
         }
-        let json: Value = serde_json::from_str(&text).map_err(|it| it.to_string())?;
+
+        let json: Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
         match json.get("initial_state") {
             Some(_) => Err("only the REST API supports initial_state".to_owned()),
             None => connector_config(json.get("config").unwrap_or(&json)),

@@ -69,7 +69,8 @@ pub(crate) struct StartOptions {
     /// Start topics with the oldest record, or with the next new one
     #[arg(long, default_value = "earliest", value_parser = ["earliest", "latest"])]
     start: String,
-    /// Use --start although a link has copied the topics from a cluster where the job may have run
+    /// Apply --start even if a link has copied the topics from a cluster where this job may already
+    /// have run
     #[arg(long)]
     start_over: bool,
 }
@@ -101,7 +102,8 @@ pub(crate) struct TableOptions {
     /// Store _key as text, decoded with its schema if it has one, and its bytes in _raw_key
     #[arg(long)]
     decode_keys: bool,
-    /// Add a row for each record, keep the latest row of each key, or replace the table's rows and then append [default: append]
+    /// Add a row for each record (append), keep the latest row of each key (merge), or replace the
+    /// table's rows and then append (overwrite) [default: append]
     #[arg(long, value_parser = ["append", "merge", "overwrite"])]
     mode: Option<String>,
 }
@@ -120,7 +122,8 @@ pub(crate) struct SinkOptions {
     /// Fields to leave out of the table, such as user.password
     #[arg(long, value_name = "FIELD,...", value_delimiter = ',')]
     exclude: Option<Vec<String>>,
-    /// Adapt the table to a record that does not fit, or reject the record [default: add-columns]
+    /// What to do with a record that does not fit the table: adapt the table (add-columns), or
+    /// reject the record (strict) [default: add-columns]
     #[arg(long, value_name = "MODE", value_parser = ["add-columns", "strict"])]
     schema_mode: Option<String>,
     /// Combine the small files of an Iceberg or Delta Lake table, as --mode merge always does
@@ -174,6 +177,9 @@ pub(crate) struct IndexOptions {
 pub(super) fn merge(settings: &mut JobSettings, options: &impl Serialize) -> anyhow::Result<()> {
     let mut given: JobSettings = serde_json::from_value(json!(options))?;
     given.retain(|_, value| !value.is_null());
+
+    // A new error policy replaces the old dead-letter topic, and a dead-letter topic implies its
+    // policy.
     if given.contains_key("on_error") {
         settings.remove("dead_letter_topic");
     } else if given
@@ -182,29 +188,38 @@ pub(super) fn merge(settings: &mut JobSettings, options: &impl Serialize) -> any
     {
         given.insert("on_error".to_owned(), json!("dead-letter"));
     }
+
+    // A transform has one program, so a new program of either kind replaces the old program.
     if given.contains_key("jq") || given.contains_key("wasm") {
         settings.retain(|key, _| key != "jq" && key != "wasm");
     }
+
     if let Some(Value::Array(variables)) = given.get_mut("env") {
-        let old = settings
-            .get("env")
-            .and_then(Value::as_array)
-            .into_iter()
-            .flatten();
-        let by_name = BTreeMap::from_iter(
-            old.chain(&*variables)
-                .filter_map(Value::as_str)
-                .map(|it| (it.split_inclusive('=').next(), it)),
-        );
-        *variables = by_name
-            .into_iter()
-            .filter(|(name, it)| *name != Some(*it) || !it.ends_with('='))
-            .map(|it| json!(it.1))
-            .collect();
+        let old = settings.get("env").and_then(Value::as_array);
+        *variables = merge_variables(old.map_or(&[], Vec::as_slice), variables);
     }
+
     settings.append(&mut given);
     settings.retain(|_, value| value != "" && *value != json!([""]));
     resolve_paths(settings, Some(Path::new("")))
+}
+
+/// Merges two lists of `NAME=VALUE` strings by name. `NAME=` without a value removes a variable.
+fn merge_variables(old: &[Value], new: &[Value]) -> Vec<Value> {
+    // The key is the text up to and including the first `=`. A later entry replaces an earlier one.
+    let mut by_name = BTreeMap::new();
+    for variable in old.iter().chain(new).filter_map(Value::as_str) {
+        by_name.insert(variable.split_inclusive('=').next(), variable);
+    }
+
+    let mut merged = Vec::new();
+    for (name, variable) in by_name {
+        let is_removal = name == Some(variable) && variable.ends_with('=');
+        if !is_removal {
+            merged.push(json!(variable));
+        }
+    }
+    merged
 }
 
 /// Resolves the paths in a part of a pipeline.
@@ -212,25 +227,31 @@ fn resolve_nested_paths(value: &mut Value, directory: Option<&Path>) -> anyhow::
     match value {
         Value::Array(items) => items
             .iter_mut()
-            .try_for_each(|it| resolve_nested_paths(it, directory)),
+            .try_for_each(|item| resolve_nested_paths(item, directory)),
         Value::Object(members) => {
             let mut settings = JobSettings::from_iter(std::mem::take(members));
-            resolve_paths(&mut settings, directory).map(|()| members.extend(settings))
+            resolve_paths(&mut settings, directory)?;
+            members.extend(settings);
+            Ok(())
         }
         _ => Ok(()),
     }
 }
 
-/// Makes paths that are relative to `directory` absolute, because the service has another working directory. Replaces the
-/// path of a module with its digest and its content. Without a directory, both kinds of path are errors.
+/// Prepares the paths in `settings` for the service, which has another working directory.
+///
+/// Paths that are relative to `directory` become absolute, and the path of a WebAssembly module is
+/// replaced by the module's digest and content. If `directory` is `None`, both kinds of path are
+/// errors.
 pub(crate) fn resolve_paths(
     settings: &mut JobSettings,
     directory: Option<&Path>,
 ) -> anyhow::Result<()> {
+    // Embed the module, unless `wasm` is already a digest.
     if let Some(file) = settings
         .get("wasm")
         .and_then(Value::as_str)
-        .filter(|it| !it.starts_with("sha256:"))
+        .filter(|wasm| !wasm.starts_with("sha256:"))
     {
         let directory = directory.context("this file cannot refer to other files with `wasm`")?;
         let module =
@@ -245,10 +266,12 @@ pub(crate) fn resolve_paths(
             ("module".to_owned(), BASE64_STANDARD.encode(module).into()),
         ]);
     }
+
     for (key, value) in settings {
         if ["source", "steps", "output", "file", "lake"].contains(&key.as_str()) {
             resolve_nested_paths(value, directory)?;
         }
+
         let Value::String(text) = value else { continue };
         let is_relative = match key.as_str() {
             "delta" | "parquet" => {
@@ -261,6 +284,8 @@ pub(crate) fn resolve_paths(
         if is_relative {
             let directory =
                 directory.with_context(|| format!("`{key}` must be an absolute path"))?;
+
+            // Resolve `..` in the text of the path, without accessing the file system.
             let mut path = PathBuf::new();
             for component in std::path::absolute(directory.join(&*text))?.components() {
                 match component {

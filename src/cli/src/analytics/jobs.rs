@@ -1,4 +1,8 @@
 //! The subcommands that all kinds of job share.
+//!
+//! [`Jobs`] is generic over a [`JobOptions`] type, which supplies the flags and the extra
+//! subcommands of one kind of job, such as sinks or views. Each subcommand calls the analytics
+//! service over HTTP. `--wait` polls the job's status in [`catch_up`].
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
@@ -21,7 +25,8 @@ use crate::dry_run::Execute;
 use crate::output::Output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The polls for which a change waits until its job has started, to report errors such as an unreachable catalog.
+/// How often a change polls a starting job, in order to report errors such as an unreachable
+/// catalog.
 const STARTUP_POLLS_MAX: usize = 12;
 
 /// Arguments of the command for one kind of job.
@@ -84,7 +89,8 @@ enum Action<O: JobOptions> {
         #[arg(long)]
         skip_deleted: bool,
     },
-    /// Delete a job. What it has written is kept, except a view's topic. A capture loses its replication slot, and a pipeline its undelivered records
+    /// Delete a job. Its output is kept, except for a view's topic. A capture loses its replication
+    /// slot, and a pipeline loses its undelivered records
     Delete {
         /// Job name
         name: String,
@@ -112,7 +118,7 @@ const COLUMNS: [Column; 26] = [
     Column("error", "why the job is retrying or has failed"),
     Column(
         "warning",
-        "the last past event of note, such as a rejected record or a skipped range",
+        "most recent notable event, such as a rejected record or a skipped range",
     ),
     Column(
         "overflowed",
@@ -141,7 +147,7 @@ const COLUMNS: [Column; 26] = [
     ),
     Column(
         "last_compared",
-        "oldest of the last comparisons of a MySQL capture's tables with their checksums",
+        "time of the last checksum comparison of a MySQL capture's least recently compared table",
     ),
     Column("last_commit", "time of the last commit"),
     Column("owner", "principal that created the job"),
@@ -160,16 +166,22 @@ const COLUMNS: [Column; 26] = [
 const LIST_COLUMNS: usize = 7;
 const SUMMARY_COLUMNS: usize = 23;
 
+/// Returns a job's row of [`COLUMNS`]. Cells that do not apply to the kind of job are null.
 fn row(job: &Job) -> Row {
     let Job { spec, status, .. } = job;
     let source = status.source.as_ref();
+
+    // A job that reads a database reports its lag in bytes of the log, unless it lags in offsets.
+    let lag = match source {
+        Some(source) if status.lag() == 0 => json!(source.lag_bytes()),
+        _ => json!(status.lag()),
+    };
+
     vec![
         json!(spec.name),
         json!((!spec.topic.is_empty()).then_some(&spec.topic)),
         json!(status.state),
-        source
-            .filter(|_| status.lag() == 0)
-            .map_or(json!(status.lag()), |it| json!(it.lag_bytes())),
+        lag,
         json!(status.records_written),
         json!(status.records_rejected),
         json!(spec.output_summary()),
@@ -181,22 +193,26 @@ fn row(job: &Job) -> Row {
         json!(status.idle_partitions),
         json!(status.state_bytes),
         json!((spec.kind() == JobKind::Sink).then_some(status.bytes_rewritten)),
-        json!(source.and_then(|it| it.retained_bytes)),
-        json!(source.map(|it| &it.slot).filter(|it| !it.is_empty())),
-        json!(source.and_then(|it| Some(it.snapshot.as_ref()?.to_string()))),
-        json!(source.map(|it| it.diverged_tables)),
-        json!(source.and_then(|it| it.compared_ms.map(format_time))),
+        json!(source.and_then(|source| source.retained_bytes)),
+        json!(
+            source
+                .map(|source| &source.slot)
+                .filter(|slot| !slot.is_empty())
+        ),
+        json!(source.and_then(|source| Some(source.snapshot.as_ref()?.to_string()))),
+        json!(source.map(|source| source.diverged_tables)),
+        json!(source.and_then(|source| source.compared_ms.map(format_time))),
         json!(status.last_commit_ms.map(format_time)),
         json!(job.owner),
         json!(job.instance),
         json!(spec.settings()),
         json!(status.partitions),
-        json!(source.map(|it| &it.warnings)),
+        json!(source.map(|source| &source.warnings)),
     ]
 }
 
 impl<O: JobOptions> Jobs<O> {
-    /// Runs the subcommand, with `run_own` if only this kind has it.
+    /// Runs the subcommand. `run_own` runs the subcommands that only this kind of job has.
     pub(crate) fn run(
         &self,
         run_own: impl FnOnce(&O::Action) -> anyhow::Result<()>,
@@ -217,26 +233,7 @@ impl<O: JobOptions> Jobs<O> {
                 immutable,
                 options,
                 wait,
-            } => {
-                // Records that arrive after the job has started would wait for a whole commit interval.
-                let mut backlog = Vec::new();
-                self.change(name, "created", |client| {
-                    let mut settings = JobSettings::new();
-                    merge(&mut settings, immutable)?;
-                    merge(&mut settings, options)?;
-                    let job = client.create_job(&JobSpec::from_settings(kind, name, settings)?)?;
-                    backlog.clone_from(&job.status.partitions);
-                    Ok(job)
-                })?;
-                if *wait && !self.output.is_help() {
-                    let job = catch_up(&self.client()?, kind, name, backlog)?;
-                    warn_of_error(&job);
-                    if let (JobKind::Sink, Some(warning)) = (kind, &job.status.warning) {
-                        notice!("warning: {name}: {warning}");
-                    }
-                }
-                Ok(())
-            }
+            } => self.create(name, immutable, options, *wait),
             Action::Alter { name, options } => self.change(name, "altered", |client| {
                 let old = client.job(kind, name)?;
                 let mut settings = old.spec.settings();
@@ -257,33 +254,77 @@ impl<O: JobOptions> Jobs<O> {
                     },
                 )?)
             }),
-            Action::Delete { name, execute } => self.output.change(name, || {
-                let client = self.client()?;
-                let old = client.job(kind, name)?;
-                let connector = old.spec.connector.as_ref();
-                let also = connector
-                    .map_or_else(String::new, |it| format!(" and its connector {}", it.name));
-                if !execute.is_confirmed() {
-                    let output = match kind {
-                        JobKind::View | JobKind::Index => "with its output",
-                        _ => "but keep its output",
-                    };
-                    notice!("would delete {kind} {name}{also}, {output}");
-                    notice!("a new job could not continue from its position");
-                    return Ok(false);
-                }
-                client.delete_job(kind, name)?;
-                notice!("deleted {kind} {name}{also}");
-                O::explain(&old, None);
-                Ok(true)
-            }),
+            Action::Delete { name, execute } => {
+                self.output.change(name, || self.delete(name, *execute))
+            }
         }
+    }
+
+    /// Creates a job, and with `wait` waits until the job has committed its source's current records.
+    fn create(
+        &self,
+        name: &str,
+        immutable: &O::Immutable,
+        options: &O,
+        wait: bool,
+    ) -> anyhow::Result<()> {
+        let kind = O::KIND;
+
+        // Wait only for the records that exist at creation. Records that arrive after the job has
+        // started would wait for a whole commit interval.
+        let mut backlog = Vec::new();
+        self.change(name, "created", |client| {
+            let mut settings = JobSettings::new();
+            merge(&mut settings, immutable)?;
+            merge(&mut settings, options)?;
+            let job = client.create_job(&JobSpec::from_settings(kind, name, settings)?)?;
+            backlog.clone_from(&job.status.partitions);
+            Ok(job)
+        })?;
+
+        if wait && !self.output.is_help() {
+            let job = catch_up(&self.client()?, kind, name, backlog)?;
+            warn_of_error(&job);
+            if kind == JobKind::Sink
+                && let Some(warning) = &job.status.warning
+            {
+                notice!("warning: {name}: {warning}");
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes a job, or only describes the deletion in a dry run. Returns whether the job was deleted.
+    fn delete(&self, name: &str, execute: Execute) -> anyhow::Result<bool> {
+        let kind = O::KIND;
+        let client = self.client()?;
+        let old = client.job(kind, name)?;
+        let also = match &old.spec.connector {
+            Some(connector) => format!(" and its connector {}", connector.name),
+            None => String::new(),
+        };
+
+        if !execute.is_confirmed() {
+            let output = match kind {
+                JobKind::View | JobKind::Index => "with its output",
+                _ => "but keep its output",
+            };
+            notice!("would delete {kind} {name}{also}, {output}");
+            notice!("a new job could not continue from its position");
+            return Ok(false);
+        }
+
+        client.delete_job(kind, name)?;
+        notice!("deleted {kind} {name}{also}");
+        O::explain(&old, None);
+        Ok(true)
     }
 
     pub(super) fn client(&self) -> anyhow::Result<AnalyticsClient> {
         self.service.client(&self.target)
     }
 
+    /// Applies `change` to a job, and reports it with the verb `done`, such as "created".
     pub(super) fn change(
         &self,
         name: &str,
@@ -299,6 +340,8 @@ impl<O: JobOptions> Jobs<O> {
                 _ => error,
             })?;
             notice!("{done} {} {name}", O::KIND);
+
+            // Wait briefly for the job to start, so that an immediate failure is reported here.
             for _ in 0..STARTUP_POLLS_MAX {
                 if job.status.state != JobState::Starting {
                     break;
@@ -309,6 +352,7 @@ impl<O: JobOptions> Jobs<O> {
                 };
                 job = current;
             }
+
             warn_of_source(&job);
             warn_of_error(&job);
             Ok(true)
@@ -319,48 +363,60 @@ impl<O: JobOptions> Jobs<O> {
         if self.output.is_non_default() {
             return self.output.print(&COLUMNS, jobs.iter().map(row).collect());
         }
+
         let rows = jobs.iter().map(|job| row(job)[..LIST_COLUMNS].to_vec());
         self.output
             .print(&COLUMNS[..LIST_COLUMNS], rows.collect())?;
-        jobs.iter().for_each(warn_of_source);
+
+        // The table has no columns for warnings and errors, so print them below it.
         for job in jobs {
-            if let (JobKind::Pipeline | JobKind::Sink, Some(warning)) =
-                (O::KIND, &job.status.warning)
+            warn_of_source(job);
+        }
+        for job in jobs {
+            if matches!(O::KIND, JobKind::Pipeline | JobKind::Sink)
+                && let Some(warning) = &job.status.warning
             {
                 notice!("warning: {}: {warning}", job.spec.name);
             }
         }
-        jobs.iter().for_each(warn_of_error);
+        for job in jobs {
+            warn_of_error(job);
+        }
         Ok(())
     }
 
+    /// Prints a job's summary, its settings, and its progress in each partition.
     fn status(&self, job: &Job) -> anyhow::Result<()> {
         warn_of_source(job);
         if self.output.is_non_default() {
             return self.output.print(&COLUMNS, vec![row(job)]);
         }
+
         let summary = COLUMNS.into_iter().zip(row(job)).take(SUMMARY_COLUMNS);
-        let (columns, values): (Vec<_>, Vec<_>) = summary.filter(|it| !it.1.is_null()).unzip();
+        let (columns, values): (Vec<_>, Vec<_>) =
+            summary.filter(|(_, value)| !value.is_null()).unzip();
         let mut out = std::io::stdout();
         writeln!(out, "{}\nsettings:", table::block(&columns, &values))?;
         for (key, value) in job.spec.settings() {
             writeln!(out, "  {key}: {}", one_line(&setting_text(&value)))?;
         }
+
+        // A capture reads a database, so it has no partitions to show.
         if O::KIND == JobKind::Cdc {
             return Ok(());
         }
         writeln!(out)?;
         let columns =
             ["partition", "committed_offset", "end_offset", "lag"].map(|name| Column(name, ""));
-        let rows = job.status.partitions.iter().map(|one| {
+        let rows = job.status.partitions.iter().map(|partition| {
             vec![
-                match one.topic {
-                    Some(_) => json!(one.name()),
-                    None => json!(one.partition),
+                match partition.topic {
+                    Some(_) => json!(partition.name()),
+                    None => json!(partition.partition),
                 },
-                json!(one.committed_offset),
-                json!(one.end_offset),
-                json!(one.lag()),
+                json!(partition.committed_offset),
+                json!(partition.end_offset),
+                json!(partition.lag()),
             ]
         });
         self.output.print(&columns, rows.collect())
@@ -368,7 +424,7 @@ impl<O: JobOptions> Jobs<O> {
 }
 
 fn warn_of_source(job: &Job) {
-    for warning in job.status.source.iter().flat_map(|it| &it.warnings) {
+    for warning in job.status.source.iter().flat_map(|source| &source.warnings) {
         notice!("warning: {}: {warning}", job.spec.name);
     }
 }
@@ -386,7 +442,9 @@ fn warn_of_error(job: &Job) {
     }
 }
 
-/// Waits until a job has committed the end offsets in `goal`, or the current ones if that is empty. Fails if the job stops.
+/// Polls a job until it has committed the end offsets in `goal`, or the current end offsets if
+/// `goal` is empty. A job that reads a database must also finish its snapshot and reach the current
+/// end of the database's log. Fails if the job fails or is paused.
 fn catch_up(
     client: &AnalyticsClient,
     kind: JobKind,
@@ -397,48 +455,48 @@ fn catch_up(
         JobKind::Cdc => Progress::steps("capturing", 1),
         _ => Progress::waiting("waiting for a commit"),
     };
+
+    // The end of the database's log when it is first reported.
     let mut log_goal = None;
     let mut has_second_goal = kind == JobKind::Pipeline;
-    // A terminal shows errors in the progress line. Elsewhere, the first one explains the wait.
+    // A terminal shows errors in the progress line. Without a terminal, print the first error once.
     let mut is_explained = std::io::stderr().is_terminal();
+
     loop {
         let job = client.job(kind, name)?;
         let status = &job.status;
         if goal.is_empty() {
             goal.clone_from(&status.partitions);
         }
-        let committed: BTreeMap<_, _> = status
-            .partitions
-            .iter()
-            .map(|it| (it.name(), it.committed_offset))
-            .collect();
-        // A pattern may match no topic, and a topic that it matched may have been deleted.
-        let mut is_reached = (!committed.is_empty() || job.spec.has_several_topics())
-            && goal.iter().all(|goal| {
-                committed
-                    .get(&goal.name())
-                    .is_none_or(|now| *now >= goal.end_offset)
-            });
+
+        let mut is_reached = has_committed(&job, &goal);
         let mut activity = format!("lag {}", status.lag());
+
+        // For a database source, also compare the position in the database's log.
         if let Some(source) = &status.source {
             log_goal = log_goal.or(source.end_position);
             is_reached = (is_reached || kind == JobKind::Cdc)
                 && source.snapshot.is_none()
                 && log_goal.is_some()
                 && source.position >= log_goal;
-            activity = source.snapshot.as_ref().map_or_else(
-                || "reading the log".to_owned(),
-                |snapshot| {
+            activity = match &source.snapshot {
+                Some(snapshot) => {
                     progress.set_total(snapshot.estimated_rows.max(1));
                     progress.set_position(snapshot.rows);
                     snapshot.to_string()
-                },
-            );
+                }
+                None => "reading the log".to_owned(),
+            };
         }
+
         let error = status.error.as_deref().unwrap_or_default();
         match status.state {
-            // What the source has read may still be in the buffer.
-            JobState::Running if is_reached && std::mem::take(&mut has_second_goal) => goal.clear(),
+            // The records that a pipeline's source has read may still be in its buffer. Clear the
+            // goal once, so that the next poll sets a new goal from the current end offsets.
+            JobState::Running if is_reached && has_second_goal => {
+                has_second_goal = false;
+                goal.clear();
+            }
             JobState::Running if is_reached => return Ok(job),
             JobState::Failed => bail!("{kind} {name} has failed: {error}"),
             JobState::Paused => bail!(
@@ -454,4 +512,26 @@ fn catch_up(
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Returns whether a job has committed the end offset of every partition in `goal`.
+fn has_committed(job: &Job, goal: &[PartitionProgress]) -> bool {
+    let committed: BTreeMap<_, _> = job
+        .status
+        .partitions
+        .iter()
+        .map(|partition| (partition.name(), partition.committed_offset))
+        .collect();
+
+    // A job with one topic must report its partitions first. A pattern may match no topic at all.
+    if committed.is_empty() && !job.spec.has_several_topics() {
+        return false;
+    }
+
+    // A partition that is no longer reported is done, because its topic may have been deleted.
+    goal.iter().all(|goal| {
+        committed
+            .get(&goal.name())
+            .is_none_or(|offset| *offset >= goal.end_offset)
+    })
 }

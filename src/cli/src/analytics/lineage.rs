@@ -17,8 +17,11 @@ const SPECIFICATION: &str = "https://openlineage.io/spec/2-0-2/OpenLineage.json#
 const COLUMNS: [Column; 4] = [
     Column("from_kind", "topic, transform, view, sink or index"),
     Column("from", "origin of the records"),
-    Column("to_kind", "one of those kinds, group or table"),
-    Column("to", "their destination"),
+    Column(
+        "to_kind",
+        "topic, transform, view, sink, index, group or table",
+    ),
+    Column("to", "destination of the records"),
 ];
 
 /// Arguments of `lineage`.
@@ -38,7 +41,8 @@ pub(crate) struct Lineage {
     target: Target,
 }
 
-/// Returns a table's data set, whose namespace is its catalog, its bucket or `file`.
+/// Returns the OpenLineage data set of a sink's table. Its namespace is the catalog, the bucket or
+/// `file`.
 fn table(job: &Job) -> Option<Value> {
     let JobOutput::Sink(sink) = &job.spec.output else {
         return None;
@@ -47,10 +51,12 @@ fn table(job: &Job) -> Option<Value> {
         .delta
         .as_deref()
         .or(sink.parquet.as_deref())
-        .map(|it| it.trim_start_matches("file://"));
+        .map(|location| location.trim_start_matches("file://"));
+
     let (namespace, name) = match location {
         None => (sink.iceberg.as_deref()?, sink.table.as_deref()?),
         Some(path) if path.starts_with('/') => ("file", path),
+        // Split `s3://bucket/path` at its third slash.
         Some(url) => url
             .match_indices('/')
             .nth(2)
@@ -59,22 +65,24 @@ fn table(job: &Job) -> Option<Value> {
     Some(json!({"namespace": namespace, "name": name}))
 }
 
+/// Returns an OpenLineage run event with a job's state, inputs and outputs.
 fn run_event(job: &Job, cluster: &str) -> Value {
     let topic = |name: &str| json!({"namespace": cluster, "name": name});
+
+    // The inputs are the topics that the job names, plus the topics that its patterns have matched.
     let named = job
         .spec
         .topic
         .split(',')
         .map(str::trim)
-        .filter(|it| !it.contains('*'));
-    let inputs = BTreeSet::from_iter(
-        named.chain(
-            job.status
-                .partitions
-                .iter()
-                .filter_map(|it| it.topic.as_deref()),
-        ),
-    );
+        .filter(|name| !name.contains('*'));
+    let matched = job
+        .status
+        .partitions
+        .iter()
+        .filter_map(|partition| partition.topic.as_deref());
+    let inputs = BTreeSet::from_iter(named.chain(matched));
+
     let event_type = match job.status.state {
         JobState::Starting => "START",
         JobState::Running | JobState::Retrying => "RUNNING",
@@ -89,7 +97,7 @@ fn run_event(job: &Job, cluster: &str) -> Value {
         "run": {"runId": job.id},
         "job": {"namespace": "tailwater", "name": format!("{}.{}", job.spec.kind(), job.spec.name)},
         "inputs": Vec::from_iter(inputs.into_iter().map(topic)),
-        "outputs": Vec::from_iter(job.spec.written_topics().iter().map(|it| topic(it)).chain(table(job))),
+        "outputs": Vec::from_iter(job.spec.written_topics().iter().map(|name| topic(name)).chain(table(job))),
     })
 }
 
@@ -101,25 +109,21 @@ impl Lineage {
         let client = self.service.client(&self.target)?;
         let edges = client.lineage(&self.topic)?;
         if !self.openlineage {
-            return self.output.print(
-                &COLUMNS,
-                edges
-                    .iter()
-                    .map(|it| {
-                        vec![
-                            json!(it.from.kind),
-                            json!(it.from.name),
-                            json!(it.to.kind),
-                            json!(it.to.name),
-                        ]
-                    })
-                    .collect(),
-            );
+            let rows = edges.iter().map(|edge| {
+                vec![
+                    json!(edge.from.kind),
+                    json!(edge.from.name),
+                    json!(edge.to.kind),
+                    json!(edge.to.name),
+                ]
+            });
+            return self.output.print(&COLUMNS, rows.collect());
         }
+
         let cluster = format!("kafka://{}", self.target.config()?.bootstrap[0]);
         let mut out = std::io::stdout();
         let mut stream = JsonStream::new(self.output.is_json());
-        for node in BTreeSet::from_iter(edges.iter().map(|it| &it.to)) {
+        for node in BTreeSet::from_iter(edges.iter().map(|edge| &edge.to)) {
             if let NodeKind::Job(kind) = node.kind {
                 let event = run_event(&client.job(kind, &node.name)?, &cluster);
                 stream.begin_item(&mut out)?;

@@ -41,8 +41,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// The argument that selects an analytics service.
 #[derive(Debug, Args)]
 pub(crate) struct AnalyticsArgs {
-    /// Analytics service, which is sent your Kafka credentials [default, without credentials: $TAILWATER_ANALYTICS_URL,
-    /// or port 8084 if the broker is localhost:9092]
+    /// Analytics service URL. Your Kafka credentials are sent only to a URL given with this flag
+    /// [default: $TAILWATER_ANALYTICS_URL, or port 8084 if the broker is localhost:9092]
     #[arg(long, global = true, value_name = "URL")]
     analytics_url: Option<String>,
     /// Set once the service is known to belong to the selected cluster.
@@ -71,21 +71,23 @@ impl AnalyticsArgs {
         let client = client
             .map_err(|error| Usage(error.to_string()))?
             .with_timeout(Some(REQUEST_TIMEOUT));
-        // If nothing selects a broker, the service alone selects the cluster.
+
+        // If the user has not selected a broker, the service alone determines the cluster, and there
+        // is nothing to verify.
         if target.is_explicit() || !is_default_broker(&target.resolved()?.0)? {
             self.verify(&client, target)?;
         }
         Ok(Some(client.with_authorization(endpoint.authorization)))
     }
 
-    /// Checks that a service from the environment belongs to the cluster of `target`.
+    /// Checks that a service named by the environment variable belongs to the cluster of `target`.
+    /// The variable may have been set for another cluster.
     pub(super) fn verify(&self, client: &AnalyticsClient, target: &Target) -> anyhow::Result<()> {
-        if self.analytics_url.is_some()
-            || self.url().named().is_none()
-            || self.verified.get().is_some()
-        {
+        let is_from_environment = self.analytics_url.is_none() && self.url().named().is_some();
+        if !is_from_environment || self.verified.get().is_some() {
             return Ok(());
         }
+
         let actual = match client.cluster_id() {
             // Another kind of service answers at this URL.
             Err(AnalyticsError::Rejected { status: 404, .. }) => None,
@@ -98,9 +100,13 @@ impl AnalyticsArgs {
             } else {
                 "may belong"
             };
-            let bootstrap = target.resolved()?.0;
-            return Err(Usage(format!("the service in $TAILWATER_ANALYTICS_URL {verb} to another cluster than {bootstrap}: name the right one with --analytics-url URL")).into());
+            let (bootstrap, _) = target.resolved()?;
+            let message = format!(
+                "the service in $TAILWATER_ANALYTICS_URL {verb} to another cluster than {bootstrap}: name the right one with --analytics-url URL"
+            );
+            return Err(Usage(message).into());
         }
+
         self.verified.get_or_init(|| ());
         Ok(())
     }
@@ -137,17 +143,21 @@ fn one_of<T: DeserializeOwned + Clone + Send + Sync + 'static>(
 
 /// Parses a duration such as `30s` into milliseconds.
 fn parse_duration_ms(text: &str) -> Result<u64, &'static str> {
-    let span = match text {
-        "0" => Ok(jiff::Span::new()),
-        _ => text.parse(),
-    };
-    let duration = span.and_then(|it| it.to_duration(jiff::SpanRelativeTo::days_are_24_hours()));
-    // Rounding down to 0 would turn some settings off.
-    let whole = duration
-        .ok()
-        .filter(|it| it.is_zero() || it.as_millis() > 0);
-    let millis = whole.and_then(|it| u64::try_from(it.as_millis()).ok());
-    millis.ok_or("expected a duration such as 500ms, 30s, 5m, 24h or 7d")
+    const INVALID: &str = "expected a duration such as 500ms, 30s, 5m, 24h or 7d";
+    if text == "0" {
+        return Ok(0);
+    }
+
+    let span: jiff::Span = text.parse().map_err(|_| INVALID)?;
+    let duration = span
+        .to_duration(jiff::SpanRelativeTo::days_are_24_hours())
+        .map_err(|_| INVALID)?;
+
+    // Reject less than a millisecond, because rounding down to 0 would turn some settings off.
+    if !duration.is_zero() && duration.as_millis() <= 0 {
+        return Err(INVALID);
+    }
+    u64::try_from(duration.as_millis()).map_err(|_| INVALID)
 }
 
 /// Formats Unix milliseconds as in RFC 3339.

@@ -24,7 +24,8 @@ pub(crate) struct PipelineOptions {
     /// One of topic, kafka, lake, mqtt, postgres and webhook, such as `topic: paid`
     #[arg(long, value_name = "YAML", value_parser = parse_yaml)]
     output: Option<Value>,
-    /// Let steps drop changes and replace keys, although an output that merges or upserts then keeps the earlier rows
+    /// Allow steps to drop changes and replace keys, even though an output that merges or upserts
+    /// then keeps stale rows
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     allow_stale_rows: Option<bool>,
     #[command(flatten)]
@@ -48,7 +49,7 @@ pub(crate) enum PipelineAction {
     Logs {
         /// Job name
         name: String,
-        /// Keep waiting for more
+        /// Keep waiting for new output
         #[arg(short, long)]
         follow: bool,
     },

@@ -1,4 +1,8 @@
 //! `query`: runs SQL on topics and prints or saves the result as it arrives.
+//!
+//! The analytics service streams the result as events, which [`copy_result`] writes to the output.
+//! CSV and Parquet arrive already encoded. Rows for the table and JSON formats arrive as JSON, and
+//! [`RowFormatter`] renders them.
 
 use std::io::{IsTerminal as _, Write};
 use std::path::PathBuf;
@@ -19,7 +23,8 @@ use tailwater_terminal::{Progress, Usage, counted, notice, one_line};
 use super::{AnalyticsArgs, parse_duration_ms};
 use crate::export::write_output;
 
-/// The rows and bytes that are aligned together. A longer result is printed as several tables.
+/// The most rows and bytes that are aligned in one table. A longer result is printed as several
+/// tables.
 const TABLE_ROWS_MAX: usize = 1000;
 const TABLE_BYTES_MAX: usize = 4 << 20;
 
@@ -37,7 +42,8 @@ pub(crate) struct Query {
     /// Skip and count the records that do not fit their table, instead of failing
     #[arg(long)]
     skip_invalid: bool,
-    /// Print the result's changes until interrupted, from the start of its topics: + for a new row, and - for a deleted one
+    /// Keep printing changes to the result until interrupted, starting from the beginning of the
+    /// topics. + marks a new row and - a deleted row
     #[arg(short, long, conflicts_with = "output")]
     follow: bool,
     /// Stop after this many rows, with a warning if there are more
@@ -70,11 +76,12 @@ impl Query {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         let by_extension =
             || Format::from_str(self.output.as_ref()?.extension()?.to_str()?, true).ok();
-        let format = self.format.or_else(by_extension).unwrap_or(if self.follow {
+        let default = if self.follow {
             Format::Jsonl
         } else {
             Format::Table
-        });
+        };
+        let format = self.format.or_else(by_extension).unwrap_or(default);
         let request = QueryRequest {
             sql: match self.sql.as_str() {
                 "-" => std::io::read_to_string(std::io::stdin())?,
@@ -91,6 +98,9 @@ impl Query {
             timeout_ms: self.timeout,
             max_rows: self.max_rows,
         };
+
+        // A query may run for long, so the request has no timeout. The service enforces
+        // `--timeout`.
         let client = self.service.client(&self.target)?.with_timeout(None);
         let mut statistics = QueryStatistics::default();
         let written = write_output(self.output.as_deref(), |out, is_terminal| {
@@ -109,6 +119,7 @@ impl Query {
             Ok(())
         });
         written.map_err(|error| with_excerpt(error, &request.sql))?;
+
         if statistics.records_skipped > 0 {
             notice!(
                 "warning: skipped {}",
@@ -128,6 +139,8 @@ impl Query {
     }
 }
 
+/// Runs the query and writes its result to `out`, flushing after every event. Returns the final
+/// statistics.
 fn copy_result(
     client: &AnalyticsClient,
     request: &QueryRequest,
@@ -141,6 +154,7 @@ fn copy_result(
         Progress::steps("querying", 1)
     };
     let mut statistics = QueryStatistics::default();
+
     for event in client.query(request)? {
         let mut bytes = Vec::new();
         match event? {
@@ -149,27 +163,35 @@ fn copy_result(
                 break;
             }
             QueryEvent::Columns(columns) => formatter.columns = columns,
-            QueryEvent::Rows(rows) => rows
-                .into_iter()
-                .for_each(|row| bytes.extend(formatter.push(row).as_bytes())),
+            QueryEvent::Rows(rows) => {
+                for row in rows {
+                    bytes.extend(formatter.push(row).as_bytes());
+                }
+            }
             QueryEvent::Data(data) => bytes = STANDARD.decode(data)?,
             QueryEvent::Progress(current) => {
-                if request.follow
-                    && current.records_skipped
-                        > std::mem::replace(&mut statistics, current).records_skipped
-                {
-                    notice!(
-                        "warning: skipped {} so far",
-                        counted(current.records_skipped, "record")
-                    );
+                // A followed query has no final statistics, so report skipped records as they occur.
+                if request.follow {
+                    if current.records_skipped > statistics.records_skipped {
+                        notice!(
+                            "warning: skipped {} so far",
+                            counted(current.records_skipped, "record")
+                        );
+                    }
+                    statistics = current;
                 }
                 progress.set_total(current.offsets_total.max(1));
                 progress.set_position(current.offsets_read);
                 progress.set_status(&counted(current.records_read, "record"));
             }
-            QueryEvent::Done(last) => (statistics, bytes) = (last, formatter.finish().into_bytes()),
+            QueryEvent::Done(last) => {
+                statistics = last;
+                bytes = formatter.finish().into_bytes();
+            }
             QueryEvent::Error(failure) => anyhow::bail!(failure.message),
         }
+
+        // When following, print the rows at once instead of waiting for a full table.
         if request.follow && !formatter.pending.is_empty() {
             bytes.extend(formatter.take_table().as_bytes());
         }
@@ -177,6 +199,7 @@ fn copy_result(
             // Redrawing the bar would overwrite the rows.
             progress = Progress::hidden();
         }
+
         out.write_all(&bytes)?;
         out.flush()?;
     }
@@ -224,10 +247,15 @@ impl RowFormatter {
             Format::Table => {
                 let is_full =
                     self.pending.len() >= TABLE_ROWS_MAX || self.pending_bytes >= TABLE_BYTES_MAX;
-                let text = is_full.then(|| self.take_table() + "\n");
+                let text = if is_full {
+                    self.take_table() + "\n"
+                } else {
+                    String::new()
+                };
+
                 self.pending_bytes += row.iter().map(|value| value.get().len()).sum::<usize>();
                 self.pending.push(row);
-                text.unwrap_or_default()
+                text
             }
             Format::Json => format!(
                 "{}\n  {}",
@@ -256,15 +284,17 @@ impl RowFormatter {
         format!("{{{}}}", fields.collect::<Vec<_>>().join(", "))
     }
 
+    /// Renders the pending rows as a table, and removes them.
     fn take_table(&mut self) -> String {
         let mut table = Table::new();
         table.set_header(self.columns.iter().map(|column| one_line(&column.name)));
+
+        // Escape line breaks in values, except in a query plan, whose text is not record data.
+        let is_plan = self
+            .columns
+            .first()
+            .is_some_and(|column| column.name == "plan_type");
         for row in self.pending.drain(..) {
-            // A plan is the only kind of value whose line breaks are not record data.
-            let is_plan = self
-                .columns
-                .first()
-                .is_some_and(|column| column.name == "plan_type");
             table.add_row(row.iter().map(|value| {
                 match serde_json::from_str::<Option<String>>(value.get()) {
                     Ok(Some(text)) if is_plan => {
@@ -277,6 +307,7 @@ impl RowFormatter {
             }));
         }
         self.pending_bytes = 0;
+
         for (shown, column) in table.column_iter_mut().zip(&self.columns) {
             if column.is_numeric() {
                 shown.set_cell_alignment(CellAlignment::Right);

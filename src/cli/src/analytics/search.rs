@@ -26,7 +26,8 @@ pub(crate) struct Search {
     /// Words and fields, such as 'customer:alice AND price:>10', or natural language in the other modes
     #[arg(required_unless_present = "vector")]
     query: Option<String>,
-    /// Match all words, any word of a question, the meaning, or words and meaning
+    /// Match all words (text), any word of a question (any-word), the meaning (semantic), or both
+    /// words and meaning (hybrid)
     #[arg(long, default_value = "text", value_parser = one_of::<SearchMode>(&["text", "any-word", "semantic", "hybrid"]))]
     mode: SearchMode,
     /// Text query that every result must match, without affecting its score
@@ -71,19 +72,22 @@ const COLUMNS: [Column; 7] = [
         "key",
         "text, JSON if it has a schema, or \\x and hexadecimal digits",
     ),
-    Column("value", "like the key"),
+    Column("value", "record value, formatted like the key"),
     Column(
         "headers",
         "array of objects with a key and a value; only in JSON",
     ),
     Column("score", "relevance, where higher is better; only in JSON"),
 ];
+/// The number of leading columns that the table format shows.
+const TABLE_COLUMNS: usize = 5;
 
 impl Search {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         if self.output.is_help() {
             return self.output.print(&COLUMNS, Vec::new());
         }
+
         let now = Zoned::now();
         let time =
             |text: &Option<String>| text.as_ref().map(|text| parse_time(text, &now)).transpose();
@@ -101,14 +105,16 @@ impl Search {
             forwarded: false,
         };
         let response = self.service.client(&self.target)?.search(&request)?;
+
         let rows: Vec<Row> = response.hits.iter().map(|hit| self.row(hit)).collect();
-        match self.output.is_non_default() {
-            true => self.output.print(&COLUMNS, rows)?,
-            // Values are usually wider than the terminal, and wrap.
-            false => {
-                std::io::stdout().write_all(table::table(&COLUMNS[..5], &rows, None).as_bytes())?
-            }
+        if self.output.is_non_default() {
+            self.output.print(&COLUMNS, rows)?;
+        } else {
+            // Values are usually wider than the terminal, so let them wrap instead of fitting the table.
+            let text = table::table(&COLUMNS[..TABLE_COLUMNS], &rows, None);
+            std::io::stdout().write_all(text.as_bytes())?;
         }
+
         for warning in &response.warnings {
             notice!("warning: {warning}");
         }
@@ -117,6 +123,7 @@ impl Search {
         {
             notice!("no matches; {hint}");
         }
+
         if std::io::stderr().is_terminal() {
             let matches = match response.total {
                 Some(total) => format!("{} of {}", response.hits.len(), counted(total, "match")),
@@ -134,26 +141,29 @@ impl Search {
     }
 
     fn row(&self, hit: &SearchHit) -> Row {
-        let (time, details) = if self.output.is_non_default() {
-            (
-                json!(hit.timestamp_ms),
-                vec![json!(hit.headers), json!(hit.score)],
-            )
+        let is_json = self.output.is_non_default();
+        let time = if is_json {
+            json!(hit.timestamp_ms)
         } else {
-            (json!(format_time(hit.timestamp_ms)), Vec::new())
+            json!(format_time(hit.timestamp_ms))
         };
-        let record = vec![
+
+        let mut row = vec![
             json!(hit.partition),
             json!(hit.offset),
             time,
             json!(hit.key),
             json!(hit.value),
         ];
-        [record, details].concat()
+        if is_json {
+            row.extend([json!(hit.headers), json!(hit.score)]);
+        }
+        row
     }
 }
 
-/// Returns a hint if a query looks like SQL, which is valid but searches for the operators and field names as words.
+/// Returns a hint if a query looks like SQL. Such a query is valid, but it searches for the
+/// operators and field names as words.
 fn syntax_hint(query: &str) -> Option<&'static str> {
     query.split_whitespace().find_map(|word| match word {
         "and" | "or" | "not" => Some("AND, OR and NOT are operators only in upper case"),

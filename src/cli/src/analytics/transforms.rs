@@ -21,8 +21,11 @@ use crate::output::JsonStream;
 use crate::registry::RegistryArgs;
 use crate::{completions, json};
 
-/// The full edition's engine for `transforms test`. Given a module, a registry and a log, it returns a function from a record to
-/// its results, each with the index of its output.
+/// The full edition's engine for `transforms test`.
+///
+/// Its arguments are the transform's settings, the WebAssembly module, a schema registry and a
+/// function that receives log lines. It returns a function that maps a record to its results, each
+/// with the index of its output topic.
 pub type TransformLoader =
     fn(
         &TransformSpec,
@@ -44,7 +47,7 @@ const RUST_FILES: [(&str, &str); 3] = [
     ("src/lib.rs", include_str!("../../templates/rust/lib.rs")),
     ("src/host.rs", include_str!("../../templates/rust/host.rs")),
 ];
-/// The templates' name of the project.
+/// The project name in the templates, which `init` replaces.
 const PLACEHOLDER: &str = "my_transform";
 
 #[derive(Debug, Args, Serialize)]
@@ -62,10 +65,11 @@ pub(crate) struct ProgramOptions {
     /// jq expression from a record to any number of records, such as 'select(.value.paid) | del(.value.card)'
     #[arg(long, value_name = "EXPR")]
     jq: Option<String>,
-    /// Topics to write to. The first gets the records that name none
+    /// Topics to write to. Records that do not name a topic go to the first one
     #[arg(long = "output", value_name = "TOPIC,...", value_delimiter = ',')]
     outputs: Option<Vec<String>>,
-    /// Environment variable, which jq finds in $ENV; may be repeated. `alter` keeps the others, and NAME= removes one
+    /// Environment variable, available to jq as $ENV; may be repeated. `alter` keeps the other
+    /// variables, and NAME= removes a variable
     #[arg(long, value_name = "NAME=VALUE")]
     env: Option<Vec<String>>,
 }
@@ -105,7 +109,7 @@ pub(crate) enum TransformAction {
     Logs {
         /// Job name
         name: String,
-        /// Keep waiting for more
+        /// Keep waiting for new output
         #[arg(short, long)]
         follow: bool,
     },
@@ -144,13 +148,16 @@ impl TransformAction {
             } => init(directory, *language),
             Self::Test(test) => test.run(
                 command,
-                load.context("this needs the full edition (cargo build --features full)")?,
+                load.context(
+                    "`transforms test` needs the full edition (cargo build --features full)",
+                )?,
             ),
             Self::Logs { name, follow } => print_log(command, name, *follow),
         }
     }
 }
 
+/// Creates a project in the new `directory` from the language's template.
 fn init(directory: &Path, language: Language) -> anyhow::Result<()> {
     let name = directory
         .file_name()
@@ -158,12 +165,11 @@ fn init(directory: &Path, language: Language) -> anyhow::Result<()> {
         .to_string_lossy()
         .replace('-', "_");
     if !name.starts_with(char::is_alphabetic)
-        || !name
-            .chars()
-            .all(|it| it.is_ascii_alphanumeric() || it == '_')
+        || !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
     {
         bail!(Usage("the directory's name must start with a letter, and have only letters, digits, '-' and '_'".to_owned()));
     }
+
     let (files, build) = match language {
         Language::Go => (
             GO_FILES,
@@ -176,13 +182,16 @@ fn init(directory: &Path, language: Language) -> anyhow::Result<()> {
             ),
         ),
     };
+
     fs::create_dir(directory).with_context(|| format!("cannot create {}", directory.display()))?;
-    for (file, text) in files.map(|(file, text)| (directory.join(file), text)) {
+    for (file, text) in files {
+        let file = directory.join(file);
         fs::create_dir_all(file.parent().unwrap_or(directory))?;
         fs::write(file, text.replace(PLACEHOLDER, &name))?;
     }
+
     notice!(
-        "created {}; in it, edit {}, and run:",
+        "created {}; in that directory, edit {} and then run:",
         directory.display(),
         files[1].0
     );
@@ -194,6 +203,8 @@ fn init(directory: &Path, language: Language) -> anyhow::Result<()> {
 }
 
 impl Test {
+    /// Runs the transform on each line of standard input. Fails if the transform rejects any
+    /// record.
     fn run(&self, command: &Jobs<TransformOptions>, load: TransformLoader) -> anyhow::Result<()> {
         let ProgramOptions { jq, outputs, env } = &self.program;
         let spec = TransformSpec {
@@ -205,7 +216,7 @@ impl Test {
         let module = self
             .module
             .as_ref()
-            .map(|it| fs::read(it).with_context(|| format!("cannot read {}", it.display())))
+            .map(|path| fs::read(path).with_context(|| format!("cannot read {}", path.display())))
             .transpose()?;
         let transform = load(
             &spec,
@@ -213,44 +224,43 @@ impl Test {
             self.registry.client_if_known(&command.target)?,
             |line| notice!("log: {line}"),
         );
-        let (mut transform, mut out, mut failures) = (
-            transform.map_err(anyhow::Error::msg)?,
-            std::io::stdout().lock(),
-            0_u64,
-        );
+        let mut transform = transform.map_err(anyhow::Error::msg)?;
+
+        let mut out = std::io::stdout().lock();
+        let mut failures = 0_u64;
+
         let mut has_results = false;
         let mut stream = JsonStream::new(command.output.is_json());
         for (line, offset) in std::io::stdin().lock().lines().zip(0..) {
-            let record = match line? {
-                line if line.is_empty() => continue,
-                line if self.records => {
-                    json::to_record(&line)
-                        .with_context(|| format!("line {}", offset + 1))?
-                        .1
-                }
-                line => Record {
-                    timestamp: jiff::Timestamp::now().as_millisecond(),
-                    ..Record::new(line)
-                },
-            };
-            match transform(&Record { offset, ..record })
-                .inspect(|it| has_results |= !it.is_empty())
-            {
-                Ok(results) => results.into_iter().try_for_each(|(index, record)| {
-                    stream.begin_item(&mut out)?;
-                    json::write_record(
-                        &mut out,
-                        &spec.outputs[index],
-                        0,
-                        &Record { offset, ..record },
-                    )
-                })?,
+            // A line's index serves as the offset of its record.
+            let line = line?;
+            if line.is_empty() {
+                continue;
+            }
+            let record = self
+                .parse_line(line)
+                .with_context(|| format!("line {}", offset + 1))?;
+
+            let results = match transform(&Record { offset, ..record }) {
+                Ok(results) => results,
                 Err(reason) => {
                     notice!("line {}: {reason}", offset + 1);
                     failures += 1;
+                    continue;
                 }
+            };
+            for (index, record) in results {
+                has_results = true;
+                stream.begin_item(&mut out)?;
+                json::write_record(
+                    &mut out,
+                    &spec.outputs[index],
+                    0,
+                    &Record { offset, ..record },
+                )?;
             }
         }
+
         stream.finish(&mut out)?;
         if !has_results {
             notice!("the transform wrote no records");
@@ -262,9 +272,22 @@ impl Test {
         );
         Ok(())
     }
+
+    /// Parses a line as a whole record with `--records`, and as a value otherwise.
+    fn parse_line(&self, line: String) -> anyhow::Result<Record> {
+        if self.records {
+            let (_, record) = json::to_record(&line)?;
+            return Ok(record);
+        }
+        Ok(Record {
+            timestamp: jiff::Timestamp::now().as_millisecond(),
+            ..Record::new(line)
+        })
+    }
 }
 
-/// Prints the log lines in the state topic, which the user must be allowed to read.
+/// Prints a job's log lines. They are stored in the job's state topic, which the user must be
+/// allowed to read.
 pub(super) fn print_log<O: JobOptions>(
     command: &Jobs<O>,
     name: &str,
@@ -275,7 +298,7 @@ pub(super) fn print_log<O: JobOptions>(
         return output.print(
             &[
                 Column("time", "time of the line"),
-                Column("message", "its text"),
+                Column("message", "text of the line"),
             ],
             Vec::new(),
         );
@@ -283,36 +306,41 @@ pub(super) fn print_log<O: JobOptions>(
     if follows {
         output.check_repeatable()?;
     }
+
     let mut out = TerminalSafe::stdout(std::io::stdout());
     let mut stream = JsonStream::new(output.is_json());
     let job = command.client()?.job(O::KIND, name)?;
     let topic = Arc::from(job.spec.state_topic(&job.id));
     let mut consumer = Consumer::new(command.target.connect()?);
-    let end = block_on(consumer.client().offsets_or_end(&[(
-        Arc::clone(&topic),
-        0,
-        OffsetQuery::Latest,
-    )]))?[0];
+
+    // Read the state topic from its start. Unless following, stop at its current end.
+    let end_query = [(Arc::clone(&topic), 0, OffsetQuery::Latest)];
+    let end = block_on(consumer.client().offsets_or_end(&end_query))?[0];
     consumer.assign(&topic, 0, 0);
-    while follows || consumer.positions().values().any(|it| *it < end) {
-        for record in block_on(consumer.poll(Duration::from_secs(1)))?
-            .into_iter()
-            .flat_map(|it| it.records)
-        {
-            if record
+    while follows
+        || consumer
+            .positions()
+            .values()
+            .any(|position| *position < end)
+    {
+        let fetched = block_on(consumer.poll(Duration::from_secs(1)))?;
+        for record in fetched.into_iter().flat_map(|fetched| fetched.records) {
+            let is_log_line = record
                 .key
-                .is_some_and(|it| it.starts_with(LOG_KEY_PREFIX.as_bytes()))
-            {
-                let time = format_time(record.timestamp);
-                let message = String::from_utf8_lossy(record.value.as_deref().unwrap_or_default());
-                let line = if output.is_non_default() {
-                    serde_json::json!({"time": time, "message": message}).to_string()
-                } else {
-                    format!("{time} {}", one_line(&message))
-                };
-                stream.begin_item(&mut out)?;
-                writeln!(out, "{line}")?;
+                .is_some_and(|key| key.starts_with(LOG_KEY_PREFIX.as_bytes()));
+            if !is_log_line {
+                continue;
             }
+
+            let time = format_time(record.timestamp);
+            let message = String::from_utf8_lossy(record.value.as_deref().unwrap_or_default());
+            let line = if output.is_non_default() {
+                serde_json::json!({"time": time, "message": message}).to_string()
+            } else {
+                format!("{time} {}", one_line(&message))
+            };
+            stream.begin_item(&mut out)?;
+            writeln!(out, "{line}")?;
         }
     }
     Ok(stream.finish(&mut out)?)

@@ -2,7 +2,6 @@
 
 use std::io::Write as _;
 
-use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use tailwater_analytics_api::{JobKind, LookupRequest};
@@ -24,7 +23,7 @@ pub(crate) struct QueryOptions {
 
 #[derive(Debug, Args, Serialize)]
 pub(crate) struct ViewOptions {
-    /// Delay in event time up to which a record is never late [default: 1h]
+    /// How far a record may be behind in event time without counting as late [default: 1h]
     #[arg(long = "lateness", value_name = "DURATION", value_parser = parse_duration_ms)]
     lateness_ms: Option<u64>,
     /// Time without records after which the watermark stops waiting for a partition [default: 1m]
@@ -40,21 +39,21 @@ pub(crate) struct ViewOptions {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ViewAction {
-    /// Print the row that has a key, as JSON
+    /// Print the row with the given key, as JSON
     Get {
         /// View name
         name: String,
         /// Value of each key column
         #[arg(allow_negative_numbers = true)]
         key: Vec<String>,
-        /// Treat an older row as missing
+        /// Treat a row that is older than this as missing
         #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
         max_age: Option<u64>,
-        /// Timestamp column for --max-age [default: the only one]
+        /// Timestamp column for --max-age [default: the view's only timestamp column]
         #[arg(long, value_name = "COLUMN", requires = "max_age")]
         time_column: Option<String>,
     },
-    /// Print SQL with which another engine computes the view
+    /// Print SQL that computes the view in another engine
     Export {
         /// View name
         name: String,
@@ -99,15 +98,14 @@ impl ViewAction {
                     .rows
                     .pop()
                     .flatten();
-                row.with_context(|| {
-                    format!(
-                        "view {name} has no {}row with this key",
-                        if max_age.is_some() { "recent " } else { "" }
-                    )
-                })?
-                .to_string()
+                let Some(row) = row else {
+                    let recent = if max_age.is_some() { "recent " } else { "" };
+                    anyhow::bail!("view {name} has no {recent}row with this key");
+                };
+                row.to_string()
             }
         };
+
         Ok(writeln!(
             TerminalSafe::stdout(std::io::stdout().lock()),
             "{text}"

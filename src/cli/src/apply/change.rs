@@ -58,6 +58,7 @@ impl fmt::Display for Change {
 }
 
 impl Change {
+    /// Creates a change, and marks it as destructive if its kind of action can lose data or access.
     pub(super) fn new(action: Action, details: Vec<String>, path: Vec<String>) -> Self {
         let destructive = match &action {
             Action::DeleteTopic(_) => Some("this deletes all its records"),
@@ -150,8 +151,10 @@ impl Change {
         [heading].into_iter().chain(details).collect()
     }
 
-    /// Returns a problem with this change. It points at a configuration key if the message names exactly one.
+    /// Returns a problem with this change. The problem points at a configuration key if the message
+    /// names exactly one of the change's keys.
     pub(super) fn problem(&self, message: String) -> Problem {
+        // Collect the configuration keys that the change sets.
         let (keys, is_topic): (Vec<&String>, bool) = match &self.action {
             Action::CreateTopic(topic) => {
                 (topic.configs.iter().map(|(key, _)| key).collect(), true)
@@ -165,19 +168,26 @@ impl Change {
             }
             _ => (Vec::new(), false),
         };
+
         let words = || message.split(|c: char| c.is_whitespace() || "[](),:=".contains(c));
         let mut named = keys
             .into_iter()
             .filter(|key| words().any(|word| word == key.as_str()));
+
         let mut path = self.path.clone();
         if let (Some(key), None) = (named.next(), named.next()) {
-            path.extend(is_topic.then(|| "configs".to_owned()));
+            if is_topic {
+                path.push("configs".to_owned());
+            }
             path.push(key.clone());
         }
         Problem { path, message }
     }
 
-    /// Sends the change, or only validates it. Deletions, users, ACLs and jobs cannot be validated, and connectors were with the plan.
+    /// Sends the change, or only validates it.
+    ///
+    /// Validation does nothing for topic deletions, users, ACLs and jobs, which cannot be
+    /// validated, and for connectors, which were validated when they were planned.
     pub(super) fn send(
         &self,
         client: &mut BlockingClient,

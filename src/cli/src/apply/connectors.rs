@@ -1,4 +1,5 @@
-//! The section `connectors`. It alone manages the jobs of built-in connectors.
+//! The file's `connectors` section. The jobs of built-in connectors are managed only through this
+//! section.
 
 use tailwater_analytics_api::{
     AnalyticsClient, AnalyticsError, ConnectorConfig, ConnectorRequest, JobSpec,
@@ -34,7 +35,8 @@ impl ConnectorChange {
     }
 }
 
-/// Adds the changes that make the connectors match `entries`, after those of the jobs have been added.
+/// Adds the changes that make the connectors match `entries`. The changes of the jobs must already
+/// be in the plan.
 pub(super) fn plan(
     client: &AnalyticsClient,
     entries: &ConnectorEntries,
@@ -54,6 +56,7 @@ pub(super) fn plan(
             to_path(&["connectors", name]),
         )
     };
+
     for (name, values) in entries {
         let problem = |message| {
             Problem::new(
@@ -61,6 +64,8 @@ pub(super) fn plan(
                 format!("connector {name}: {message}"),
             )
         };
+
+        // The service validates the properties and compares them with the existing connector.
         let config: ConnectorConfig = values
             .iter()
             .map(|(key, value)| (key.clone(), value.0.clone()))
@@ -76,13 +81,16 @@ pub(super) fn plan(
             }
             diff => diff?,
         };
+
+        // A built-in connector runs as a job. That job must not be defined twice, and the topics
+        // that it writes must not be pruned.
         if let Some(job) = &diff.job {
-            if plan
+            let is_duplicate = plan
                 .changes
                 .iter()
                 .filter_map(Change::job)
-                .any(|it| it.kind() == job.kind() && it.name == job.name)
-            {
+                .any(|other| other.kind() == job.kind() && other.name == job.name);
+            if is_duplicate {
                 plan.problems.push(problem(format!(
                     "another entry also defines {} {}",
                     job.kind(),
@@ -90,17 +98,15 @@ pub(super) fn plan(
                 )));
             }
             let written = job.written_topics();
-            plan.changes.retain(
-                |it| !matches!(&it.action, Action::DeleteTopic(topic) if written.contains(topic)),
-            );
+            plan.keep_topics(|topic| written.iter().any(|name| name == topic));
         }
-        let details = Vec::from_iter(diff.changes.into_iter().map(|(key, (old, new))| {
-            format!(
-                "{key}: {}{}",
-                old.map(|it| it + " -> ").unwrap_or_default(),
-                new.as_deref().unwrap_or("(unset)")
-            )
-        }));
+
+        let mut details = Vec::new();
+        for (key, (old, new)) in diff.changes {
+            let before = old.map(|old| old + " -> ").unwrap_or_default();
+            let after = new.as_deref().unwrap_or("(unset)");
+            details.push(format!("{key}: {before}{after}"));
+        }
         if !details.is_empty() {
             let request = if diff.exists {
                 ConnectorRequest::Put(config)
@@ -110,20 +116,23 @@ pub(super) fn plan(
             plan.changes.push(change(name, request, diff.job, details));
         }
     }
+
     if prunes {
+        // Deletions come first in the plan.
         let unlisted = client
             .connector_names()?
             .into_iter()
-            .filter(|it| !entries.contains_key(it));
+            .filter(|name| !entries.contains_key(name));
         plan.changes.splice(
             ..0,
-            unlisted.map(|it| change(&it, ConnectorRequest::Delete, None, Vec::new())),
+            unlisted.map(|name| change(&name, ConnectorRequest::Delete, None, Vec::new())),
         );
     }
     Ok(())
 }
 
-/// Returns the section, if there are connectors. A service that the user has not named is skipped if it fails.
+/// Returns the section, if there are connectors. If the service fails and the user has not named
+/// it, the section is skipped.
 pub(super) fn export(
     client: Option<&AnalyticsClient>,
     is_named: bool,
@@ -145,13 +154,14 @@ pub(super) fn export(
         }
         names => names?,
     };
+
     let mut entries = ConnectorEntries::new();
     for name in names {
         let properties = client
             .connector_info(&name)?
             .config
             .into_iter()
-            .filter(|it| it.0 != "name");
+            .filter(|(key, _)| key != "name");
         entries.insert(
             name,
             properties

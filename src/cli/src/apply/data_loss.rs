@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 
 use tailwater_client::DescribedConfigs;
 
-/// Returns why setting `key` to `new`, or removing it, may delete records of a topic or broker with these entries.
+/// Returns why setting `key` to `new`, or removing the key, may delete records. `entries` is the
+/// current configuration of the topic or broker.
 pub(super) fn data_loss(
     entries: &DescribedConfigs,
     key: &str,
     new: Option<&str>,
 ) -> Option<&'static str> {
+    // Map a broker's key, such as `log.retention.ms`, to the topic's key.
     let topic_key = key
         .trim_start_matches("log.")
         .trim_start_matches("cleaner.");
@@ -22,6 +24,8 @@ pub(super) fn data_loss(
         // The cluster's validation rejects a value that is not a number.
         limit(new).is_some_and(|new| new < current_limit(entries, key).unwrap_or(i64::MAX))
     };
+
+    // When a key is removed, the default that replaces it is unknown, so assume the worst.
     match new {
         None if is_compaction_lag => {
             Some("the default compaction lag may be lower, which deletes records")
@@ -52,12 +56,14 @@ fn policies(list: &str) -> BTreeSet<&str> {
     list.split(',').map(str::trim).collect()
 }
 
-/// Parses a retention limit. A negative one means unlimited.
+/// Parses a retention limit. A negative limit means unlimited.
 fn limit(text: &str) -> Option<i64> {
     let number: i64 = text.trim().parse().ok()?;
     Some(if number < 0 { i64::MAX } else { number })
 }
 
+/// Returns the effective limit of `key`. A broker's retention time may also be set in minutes or
+/// hours.
 fn current_limit(entries: &DescribedConfigs, key: &str) -> Option<i64> {
     let scaled = |key: &str, factor: i64| Some(limit(value(entries, key)?)?.saturating_mul(factor));
     match key {

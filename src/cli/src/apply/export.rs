@@ -24,16 +24,31 @@ use crate::{acls, quotas};
 /// The default topic of the schema registry.
 const SCHEMAS_TOPIC: &str = "_schemas";
 
-/// Prints the file. `jobs` is `None` if no service was found. A registry that the user has not named is skipped if it fails.
+/// The sections of the file that define jobs.
+#[derive(Default)]
+pub(super) struct JobSections {
+    sinks: Option<JobEntries>,
+    indexes: Option<JobEntries>,
+    transforms: Option<JobEntries>,
+    views: Option<JobEntries>,
+    cdc: Option<JobEntries>,
+    pipelines: Option<JobEntries>,
+}
+
+/// Prints the file. `jobs` is `None` if no analytics service was found. `is_named` tells whether
+/// the user has named the registry. If not, a failing registry is skipped.
 pub(super) fn run(
     client: &mut BlockingClient,
     registry: Option<&RegistryClient>,
     is_named: bool,
-    jobs: Option<[Option<JobEntries>; 6]>,
+    jobs: Option<JobSections>,
     connectors: Option<ConnectorEntries>,
     is_json: bool,
 ) -> anyhow::Result<()> {
     let state = ClusterState::read(client, None)?;
+
+    // Warn of whatever the file will lack. A service's internal topic shows that the cluster uses
+    // that service.
     let schemas = match registry.map(schemas::export).transpose() {
         Ok(None) | Err(RegistryError::Unreachable(_)) if !is_named => {
             if state.topics.contains_key(SCHEMAS_TOPIC) {
@@ -56,15 +71,24 @@ pub(super) fn run(
             "warning: jobs and connectors are not exported; name the service with --analytics-url URL"
         );
     }
-    let [sinks, indexes, transforms, views, cdc, pipelines] = jobs.unwrap_or_default();
+    let JobSections {
+        sinks,
+        indexes,
+        transforms,
+        views,
+        cdc,
+        pipelines,
+    } = jobs.unwrap_or_default();
     for warning in fenced_broker_warnings(client)? {
         notice!("warning: {warning}");
     }
+
+    // Omit the topics that jobs and links manage.
     let mirrors = links::mirrors(client)?;
     let topics = state
         .topics
         .iter()
-        .filter(|it| !it.0.starts_with(STATE_TOPIC_PREFIX) && !mirrors.contains(it.0))
+        .filter(|(name, _)| !name.starts_with(STATE_TOPIC_PREFIX) && !mirrors.contains(*name))
         .map(|(name, topic)| {
             let entry = TopicEntry {
                 partitions: Some(topic.partitions),
@@ -84,6 +108,7 @@ pub(super) fn run(
         .quotas
         .iter()
         .map(|(entity, limits)| quota_entry(entity, limits));
+
     let file = ClusterFile {
         topics: Some(topics.collect()),
         brokers: Some(brokers.filter(|(_, values)| !values.is_empty()).collect()),
@@ -100,6 +125,7 @@ pub(super) fn run(
         pipelines,
         connectors,
     };
+
     let text = if is_json {
         serde_json::to_string(&file)? + "\n"
     } else {
@@ -108,21 +134,23 @@ pub(super) fn run(
     Ok(TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?)
 }
 
-/// Returns the jobs of each kind, or `None` if no service that runs jobs is found. A service that the user has not named is skipped if it fails.
+/// Returns the jobs of each kind, or `None` if no service that runs jobs is found. If the service
+/// fails and the user has not named it, the jobs are skipped.
 pub(super) fn job_sections(
     service: Option<&AnalyticsClient>,
     is_named: bool,
-) -> Result<Option<[Option<JobEntries>; 6]>, AnalyticsError> {
+) -> Result<Option<JobSections>, AnalyticsError> {
     let sections = service.map(|service| {
-        Ok([
-            jobs::export(service, JobKind::Sink)?,
-            jobs::export(service, JobKind::Index)?,
-            jobs::export(service, JobKind::Transform)?,
-            jobs::export(service, JobKind::View)?,
-            jobs::export(service, JobKind::Cdc)?,
-            jobs::export(service, JobKind::Pipeline)?,
-        ])
+        Ok(JobSections {
+            sinks: jobs::export(service, JobKind::Sink)?,
+            indexes: jobs::export(service, JobKind::Index)?,
+            transforms: jobs::export(service, JobKind::Transform)?,
+            views: jobs::export(service, JobKind::View)?,
+            cdc: jobs::export(service, JobKind::Cdc)?,
+            pipelines: jobs::export(service, JobKind::Pipeline)?,
+        })
     });
+
     match sections {
         // With status 501, the service runs no jobs.
         None | Some(Err(AnalyticsError::Rejected { status: 501, .. })) => Ok(None),
@@ -131,12 +159,13 @@ pub(super) fn job_sections(
             notice!(
                 "warning: jobs are not exported: {error}; name the service with --analytics-url URL"
             );
-            Ok(Some(Default::default()))
+            Ok(Some(JobSections::default()))
         }
         Some(sections) => sections.map(Some),
     }
 }
 
+/// Returns the values that `apply` manages for a resource, and reports each omitted secret.
 fn values(resource: &ConfigResource, entries: &DescribedConfigs) -> Values {
     for (key, entry) in entries {
         if entry.is_override && is_secret(resource, key, entry) {
@@ -174,7 +203,7 @@ fn acl_entries(all: &BTreeSet<Acl>) -> Vec<AclEntry> {
 fn acl_entry(acl: &Acl) -> AclEntry {
     let resource = acls::format_resource(acl);
     // The short form cannot express, for example, a literal name that ends with `*`.
-    let is_exact = acls::resource(&resource).is_ok_and(|(_, pattern, _)| pattern == acl.pattern);
+    let is_exact = acls::resource(&resource).is_ok_and(|parsed| parsed.pattern == acl.pattern);
     let pattern = match acl.pattern {
         NamePattern::Literal => Pattern::Literal,
         NamePattern::Prefixed => Pattern::Prefixed,
@@ -194,6 +223,7 @@ fn quota_entry(entity: &QuotaEntity, limits: &Limits) -> QuotaEntry {
         let (_, name) = entity.iter().find(|(other, _)| other == kind)?;
         Some(match name {
             None => DEFAULT.to_owned(),
+            // Escape a literal name that would be read as the default entity or as an escaped name.
             Some(name) if name == DEFAULT || name.starts_with('=') => format!("={name}"),
             Some(name) => name.clone(),
         })

@@ -49,7 +49,8 @@ pub(super) struct ClusterFile {
     pub(super) connectors: Option<ConnectorEntries>,
 }
 
-/// The users by name. `users` parses the entries, so that no error quotes them.
+/// The users by name. The module `users` parses the entries itself, so that no error message quotes
+/// them.
 pub(super) type UserEntries = BTreeMap<String, serde_yaml_ng::Value>;
 
 /// The settings of each link.
@@ -79,7 +80,8 @@ pub(super) struct SchemaEntry {
     pub(super) references: Vec<ReferenceEntry>,
 }
 
-/// A reference. Without a version, it is to the subject's schema in this file, or else to its latest version.
+/// A schema reference. Without a version, it refers to the subject's schema in this file, or else
+/// to the subject's latest version.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(
     deny_unknown_fields,
@@ -169,7 +171,7 @@ impl Serialize for Scalar {
 
 /// Parses a file. The error names the line and column.
 pub(super) fn parse(text: &str) -> Result<ClusterFile, serde_yaml_ng::Error> {
-    // Unlike a `BTreeMap`, a `Value` rejects duplicate keys.
+    // Parse into a `Value` first, because unlike a `BTreeMap`, a `Value` rejects duplicate keys.
     serde_yaml_ng::from_str::<serde_yaml_ng::Value>(text)?;
     serde_yaml_ng::from_str(text)
 }

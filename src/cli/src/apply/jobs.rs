@@ -91,6 +91,8 @@ pub(super) fn plan(
             to_path(&[kind.plural(), &spec.name]),
         )
     };
+
+    // Remove each listed job from `existing`, so that only the unlisted jobs remain.
     let existing = client
         .jobs(kind)?
         .into_iter()
@@ -103,6 +105,7 @@ pub(super) fn plan(
             plan.changes.push(change(spec, Operation::Create, details));
             continue;
         };
+
         if let Some(connector) = &old.connector {
             let message = format!(
                 "{kind} {name} belongs to connector {}: define it in the section `connectors`",
@@ -121,17 +124,17 @@ pub(super) fn plan(
             plan.changes.push(change(spec, Operation::Update, details));
         }
     }
+
     if prunes {
         let deletions = existing
             .values()
             .filter(|spec| spec.connector.is_none())
             .map(|spec| change(spec, Operation::Delete, Vec::new()));
         plan.changes.splice(..0, deletions);
+
         // The service creates these topics, so the file need not list them.
         let managed = BTreeSet::from_iter(specs.iter().flat_map(JobSpec::written_topics));
-        plan.changes.retain(
-            |it| !matches!(&it.action, Action::DeleteTopic(name) if managed.contains(&**name)),
-        );
+        plan.keep_topics(|topic| managed.contains(topic));
     }
     Ok(())
 }
@@ -142,29 +145,37 @@ fn reads(reader: &JobSpec, writer: &JobSpec) -> bool {
         JobOutput::View(view) if reader.topic.is_empty() => &view.sql,
         _ => &reader.topic,
     };
-    let mut words = text.split(|it: char| !it.is_alphanumeric() && !"._-".contains(it));
-    reader != writer && words.any(|it| writer.written_topics().iter().any(|topic| topic == it))
+    let mut words = text.split(|c: char| !c.is_alphanumeric() && !"._-".contains(c));
+    reader != writer && words.any(|word| writer.written_topics().iter().any(|topic| topic == word))
 }
 
-/// Sorts the changes so that a job is created after those whose topics it reads, and deleted before them.
+/// Sorts the changes so that a job is created after the jobs whose topics it reads, and is deleted
+/// before those jobs.
 pub(super) fn order(changes: &mut [Change]) {
-    let follows = |change: &Change, other: &Change| match change.job().zip(other.job()) {
-        Some((job, other_job)) => match (change.verb(), other.verb()) {
+    let must_follow = |change: &Change, other: &Change| {
+        let (Some(job), Some(other_job)) = (change.job(), other.job()) else {
+            return false;
+        };
+        match (change.verb(), other.verb()) {
             ("delete", "delete") => reads(other_job, job),
             ("create", "create" | "update") => reads(job, other_job),
             _ => false,
-        },
-        None => false,
+        }
     };
+
+    // This is a stable topological sort. Each step moves the first change that waits for no other
+    // remaining change to the front. In a cycle, the first remaining change is taken.
     for start in 0..changes.len() {
         let rest = &mut changes[start..];
-        let is_ready =
-            |it: &Change| it.job().is_none() || !rest.iter().any(|other| follows(it, other));
+        let is_ready = |change: &Change| {
+            change.job().is_none() || !rest.iter().any(|other| must_follow(change, other))
+        };
         let next = rest.iter().position(is_ready).unwrap_or(0);
         rest[..=next].rotate_right(1);
     }
 }
 
+/// Describes each setting that differs as `key: old -> new`.
 fn differences(old: &JobSettings, new: &JobSettings) -> Vec<String> {
     let keys: BTreeSet<&String> = old
         .keys()

@@ -51,7 +51,7 @@ fn read(client: &mut BlockingClient) -> Result<Option<LinkEntries>, Error> {
     Ok(Some(links))
 }
 
-/// Returns the names of the mirrored topics, or none if the user may not describe links.
+/// Returns the names of the mirrored topics. The set is empty if the user may not describe links.
 pub(super) fn mirrors(client: &mut BlockingClient) -> anyhow::Result<BTreeSet<String>> {
     let links = match block_on(client.links()) {
         Err(error) if error.is_unauthorized() => None,
@@ -60,7 +60,7 @@ pub(super) fn mirrors(client: &mut BlockingClient) -> anyhow::Result<BTreeSet<St
     let mut mirrors = BTreeSet::new();
     for link in links.iter().flatten() {
         let status: LinkStatus = serde_json::from_str(&block_on(client.link_status(link))?)?;
-        mirrors.extend(status.mirrors().map(|it| it.topic.clone()));
+        mirrors.extend(status.mirrors().map(|mirror| mirror.topic.clone()));
     }
     Ok(mirrors)
 }
@@ -87,14 +87,17 @@ pub(super) fn plan(
             .push(Problem::new(&["links"], message.to_owned()));
         return Ok(());
     };
+
     let mut changes = Vec::new();
     let none = Values::new();
-    for (name, old) in current
-        .iter()
-        .filter(|it| prunes && !desired.contains_key(it.0))
-    {
-        changes.extend(difference(name, "delete", old, &none));
+    if prunes {
+        for (name, old) in &current {
+            if !desired.contains_key(name) {
+                changes.extend(difference(name, "delete", old, &none));
+            }
+        }
     }
+
     for (name, values) in desired {
         if !values.contains_key("bootstrap.servers")
             || !values.contains_key("topics")
@@ -106,6 +109,9 @@ pub(super) fn plan(
             plan.problems.push(Problem::new(&["links", name], message));
             continue;
         }
+
+        // Lay the file's values over the current values. Pruning drops the unlisted keys, except
+        // `paused`.
         let (verb, old) = current
             .get(name)
             .map_or(("create", &none), |old| ("update", old));
@@ -117,8 +123,11 @@ pub(super) fn plan(
         }
         changes.extend(difference(name, verb, old, &new));
     }
-    // After the brokers' defaults, which mirrors inherit, and before ACLs that may take away a permission.
-    let changes_acls = |it: &Change| matches!(it.action, Action::AddAcl(_) | Action::RemoveAcl(_));
+
+    // Insert the changes after the brokers' defaults, which mirrors inherit, and before the ACLs,
+    // which may take away a permission.
+    let changes_acls =
+        |change: &Change| matches!(change.action, Action::AddAcl(_) | Action::RemoveAcl(_));
     let index = plan
         .changes
         .iter()
@@ -130,17 +139,18 @@ pub(super) fn plan(
 
 fn syncs_acls(values: &Values) -> bool {
     let value = values.get("sync.acls");
-    value.is_some_and(|it| it.0.eq_ignore_ascii_case("true"))
+    value.is_some_and(|value| value.0.eq_ignore_ascii_case("true"))
 }
 
+/// Returns the change that turns a link's `old` values into `new`, or `None` if they are equal.
 fn difference(name: &str, verb: &'static str, old: &Values, new: &Values) -> Option<Change> {
     let mut changes = Vec::new();
     let mut details = Vec::new();
     for key in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
-        let [before, after] = [old, new].map(|values| values.get(key).map(|it| it.0.as_str()));
-        if before
-            .zip(after)
-            .is_some_and(|(before, after)| is_same_value(before, after))
+        let before = old.get(key).map(|Scalar(value)| value.as_str());
+        let after = new.get(key).map(|Scalar(value)| value.as_str());
+        if let (Some(before), Some(after)) = (before, after)
+            && is_same_value(before, after)
         {
             continue;
         }
@@ -150,6 +160,7 @@ fn difference(name: &str, verb: &'static str, old: &Values, new: &Values) -> Opt
             None => ConfigChange::Reset(key.clone()),
         });
     }
+
     let action = Action::Link(LinkChange {
         name: name.to_owned(),
         verb,

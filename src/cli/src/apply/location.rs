@@ -8,17 +8,20 @@ use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Seq
 
 /// Returns the line of the entry at `path`, which consists of mapping keys and sequence indexes.
 pub(super) fn line_of(text: &str, path: &[String]) -> Option<usize> {
+    if path.is_empty() {
+        return None;
+    }
+
     let document = serde_yaml_ng::Deserializer::from_str(text);
-    let error = Search(Some(path).filter(|path| !path.is_empty())?)
-        .deserialize(document)
-        .err()?;
+    let error = Search(path).deserialize(document).err()?;
     error.location().map(|location| location.line())
 }
 
 /// A search for a path below a node. An empty path fails at the node itself.
 struct Search<'a>(&'a [String]);
 
-/// A search at one mapping key, which yields whether the path continues in its value.
+/// A search at one mapping key. It fails if the key is the end of the path, and otherwise yields
+/// whether the path continues in the key's value.
 struct KeySearch<'a>(&'a [String]);
 
 impl<'de> DeserializeSeed<'de> for Search<'_> {

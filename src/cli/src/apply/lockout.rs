@@ -44,10 +44,13 @@ fn decide(acls: &[&Acl], principal: &str, host: &str) -> AclDecision {
             Permission::Deny,
             &[Operation::All, Operation::Alter, Operation::Describe],
         );
-    match is_allowed {
-        true => AclDecision::Allowed,
-        false if acls.is_empty() => AclDecision::NoAclFound,
-        false => AclDecision::Denied,
+
+    if is_allowed {
+        AclDecision::Allowed
+    } else if acls.is_empty() {
+        AclDecision::NoAclFound
+    } else {
+        AclDecision::Denied
     }
 }
 
@@ -66,6 +69,8 @@ pub(super) fn may_lock_out(
     let before = on_cluster(before);
     let after = on_cluster(after);
     let all = || before.iter().chain(&after);
+
+    // The caller's address is unknown, so try every host that an ACL names.
     let hosts: BTreeSet<&str> = all().map(|acl| &*acl.host).chain(["*"]).collect();
     let loses_access = |principal: &str| {
         hosts.iter().any(|host| {
@@ -75,10 +80,13 @@ pub(super) fn may_lock_out(
             old != AclDecision::Denied && new != AclDecision::Allowed && new != old
         })
     };
+
     let mut principals = all().map(|acl| &*acl.principal);
     match caller {
+        // The principal is unknown, so the caller could be anyone.
         None => loses_access("User:*") || principals.any(loses_access),
-        // A caller whom no ACL names is a super user, or has a role.
+        // If no ACL allows the caller, the caller is a super user or has a role. Check the roles
+        // too.
         Some(caller) if decide(&before, caller, "*") == AclDecision::Denied => {
             loses_access(caller)
                 || principals.any(|name| !name.starts_with("User:") && loses_access(name))
@@ -102,7 +110,8 @@ mod tests {
                 Permission::Deny
             };
             new_acl(
-                (name, "*"),
+                name,
+                "*",
                 permission,
                 operation(word).unwrap(),
                 &resource("cluster").unwrap(),

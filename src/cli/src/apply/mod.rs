@@ -1,8 +1,10 @@
-//! `apply`: makes a cluster's topics, configurations, users, ACLs, quotas, links, schemas and jobs match a YAML file.
+//! `apply`: makes a cluster's topics, configurations, users, ACLs, quotas, links, schemas and jobs
+//! match a YAML file.
 //!
-//! The command parses the file (`file`, `spec`), reads the cluster (`state`) and computes the changes (`plan`). It
-//! changes nothing unless all of them pass its own checks (`data_loss`, `lockout`) and the cluster's validation.
-//! `reconciler` has these steps, which the command shares with the HTTP API (`remote`).
+//! The command parses the file (`file`, `spec`), reads the cluster (`state`) and computes the
+//! changes (`plan`). It changes nothing unless all of the changes pass its own checks (`data_loss`,
+//! `lockout`) and the cluster's validation. The module `reconciler` runs these steps, both for this
+//! command and for the HTTP API (`remote`).
 
 mod change;
 mod connectors;
@@ -45,7 +47,8 @@ use super::analytics::AnalyticsArgs;
 use super::output::ClusterArgs;
 use super::registry::RegistryArgs;
 
-/// The most problems that are listed. Finding the line of each parses the file again.
+/// The most problems that are listed. The limit exists because finding each problem's line parses
+/// the file again.
 const PROBLEMS_SHOWN_MAX: usize = 20;
 
 /// Arguments of `apply`.
@@ -140,7 +143,7 @@ impl Source {
     }
 }
 
-/// Checks the text of a file for another host, without a cluster.
+/// Checks the text of a file that is meant for another host, without contacting a cluster.
 pub(crate) fn validate(name: &str, text: String) -> Result<(), Usage> {
     let name = name.to_owned();
     Source { name, text }
@@ -151,38 +154,20 @@ pub(crate) fn validate(name: &str, text: String) -> Result<(), Usage> {
 impl Apply {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         if self.export.is_some() {
-            if self.cluster_args.output.is_help() {
-                return Err(Usage(
-                    "`apply export` prints a file for `apply`, as YAML or JSON".to_owned(),
-                )
-                .into());
-            }
-            let target = &self.cluster_args.target;
-            let registry = self.registry.client_if_known(target)?;
-            let is_named = self.registry.url().named().is_some();
-            let service = self.analytics.client_if_known(target)?;
-            if let Some(service) = &service {
-                self.analytics.verify(service, target)?;
-            }
-            let has_service = self.analytics.url().named().is_some();
-            let jobs = export::job_sections(service.as_ref(), has_service)?;
-            let connectors = connectors::export(service.as_ref(), has_service)?;
-            return export::run(
-                &mut target.connect()?,
-                registry.as_ref(),
-                is_named,
-                jobs,
-                connectors,
-                self.cluster_args.has_non_default_format(),
-            );
+            return self.export();
         }
+
+        // Parse the file.
         let source = self.read()?;
         let directory = self.filename.as_deref().and_then(Path::parent);
-        let spec = source.parse(if self.untrusted {
+        let origin = if self.untrusted {
             Origin::WITHOUT_SECRETS
         } else {
             Origin::Local(directory.unwrap_or(Path::new("")))
-        })?;
+        };
+        let spec = source.parse(origin)?;
+
+        // Compute and print the plan, and validate all of its changes before applying any.
         let reconciler = Reconciler {
             spec: &spec,
             options: self.options(),
@@ -198,6 +183,7 @@ impl Apply {
         if !plan.problems.is_empty() {
             bail!("{}", source.describe(&plan.problems));
         }
+
         let count = counted(plan.changes.len(), "change");
         if plan.changes.is_empty() {
             notice!("the cluster matches {}, nothing was changed", source.name);
@@ -213,6 +199,35 @@ impl Apply {
             notice!("applied {count}");
         }
         Ok(())
+    }
+
+    /// Runs `apply export`.
+    fn export(&self) -> anyhow::Result<()> {
+        if self.cluster_args.output.is_help() {
+            let message = "`apply export` has no columns to describe: it prints a file for `apply`, as YAML or JSON";
+            return Err(Usage(message.to_owned()).into());
+        }
+
+        let target = &self.cluster_args.target;
+        let registry = self.registry.client_if_known(target)?;
+        let is_registry_named = self.registry.url().named().is_some();
+
+        let service = self.analytics.client_if_known(target)?;
+        if let Some(service) = &service {
+            self.analytics.verify(service, target)?;
+        }
+        let is_service_named = self.analytics.url().named().is_some();
+        let jobs = export::job_sections(service.as_ref(), is_service_named)?;
+        let connectors = connectors::export(service.as_ref(), is_service_named)?;
+
+        export::run(
+            &mut target.connect()?,
+            registry.as_ref(),
+            is_registry_named,
+            jobs,
+            connectors,
+            self.cluster_args.has_non_default_format(),
+        )
     }
 
     fn options(&self) -> ApplyOptions {
@@ -247,18 +262,19 @@ impl Apply {
             let mut plan = None;
             let client = self.cluster_args.query(&COLUMNS, |client| {
                 let changes = plan.insert(reconciler.plan(client)?).changes.iter();
-                let rows = changes.map(|it| {
+                let rows = changes.map(|change| {
                     vec![
-                        json!(it.verb()),
-                        json!(it.resource()),
-                        json!(it.details),
-                        json!(it.destructive),
+                        json!(change.verb()),
+                        json!(change.resource()),
+                        json!(change.details),
+                        json!(change.destructive),
                     ]
                 });
                 Ok(rows.collect())
             });
             return Ok(client.map_err(unapplied)?.zip(plan));
         }
+
         let mut client = self.cluster_args.target.connect()?;
         let plan = reconciler.plan(&mut client)?;
         let mut out = TerminalSafe::stdout(std::io::stdout().lock());
@@ -274,7 +290,8 @@ impl Services for Apply {
         self.registry.client(&self.cluster_args.target)
     }
 
-    /// The service must belong to the cluster even if that is only the default.
+    /// Returns the service after verifying that it belongs to the cluster, even if the cluster was
+    /// selected only by default.
     fn analytics(&self) -> anyhow::Result<AnalyticsClient> {
         let service = self.analytics.client(&self.cluster_args.target)?;
         self.analytics.verify(&service, &self.cluster_args.target)?;
@@ -286,7 +303,8 @@ impl Services for Apply {
     }
 }
 
-/// Keeps a closed output pipe from counting as success, as it does for commands that only print.
+/// Turns a closed output pipe into a failure. For commands that only print, a closed pipe counts as
+/// success, but here the changes were not applied.
 fn unapplied(error: anyhow::Error) -> anyhow::Error {
     if super::is_closed_pipe(&error) {
         anyhow::anyhow!("standard output was closed, nothing was changed")

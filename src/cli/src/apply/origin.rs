@@ -11,18 +11,20 @@ use super::change::{Action, Change};
 
 static NO_SECRETS: BTreeMap<String, String> = BTreeMap::new();
 
+/// Who wrote a file: the local user, or a remote caller.
 #[derive(Clone, Copy)]
 pub(super) enum Origin<'a> {
     /// The user of this process. Relative paths start at this directory.
     Local(&'a Path),
-    /// Somebody who must not read this host's files or environment, with the values of the references to secrets.
+    /// A caller who must not read this host's files or environment. The map has the value of each
+    /// secret reference.
     Remote(&'a BTreeMap<String, String>),
 }
 
 impl<'a> Origin<'a> {
     pub(super) const WITHOUT_SECRETS: Origin<'static> = Origin::Remote(&NO_SECRETS);
 
-    /// Returns the start of relative paths, or `None` if no file may be read.
+    /// Returns the directory at which relative paths start, or `None` if no file may be read.
     pub(super) fn directory(self) -> Option<&'a Path> {
         match self {
             Self::Local(directory) => Some(directory),
@@ -30,7 +32,8 @@ impl<'a> Origin<'a> {
         }
     }
 
-    /// Resolves `env:NAME` or `file:PATH`. There is no `command:`, because a diff of a proposed file must not run it.
+    /// Resolves `env:NAME` or `file:PATH`. `command:` is not supported, because showing the diff of
+    /// a proposed file must not run a command.
     pub(super) fn secret(self, reference: &str) -> Result<Secret, String> {
         let resolved = match (self, reference.split_once(':')) {
             (Self::Local(_), Some(("env", _))) => credentials::secret(reference),
@@ -40,7 +43,7 @@ impl<'a> Origin<'a> {
             (Self::Remote(secrets), Some(("env" | "file", _))) => {
                 let missing = || {
                     format!(
-                        "`{reference}` is not read on this host: an HTTP request must have its value in `secrets`"
+                        "`{reference}` is not read on this host: an HTTP request must supply its value in `secrets`"
                     )
                 };
                 return secrets
@@ -49,14 +52,14 @@ impl<'a> Origin<'a> {
                     .map(Secret)
                     .ok_or_else(missing);
             }
-            // The text may be the secret itself.
+            // Do not quote the text, because it may be the secret itself.
             _ => return Err("a password must be a reference: env:NAME or file:PATH".to_owned()),
         };
         resolved.map_err(|error| format!("{error:#}"))
     }
 }
 
-/// Returns a key with which the change makes a broker open a file, such as a keystore.
+/// Returns a configuration key in the change that makes a broker open a file, such as a keystore.
 pub(super) fn broker_file_key(change: &Change) -> Option<&str> {
     let Action::AlterConfigs(ConfigResource::ClusterDefault | ConfigResource::Broker(_), changes) =
         &change.action

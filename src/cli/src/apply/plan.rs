@@ -1,4 +1,8 @@
 //! Computes the changes that make a cluster match a file.
+//!
+//! [`Plan::new`] compares the file's brokers, topics, quotas and ACLs with the cluster's state,
+//! without any I/O. The other sections have their own modules, which add to the plan afterwards.
+//! Whatever the file does not list is removed only when *pruning* (`--prune`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,6 +48,7 @@ pub(super) fn is_same_value(a: &str, b: &str) -> bool {
     a.split(',').count() == b.split(',').count() && a.split(',').zip(b.split(',')).all(is_same_item)
 }
 
+/// Formats a changed value as `key: old -> new`.
 pub(super) fn transition(key: &str, old: Option<&str>, new: Option<&str>) -> String {
     format!(
         "{key}: {} -> {}",
@@ -55,6 +60,13 @@ pub(super) fn transition(key: &str, old: Option<&str>, new: Option<&str>) -> Str
 /// Returns whether a user is an edge site, whose ACLs and quotas `tailwater fleet` manages.
 fn is_site(user: Option<&str>) -> bool {
     user.is_some_and(|name| site_of_user(name).is_some())
+}
+
+/// A configuration value that differs between the cluster and the file. `None` means unset.
+struct ConfigDifference<'a> {
+    key: &'a str,
+    old: Option<&'a str>,
+    new: Option<&'a str>,
 }
 
 impl Plan {
@@ -69,19 +81,21 @@ impl Plan {
             prunes,
             ..Self::default()
         };
+
         if let Some(brokers) = &spec.brokers {
             plan.brokers(brokers, state);
         }
         for (name, topic) in spec.topics.iter().flatten() {
             match state.topics.get(name) {
-                Some(current) => plan.existing_topic(name, topic, current),
-                None => plan.new_topic(name, topic),
+                Some(current) => plan.plan_existing_topic(name, topic, current),
+                None => plan.plan_new_topic(name, topic),
             }
         }
         if let Some(quotas) = &spec.quotas {
             plan.quotas(quotas, state);
         }
-        if let Some(topics) = spec.topics.as_ref().filter(|_| prunes) {
+
+        if prunes && let Some(topics) = &spec.topics {
             // By convention, other programs' internal topics start with an underscore, like `_schemas`.
             for name in state
                 .topics
@@ -95,6 +109,7 @@ impl Plan {
                 ));
             }
         }
+
         // ACLs come last, because they can take away a permission that another change needs.
         match (&spec.acls, &state.acls) {
             (Some(desired), Some(current)) => plan.acls(desired, current, caller),
@@ -109,7 +124,13 @@ impl Plan {
         plan
     }
 
-    fn new_topic(&mut self, name: &str, topic: &TopicEntry) {
+    /// Cancels the planned deletion of each topic for which `is_kept` returns true.
+    pub(super) fn keep_topics(&mut self, is_kept: impl Fn(&str) -> bool) {
+        self.changes
+            .retain(|change| !matches!(&change.action, Action::DeleteTopic(name) if is_kept(name)));
+    }
+
+    fn plan_new_topic(&mut self, name: &str, topic: &TopicEntry) {
         let configs = topic
             .configs
             .iter()
@@ -120,17 +141,18 @@ impl Plan {
             replicas: topic.replication_factor,
             configs: configs.collect(),
         };
+
         let mut details = Vec::new();
-        details.extend(new.partitions.map(|count| format!("partitions: {count}")));
-        details.extend(
-            new.replicas
-                .map(|count| format!("replication_factor: {count}")),
-        );
-        details.extend(
-            new.configs
-                .iter()
-                .map(|(key, value)| format!("{key}: {value}")),
-        );
+        if let Some(count) = new.partitions {
+            details.push(format!("partitions: {count}"));
+        }
+        if let Some(count) = new.replicas {
+            details.push(format!("replication_factor: {count}"));
+        }
+        for (key, value) in &new.configs {
+            details.push(format!("{key}: {value}"));
+        }
+
         self.changes.push(Change::new(
             Action::CreateTopic(new),
             details,
@@ -138,7 +160,8 @@ impl Plan {
         ));
     }
 
-    fn existing_topic(&mut self, name: &str, topic: &TopicEntry, current: &TopicState) {
+    fn plan_existing_topic(&mut self, name: &str, topic: &TopicEntry, current: &TopicState) {
+        // The partition count can only grow.
         let path = ["topics", name, "partitions"];
         match topic.partitions {
             Some(count) if count > current.partitions => {
@@ -158,6 +181,8 @@ impl Plan {
             }
             _ => {}
         }
+
+        // The replication factor cannot be changed here.
         if let Some(count) = topic
             .replication_factor
             .filter(|count| *count != current.replication_factor)
@@ -172,6 +197,7 @@ impl Plan {
                 message,
             ));
         }
+
         let resource = ConfigResource::Topic(name.to_owned());
         self.configs(
             &resource,
@@ -182,11 +208,14 @@ impl Plan {
         );
     }
 
+    /// Plans the dynamic configuration of each broker and of the cluster default.
     fn brokers(&mut self, desired: &BTreeMap<ConfigResource, Values>, state: &ClusterState) {
         let name = |resource: &ConfigResource| match resource {
             ConfigResource::Broker(id) => id.to_string(),
             _ => DEFAULT.to_owned(),
         };
+
+        // Check that the file names only running brokers and known keys.
         for (resource, values) in desired {
             if !state.brokers.contains_key(resource) {
                 let message =
@@ -208,6 +237,8 @@ impl Plan {
                     .push(Problem::new(&["brokers", &name(resource), key], message));
             }
         }
+
+        // A change of the cluster default affects every running broker.
         let running = state
             .brokers
             .iter()
@@ -230,7 +261,8 @@ impl Plan {
         }
     }
 
-    /// Adds one atomic change of a resource's configuration. `affected` has the effective values that it may replace.
+    /// Adds one atomic change of a resource's configuration. `affected` has the effective values
+    /// that the change may replace, which decide whether the change is destructive.
     fn configs(
         &mut self,
         resource: &ConfigResource,
@@ -239,64 +271,82 @@ impl Plan {
         affected: &[&DescribedConfigs],
         path: &[&str],
     ) {
-        let mut differences: Vec<(&str, Option<&str>, Option<&str>)> = Vec::new();
+        // Find the values to set.
+        let mut differences = Vec::new();
         for (key, Scalar(new)) in desired {
             let old = current
                 .get(key)
                 .and_then(|entry| entry.override_value.as_deref());
             if !old.is_some_and(|old| is_same_value(old, new)) {
-                differences.push((key, old, Some(new)));
+                differences.push(ConfigDifference {
+                    key,
+                    old,
+                    new: Some(new),
+                });
             }
         }
+
+        // When pruning, also find the values to remove.
         for (key, old) in managed_values(resource, current) {
             // Kafka sets this default itself, and rejects its removal (KIP-966).
             let is_required =
                 *resource == ConfigResource::ClusterDefault && key == "min.insync.replicas";
             if self.prunes && !is_required && !desired.contains_key(key) {
-                differences.push((key, Some(old), None));
+                differences.push(ConfigDifference {
+                    key,
+                    old: Some(old),
+                    new: None,
+                });
             }
         }
         if differences.is_empty() {
             return;
         }
-        let changes = differences.iter().map(|(key, _, new)| match new {
-            Some(new) => ConfigChange::Set((*key).to_owned(), (*new).to_owned()),
-            None => ConfigChange::Reset((*key).to_owned()),
-        });
+
+        let changes = differences
+            .iter()
+            .map(|ConfigDifference { key, new, .. }| match new {
+                Some(new) => ConfigChange::Set((*key).to_owned(), (*new).to_owned()),
+                None => ConfigChange::Reset((*key).to_owned()),
+            });
         let details = differences
             .iter()
-            .map(|(key, old, new)| transition(key, *old, *new));
+            .map(|ConfigDifference { key, old, new }| transition(key, *old, *new));
         let action = Action::AlterConfigs(resource.clone(), changes.collect());
         let mut change = Change::new(action, details.collect(), to_path(path));
-        change.destructive = differences.iter().find_map(|(key, _, new)| {
-            affected
+
+        change.destructive =
+            differences
                 .iter()
-                .find_map(|entries| data_loss(entries, key, *new))
-        });
+                .find_map(|ConfigDifference { key, new, .. }| {
+                    affected
+                        .iter()
+                        .find_map(|entries| data_loss(entries, key, *new))
+                });
         self.changes.push(change);
     }
 
+    /// Plans the quotas of all entities.
     fn quotas(&mut self, desired: &[(QuotaEntity, Limits)], state: &ClusterState) {
         let nothing = Limits::new();
         for (index, (entity, limits)) in desired.iter().enumerate() {
             let current = state.quotas.get(entity).unwrap_or(&nothing);
             self.limits(entity, limits, current, &["quotas", &index.to_string()]);
         }
+
+        // Compare the unlisted entities with empty limits, which removes their quotas when pruning.
         let listed: BTreeSet<&QuotaEntity> = desired.iter().map(|(entity, _)| entity).collect();
-        for (entity, current) in state
-            .quotas
-            .iter()
-            .filter(|(entity, _)| !listed.contains(*entity))
-        {
-            if !entity
+        for (entity, current) in &state.quotas {
+            let belongs_to_site = entity
                 .iter()
-                .any(|(kind, name)| kind == "user" && is_site(name.as_deref()))
-            {
+                .any(|(kind, name)| kind == "user" && is_site(name.as_deref()));
+            if !listed.contains(entity) && !belongs_to_site {
                 self.limits(entity, &nothing, current, &[]);
             }
         }
     }
 
+    /// Adds one change with all quotas of an entity that differ.
     fn limits(&mut self, entity: &QuotaEntity, desired: &Limits, current: &Limits, path: &[&str]) {
         let mut changes = Vec::new();
         let mut details = Vec::new();
@@ -309,10 +359,12 @@ impl Plan {
             let new = desired.get(key);
             if old != new && (new.is_some() || self.prunes) {
                 changes.push((key.clone(), new.copied()));
-                let [old, new] = [old, new].map(|value| value.map(f64::to_string));
+                let old = old.map(f64::to_string);
+                let new = new.map(f64::to_string);
                 details.push(transition(short_name(key), old.as_deref(), new.as_deref()));
             }
         }
+
         if !changes.is_empty() {
             let action = Action::AlterQuotas(entity.clone(), changes);
             self.changes
@@ -320,11 +372,17 @@ impl Plan {
         }
     }
 
-    /// Adds before it removes, so that a replaced ACL leaves no gap, and keeps denials in place while allowances change.
+    /// Plans the ACL changes in a safe order.
+    ///
+    /// Additions come before removals, so that a replaced ACL leaves no gap. Deny ACLs are added
+    /// first and removed last, so that they are in place while the allow ACLs change.
     fn acls(&mut self, desired: &[Acl], current: &BTreeSet<Acl>, caller: Option<&str>) {
         let mut after: BTreeSet<Acl> = desired.iter().cloned().collect();
         let mut added: Vec<Acl> = after.difference(current).cloned().collect();
         let mut removed: Vec<Acl> = current.difference(&after).cloned().collect();
+
+        // Keep the unlisted ACLs unless pruning. Always keep the ACLs of edge sites, and the allow
+        // ACLs of generated users.
         let is_kept = |acl: &mut Acl| {
             let user = acl.principal.strip_prefix("User:");
             !self.prunes
@@ -332,7 +390,9 @@ impl Plan {
                 || acl.permission == Permission::Allow && user.is_some_and(is_generated)
         };
         after.extend(removed.extract_if(.., is_kept));
-        // The first ACL on the cluster denies everyone else, so the caller's own permission must be first to come.
+
+        // The first ACL on the cluster denies everyone else, so the caller's own permission must be
+        // added first and removed last.
         let is_callers = |acl: &Acl| {
             (acl.resource, acl.permission) == (ResourceType::Cluster, Permission::Allow)
                 && matches!(acl.operation, Operation::All | Operation::Alter)
@@ -340,6 +400,7 @@ impl Plan {
         };
         added.sort_by_key(|acl| (!is_callers(acl), acl.permission == Permission::Allow));
         removed.sort_by_key(|acl| (is_callers(acl), acl.permission == Permission::Deny));
+
         for acl in added {
             if let Some(reason) = why_ineffective(&acl) {
                 self.problems.push(Problem::new(
@@ -353,6 +414,7 @@ impl Plan {
         let removals = removed.into_iter().map(Action::RemoveAcl);
         self.changes
             .extend(removals.map(|action| Change::new(action, Vec::new(), Vec::new())));
+
         if may_lock_out(caller, current, &after) {
             let message = format!(
                 "these ACLs may lock out {}, who runs this command: allow `alter` on `cluster` for that principal, or add \

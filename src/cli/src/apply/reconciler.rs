@@ -1,4 +1,8 @@
-//! The steps of `apply`: planning, validation and execution. They print nothing.
+//! The steps of `apply`: planning, validation and execution.
+//!
+//! A caller runs [`Reconciler::plan`], [`Reconciler::check`], [`execute`] and
+//! [`Reconciler::wait_until_visible`], in that order. The steps print nothing, so that the command
+//! and the HTTP API can share them.
 
 use std::time::{Duration, Instant};
 
@@ -47,23 +51,26 @@ impl Reconciler<'_> {
         let spec = self.spec;
         let prunes = self.options.prune;
         let caller = self.caller.as_deref();
+
         let state = ClusterState::read(client, Some(spec))?;
         let mut plan = Plan::new(spec, &state, prunes, caller);
+
+        // Mirrors belong to their links, so they are never pruned as topics.
         if let Some(desired) = &spec.links {
             links::plan(client, desired, prunes, &mut plan)?;
         }
         if prunes && spec.topics.is_some() {
             let mirrors = links::mirrors(client)?;
-            plan.changes.retain(
-                |it| !matches!(&it.action, Action::DeleteTopic(name) if mirrors.contains(name)),
-            );
+            plan.keep_topics(|topic| mirrors.contains(topic));
         }
+
         if let Some(subjects) = &spec.schemas {
             let registry = self.services.registry()?;
             // Schemas come first, so that they exist when a topic begins to require them.
             plan.changes
                 .splice(..0, schemas::plan(&registry, subjects, prunes)?);
         }
+
         for (kind, specs) in &spec.jobs {
             jobs::plan(&self.services.analytics()?, *kind, specs, prunes, &mut plan)?;
         }
@@ -74,17 +81,18 @@ impl Reconciler<'_> {
         if let Some(desired) = &spec.users {
             users::plan(client, desired, prunes, caller, &mut plan)?;
         }
-        // A view's topic is deleted only with the view. Without the service, the plan shows it as any other deletion.
-        if plan
+
+        // A view's topic is deleted only together with the view. If the service is not available, the
+        // plan shows that topic like any other deletion.
+        let deletes_topics = plan
             .changes
             .iter()
-            .any(|it| matches!(it.action, Action::DeleteTopic(_)))
+            .any(|change| matches!(change.action, Action::DeleteTopic(_)));
+        if deletes_topics
             && let Some(service) = self.services.analytics_if_known()?
             && let Ok(Some(views)) = jobs::export(&service, JobKind::View)
         {
-            plan.changes.retain(
-                |it| !matches!(&it.action, Action::DeleteTopic(name) if views.contains_key(name)),
-            );
+            plan.keep_topics(|topic| views.contains_key(topic));
         }
         Ok(plan)
     }
@@ -101,34 +109,48 @@ impl Reconciler<'_> {
         if options.prune && self.spec.brokers.is_some() {
             warnings = fenced_broker_warnings(client)?;
         }
-        let needs_alter = plan.changes.iter().find_map(|it| match it.action {
+
+        // Changes of ACLs and users cannot be validated, so check the permission that they need
+        // instead.
+        let needs_alter = plan.changes.iter().find_map(|change| match change.action {
             Action::AddAcl(_) | Action::RemoveAcl(_) => Some(("acls", "ACLs")),
             Action::User(_) => Some(("users", "users")),
             _ => None,
         });
-        if let Some((section, what)) = needs_alter.filter(|_| !options.diff)
+
+        if !options.diff
+            && let Some((section, what)) = needs_alter
             && !block_on(client.may_alter_cluster())?
         {
             let message = format!("changing {what} needs the ALTER permission on the cluster");
             plan.problems.push(Problem::new(&[section], message));
             plan.is_denied = true;
         }
+
         for change in &plan.changes {
-            if let Some(reason) = change.destructive.filter(|_| !options.allow_destructive) {
+            if !options.allow_destructive
+                && let Some(reason) = change.destructive
+            {
                 let message =
                     format!("{change}: {reason}; add --allow-destructive if that is intended");
                 plan.problems.push(change.problem(message));
             }
-            // Even the validation would open the file.
-            if let Some(key) = origin::broker_file_key(change).filter(|_| self.spec.is_remote) {
+
+            // A remote caller must not make a broker open a file. Skip the validation too, because even
+            // that would open the file.
+            if self.spec.is_remote
+                && let Some(key) = origin::broker_file_key(change)
+            {
                 let message =
                     format!("{key} names a file of the broker: use `tailwater configs set`");
                 plan.problems.push(change.problem(message));
                 continue;
             }
+
+            // Let the cluster validate the change.
             match change.send(client, true) {
                 Ok(()) => {}
-                // A pipeline may compare with credentials that can only read.
+                // A CI pipeline may run `--diff` with credentials that can only read.
                 Err(error) if options.diff && is_denial(&error) => unvalidated += 1,
                 Err(error) if rejection_code(&error).is_some() => {
                     plan.is_denied |= is_denial(&error);
@@ -139,6 +161,7 @@ impl Reconciler<'_> {
                 }
             }
         }
+
         if unvalidated > 0 {
             warnings.push(format!(
                 "this user may not make or validate {}",
@@ -151,18 +174,19 @@ impl Reconciler<'_> {
         Ok(warnings)
     }
 
-    /// Waits until the cluster reports the applied state, or returns a warning. Kafka's brokers learn of a change after
-    /// it is acknowledged.
+    /// Waits until the cluster reports the applied state, and returns a warning if it does not in
+    /// time. Kafka's brokers learn of a change only after the change is acknowledged.
     pub(super) fn wait_until_visible(&self, client: &mut BlockingClient) -> Option<String> {
         let deadline = Instant::now() + PROPAGATION_TIMEOUT;
-        let is_pending =
-            |it: &&Change| !matches!(&it.action, Action::User(user) if user.is_unverifiable);
+        let is_pending = |change: &&Change| !matches!(&change.action, Action::User(user) if user.is_unverifiable);
+
+        // Plan again until no change is left.
         loop {
             let difference = match self.plan(client) {
-                Ok(plan) => format!(
-                    "it still needs this change: {}",
-                    plan.changes.iter().find(is_pending)?
-                ),
+                Ok(plan) => match plan.changes.iter().find(is_pending) {
+                    Some(change) => format!("it still needs this change: {change}"),
+                    None => return None,
+                },
                 Err(error) => format!("{error:#}"),
             };
             if Instant::now() >= deadline {
@@ -215,6 +239,8 @@ pub(super) fn execute(
             report(index, ChangeOutcome::Applied);
             continue;
         };
+
+        // After a timeout or a lost connection, the change may still have taken effect.
         if is_rejection(&error) {
             report(index, ChangeOutcome::Failed)
         } else {
@@ -223,6 +249,7 @@ pub(super) fn execute(
         for skipped in index + 1..changes.len() {
             report(skipped, ChangeOutcome::NotApplied);
         }
+
         let all = counted(changes.len(), "change");
         return Err(error).context(format!(
             "stopped after applying {index} of {all}; apply the file again to continue"

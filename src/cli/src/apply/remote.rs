@@ -41,17 +41,25 @@ pub fn apply_remote_file(
     target: &ApplyTarget,
 ) -> ApplyReport {
     let mut report = ApplyReport::default();
-    (report.status, report.message) =
-        run(request, options, target, &mut report).unwrap_or_else(|error| {
-            let status = match &error {
-                error if error.is::<Usage>() => ApplyStatus::Invalid,
-                error if reconciler::is_denial(error) => ApplyStatus::Denied,
-                error if reconciler::is_rejection(error) => ApplyStatus::Rejected,
-                _ => ApplyStatus::Unavailable,
-            };
-            (status, format!("{error:#}"))
-        });
+    let (status, message) = match run(request, options, target, &mut report) {
+        Ok(outcome) => outcome,
+        Err(error) => (status_of(&error), format!("{error:#}")),
+    };
+    report.status = status;
+    report.message = message;
     report
+}
+
+fn status_of(error: &anyhow::Error) -> ApplyStatus {
+    if error.is::<Usage>() {
+        ApplyStatus::Invalid
+    } else if reconciler::is_denial(error) {
+        ApplyStatus::Denied
+    } else if reconciler::is_rejection(error) {
+        ApplyStatus::Rejected
+    } else {
+        ApplyStatus::Unavailable
+    }
 }
 
 /// Returns the status and the message, and fills in the rest of `report` as far as it gets.
@@ -72,6 +80,8 @@ fn run(
         caller: lockout::caller(&target.kafka),
         services: target,
     };
+
+    // Compute and validate the plan.
     let mut client = block_on(Client::connect(Thread::default(), target.kafka.clone()))?;
     let mut plan = reconciler.plan(&mut client)?;
     report.changes = plan.changes.iter().map(planned).collect();
@@ -79,6 +89,8 @@ fn run(
         report.diff.extend([&*one_line(&line), "\n"]);
     }
     report.warnings = reconciler.check(&mut client, &mut plan)?;
+
+    // Apply the plan only if it has no problems and the caller asked for more than a diff.
     let count = counted(plan.changes.len(), "change");
     Ok(if plan.is_denied {
         (ApplyStatus::Denied, source.describe(&plan.problems))

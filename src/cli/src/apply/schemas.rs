@@ -1,4 +1,7 @@
 //! The `schemas` section, which is applied to a schema registry instead of the brokers.
+//!
+//! [`parse`] sorts the subjects so that each comes after the subjects that it references. [`plan`]
+//! then looks each schema up in the registry, and registers the missing ones in that order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -12,9 +15,10 @@ use super::file::{ReferenceEntry, SchemaEntry};
 use super::spec::{Problem, to_path};
 use crate::schemas::type_of_file;
 
-/// The version in a reference that means the latest one.
+/// The version in a reference that stands for the subject's latest version.
 const LATEST: i32 = -1;
-/// Maximum referenced versions that pruning follows. A registry refuses to delete any that it misses.
+/// The most referenced versions that pruning follows. The registry itself rejects the deletion of a
+/// referenced subject that the search has missed.
 const VISITS_MAX: usize = 10_000;
 
 /// The desired state of a subject.
@@ -79,7 +83,8 @@ impl SubjectChange {
     }
 }
 
-/// Reads the schemas' files, which are relative to `directory`. Returns each subject after those that it references.
+/// Reads the schemas' files, which are relative to `directory`. Returns each subject after the
+/// subjects that it references.
 pub(super) fn parse(
     entries: BTreeMap<String, SchemaEntry>,
     directory: Option<&Path>,
@@ -88,15 +93,19 @@ pub(super) fn parse(
     let mut waiting = BTreeMap::new();
     for (subject, entry) in entries {
         match source(&entry, directory) {
-            Ok(source) => drop(waiting.insert(subject, (entry.compatibility, source))),
+            Ok(source) => {
+                waiting.insert(subject, (entry.compatibility, source));
+            }
             Err(message) => problems.push(Problem::new(&["schemas", &subject], message)),
         }
     }
+
+    // Sort topologically. Each round takes the subjects whose references are no longer waiting.
     let mut ordered = Vec::new();
     while let Some(first) = waiting.keys().next() {
         let is_ready = |source: &SchemaSource| {
             let mut references = source.references.iter();
-            references.all(|one| !waiting.contains_key(&one.subject))
+            references.all(|reference| !waiting.contains_key(&reference.subject))
         };
         let ready = waiting.iter().filter(|(_, (_, source))| is_ready(source));
         let ready: Vec<String> = ready.map(|(subject, _)| subject.clone()).collect();
@@ -105,6 +114,7 @@ pub(super) fn parse(
             problems.push(Problem::new(&["schemas", first], message));
             break;
         }
+
         let ready = ready.iter().filter_map(|name| waiting.remove_entry(name));
         ordered.extend(ready.map(|(subject, (compatibility, source))| SubjectSpec {
             subject,
@@ -115,6 +125,7 @@ pub(super) fn parse(
     ordered
 }
 
+/// Returns an entry's schema, from its text or from its file.
 fn source(entry: &SchemaEntry, directory: Option<&Path>) -> Result<SchemaSource, String> {
     let schema = match (&entry.schema, &entry.file) {
         (Some(text), None) => text.clone(),
@@ -126,14 +137,16 @@ fn source(entry: &SchemaEntry, directory: Option<&Path>) -> Result<SchemaSource,
         }
         _ => return Err("a subject needs either `schema` or `file`".to_owned()),
     };
+
     let schema_type: Option<SchemaType> = match &entry.schema_type {
         Some(name) => Some(name.parse()?),
         None => entry.file.as_deref().and_then(type_of_file),
     };
-    let references = entry.references.iter().map(|one| Reference {
-        name: one.name.clone(),
-        subject: one.subject.clone(),
-        version: one.version.unwrap_or(LATEST),
+
+    let references = entry.references.iter().map(|reference| Reference {
+        name: reference.name.clone(),
+        subject: reference.subject.clone(),
+        version: reference.version.unwrap_or(LATEST),
     });
     Ok(SchemaSource {
         schema_type: schema_type.ok_or("name the format with `type`: avro, protobuf or json")?,
@@ -158,44 +171,55 @@ pub(super) fn plan(
     };
     let existing = registry.subjects()?;
     let mut changes = Vec::new();
-    // The version that has each listed subject's schema, or `None` if the plan registers it.
+
+    // The version that has each listed subject's schema, or `None` if the plan registers the schema.
     let mut versions: BTreeMap<&str, Option<i32>> = BTreeMap::new();
     for spec in subjects {
         let subject = spec.subject.as_str();
         let mut source = spec.source.clone();
         let is_first = !existing.contains(&spec.subject);
+
+        // Change the compatibility level first, because the registration depends on it.
         let mut changes_level = false;
         if let Some(level) = spec.compatibility {
             let current = registry.compatibility(Some(subject))?;
             changes_level = current != level;
-            let details = vec![format!("compatibility: {current} -> {level}")];
-            let operation = Operation::SetCompatibility(level);
-            changes.extend(changes_level.then(|| change(subject, operation, details)));
+            if changes_level {
+                let details = vec![format!("compatibility: {current} -> {level}")];
+                changes.push(change(subject, Operation::SetCompatibility(level), details));
+            }
         }
+
+        // Replace "latest" in references with a version number. The number is not known yet if the
+        // plan registers the referenced schema.
         let mut awaits_reference = false;
-        for reference in source
-            .references
-            .iter_mut()
-            .filter(|one| one.version == LATEST)
-        {
+        for reference in &mut source.references {
+            if reference.version != LATEST {
+                continue;
+            }
             match versions.get(reference.subject.as_str()) {
                 Some(Some(version)) => reference.version = *version,
                 Some(None) => awaits_reference = true,
                 None => reference.version = registry.version(&reference.subject, None)?.version,
             }
         }
+
+        // Check whether the subject already has this schema.
         let found = if is_first || awaits_reference {
             Ok(None)
         } else {
             registry.lookup(subject, &source)
         };
         let version = match found {
-            // Validation reports an invalid schema with its line.
+            // Treat an invalid schema as new, so that validation reports it with its line.
             Err(RegistryError::Rejected { status: 422, .. }) => None,
             found => found?.map(|found| found.version),
         };
+
+        // Register a new schema. It can be validated only if no earlier change affects the result.
         if version.is_none() {
-            let is_pending = |one: &Reference| versions.get(one.subject.as_str()) == Some(&None);
+            let is_pending =
+                |reference: &Reference| versions.get(reference.subject.as_str()) == Some(&None);
             let can_validate =
                 (is_first || !changes_level) && !source.references.iter().any(is_pending);
             let details = vec![format!("new {} schema", source.schema_type)];
@@ -208,6 +232,7 @@ pub(super) fn plan(
         }
         versions.insert(subject, version);
     }
+
     if prunes {
         let unlisted = unlisted(registry, subjects, &existing)?.into_iter();
         changes.extend(unlisted.map(|name| change(name, Operation::Delete, Vec::new())));
@@ -215,15 +240,16 @@ pub(super) fn plan(
     Ok(changes)
 }
 
-/// Returns the subjects that the file neither lists nor references, even indirectly. The newest come first, since they
-/// may reference older ones.
+/// Returns the subjects that the file neither lists nor references, even indirectly. The newest
+/// subjects come first, since they may reference older subjects.
 fn unlisted<'a>(
     registry: &RegistryClient,
     subjects: &[SubjectSpec],
     existing: &'a [String],
 ) -> Result<Vec<&'a str>, RegistryError> {
-    let mut kept: BTreeSet<String> = subjects.iter().map(|it| it.subject.clone()).collect();
-    let references = subjects.iter().flat_map(|it| &it.source.references);
+    // Follow the references of the listed subjects, and keep every subject that is reached.
+    let mut kept: BTreeSet<String> = subjects.iter().map(|spec| spec.subject.clone()).collect();
+    let references = subjects.iter().flat_map(|spec| &spec.source.references);
     let mut unvisited: Vec<Reference> = references.cloned().collect();
     let mut visited = BTreeSet::new();
     while let Some(Reference {
@@ -242,6 +268,8 @@ fn unlisted<'a>(
         }
         kept.insert(subject);
     }
+
+    // Order the remaining subjects by the ID of their latest schema.
     let mut found = Vec::new();
     for name in existing.iter().filter(|name| !kept.contains(*name)) {
         found.push((registry.version(name, None)?.id, name.as_str()));
@@ -259,20 +287,23 @@ pub(super) fn export(
         let version = registry.version(&subject, None)?;
         latest.insert(subject, version);
     }
+
     let global = registry.compatibility(None)?;
     let mut entries = BTreeMap::new();
     for (subject, found) in &latest {
-        let references = found.source.references.iter().map(|one| {
-            // Without the number, the file also applies to a registry that lacks the earlier versions.
+        let references = found.source.references.iter().map(|reference| {
+            // Omit the number of a latest version, so that the file also applies to a registry that
+            // lacks the earlier versions.
             let is_latest = latest
-                .get(&one.subject)
-                .is_some_and(|it| it.version == one.version);
+                .get(&reference.subject)
+                .is_some_and(|target| target.version == reference.version);
             ReferenceEntry {
-                name: one.name.clone(),
-                subject: one.subject.clone(),
-                version: (!is_latest).then_some(one.version),
+                name: reference.name.clone(),
+                subject: reference.subject.clone(),
+                version: (!is_latest).then_some(reference.version),
             }
         });
+
         let level = registry.compatibility(Some(subject))?;
         let entry = SchemaEntry {
             compatibility: (level != global).then_some(level),

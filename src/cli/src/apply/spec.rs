@@ -54,7 +54,7 @@ pub(super) struct Spec {
     /// The entities in the order of the file. The parts of an entity are sorted.
     pub(super) quotas: Option<Vec<(QuotaEntity, Limits)>>,
     pub(super) links: Option<LinkEntries>,
-    /// Each subject comes after those that it references.
+    /// Each subject comes after the subjects that it references.
     pub(super) schemas: Option<Vec<SubjectSpec>>,
     /// The jobs of each kind that is managed.
     pub(super) jobs: Vec<(JobKind, Vec<JobSpec>)>,
@@ -72,27 +72,10 @@ impl Spec {
         let directory = origin.directory();
         let mut problems = Vec::new();
         for (name, topic) in file.topics.iter().flatten() {
-            if is_broker_topic(name) {
-                let message = format!("topic {name} is internal: remove it from the file");
-                problems.push(Problem::new(&["topics", name], message));
-            }
-            let counts = [
-                ("partitions", topic.partitions),
-                (
-                    "replication_factor",
-                    topic.replication_factor.map(i32::from),
-                ),
-            ];
-            for (key, _) in counts
-                .iter()
-                .filter(|(_, count)| count.is_some_and(|count| count < 1))
-            {
-                problems.push(Problem::new(
-                    &["topics", name, key],
-                    format!("{key} must be at least 1"),
-                ));
-            }
+            check_topic(name, topic, &mut problems);
         }
+
+        // Parse every section, and collect the problems of all sections.
         let sections = [
             (JobKind::Sink, file.sinks),
             (JobKind::Index, file.indexes),
@@ -120,16 +103,8 @@ impl Spec {
                 .schemas
                 .map(|all| schemas::parse(all, directory, &mut problems)),
         };
-        if spec.topics.is_none()
-            && spec.brokers.is_none()
-            && spec.users.is_none()
-            && spec.acls.is_none()
-            && spec.quotas.is_none()
-            && spec.links.is_none()
-            && spec.schemas.is_none()
-            && spec.jobs.is_empty()
-            && spec.connectors.is_none()
-        {
+
+        if spec.manages_nothing() {
             let message = "the file has no topics, brokers, users, acls, quotas, links, schemas, sinks, indexes, transforms, pipelines, views, cdc or connectors: start with `tailwater apply export`";
             problems.push(Problem::new(&[], message.to_owned()));
         }
@@ -137,6 +112,40 @@ impl Spec {
             Ok(spec)
         } else {
             Err(problems)
+        }
+    }
+
+    /// Returns whether the file has none of the sections.
+    fn manages_nothing(&self) -> bool {
+        self.topics.is_none()
+            && self.brokers.is_none()
+            && self.users.is_none()
+            && self.acls.is_none()
+            && self.quotas.is_none()
+            && self.links.is_none()
+            && self.schemas.is_none()
+            && self.jobs.is_empty()
+            && self.connectors.is_none()
+    }
+}
+
+fn check_topic(name: &str, topic: &TopicEntry, problems: &mut Vec<Problem>) {
+    if is_broker_topic(name) {
+        let message = format!("topic {name} is internal: remove it from the file");
+        problems.push(Problem::new(&["topics", name], message));
+    }
+
+    let counts = [
+        ("partitions", topic.partitions),
+        (
+            "replication_factor",
+            topic.replication_factor.map(i32::from),
+        ),
+    ];
+    for (key, count) in counts {
+        if count.is_some_and(|count| count < 1) {
+            let message = format!("{key} must be at least 1");
+            problems.push(Problem::new(&["topics", name, key], message));
         }
     }
 }
@@ -153,6 +162,7 @@ fn parse_brokers(
             );
             problems.push(Problem::new(&["brokers", &name, key], message));
         }
+
         let resource = match name.parse::<i32>() {
             Ok(id) if id.to_string() == name => ConfigResource::Broker(id),
             _ if name == DEFAULT => ConfigResource::ClusterDefault,
@@ -182,22 +192,25 @@ fn parse_acls(entries: &[AclEntry], problems: &mut Vec<Problem>) -> Vec<Acl> {
 }
 
 fn parse_acl_entry(entry: &AclEntry) -> Result<Vec<Acl>, Usage> {
+    // With an explicit pattern, the name is taken literally, including a trailing `*`.
     let mut resource = acls::resource(&entry.resource)?;
     if let Some(pattern) = entry.pattern {
-        resource.1 = match pattern {
+        resource.pattern = match pattern {
             Pattern::Literal => NamePattern::Literal,
             Pattern::Prefixed => NamePattern::Prefixed,
         };
         if let Some((_, name)) = entry.resource.split_once(':') {
-            name.clone_into(&mut resource.2);
+            name.clone_into(&mut resource.name);
         }
     }
+
     if entry.principal.is_empty() || entry.allow.len() + entry.deny.len() == 0 {
         return Err(Usage(
             "an ACL needs a principal, and operations in `allow` or `deny`".to_owned(),
         ));
     }
-    let who = (&*entry.principal, entry.host.as_deref().unwrap_or("*"));
+
+    let host = entry.host.as_deref().unwrap_or("*");
     let mut all = Vec::new();
     for (permission, words) in [
         (Permission::Allow, &entry.allow),
@@ -205,7 +218,8 @@ fn parse_acl_entry(entry: &AclEntry) -> Result<Vec<Acl>, Usage> {
     ] {
         for word in words {
             all.push(acls::new_acl(
-                who,
+                &entry.principal,
+                host,
                 permission,
                 acls::operation(word)?,
                 &resource,
@@ -215,7 +229,8 @@ fn parse_acl_entry(entry: &AclEntry) -> Result<Vec<Acl>, Usage> {
     Ok(all)
 }
 
-/// Returns why an ACL can never match a request. Brokers store such ACLs, so only new ones are rejected.
+/// Returns why an ACL can never match a request. Brokers accept such ACLs, so `apply` rejects only
+/// new ones.
 pub(super) fn why_ineffective(acl: &Acl) -> Option<&'static str> {
     if acl.operation != Operation::All && !acl.resource.operations().contains(&acl.operation) {
         return Some("this resource type has no such operation");
@@ -230,6 +245,7 @@ fn parse_quotas(entries: &[QuotaEntry], problems: &mut Vec<Problem>) -> Vec<(Quo
     let mut all: Vec<(QuotaEntity, Limits)> = Vec::new();
     for (index, entry) in entries.iter().enumerate() {
         let index = index.to_string();
+        // The parts are listed in sorted order, so that entities can be compared.
         let parts = [
             ("client-id", &entry.client_id),
             ("ip", &entry.ip),
@@ -242,6 +258,7 @@ fn parse_quotas(entries: &[QuotaEntry], problems: &mut Vec<Problem>) -> Vec<(Quo
             Some((kind.to_owned(), literal))
         });
         let entity: QuotaEntity = entity.collect();
+
         if entity.is_empty() {
             problems.push(Problem::new(
                 &["quotas", &index],
@@ -251,6 +268,8 @@ fn parse_quotas(entries: &[QuotaEntry], problems: &mut Vec<Problem>) -> Vec<(Quo
             let message = format!("{} is listed twice", quotas::format_entity(&entity));
             problems.push(Problem::new(&["quotas", &index], message));
         }
+
+        // Parse the limits. A valid limit continues the loop, and any other outcome is a problem.
         let mut limits = Limits::new();
         for (name, Scalar(value)) in &entry.limits {
             let message = match quotas::quota(&format!("{name}={value}")) {

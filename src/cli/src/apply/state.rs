@@ -25,7 +25,7 @@ pub(super) struct TopicState {
 /// The state of a cluster. The sections that were not read are empty.
 #[derive(Debug, Default)]
 pub(super) struct ClusterState {
-    /// All topics but the brokers' own.
+    /// All topics except the brokers' internal topics.
     pub(super) topics: BTreeMap<String, TopicState>,
     /// The cluster default and the running brokers.
     pub(super) brokers: BTreeMap<ConfigResource, DescribedConfigs>,
@@ -77,6 +77,7 @@ impl ClusterState {
                 listed.is_none_or(|listed| listed.contains_key(name))
             })?;
         }
+
         if spec.is_none_or(|spec| spec.brokers.is_some()) {
             let running = block_on(client.describe(Some(&[])))?.brokers.into_keys();
             for resource in running
@@ -87,12 +88,14 @@ impl ClusterState {
                 state.brokers.insert(resource, entries);
             }
         }
+
         if spec.is_none_or(|spec| spec.acls.is_some()) {
             state.acls = match block_on(client.acls()) {
                 Err(error) if error.code() == Some(SECURITY_DISABLED) => None,
                 acls => Some(acls?.into_iter().collect()),
             };
         }
+
         if spec.is_none_or(|spec| spec.quotas.is_some()) {
             for (mut entity, limits) in block_on(client.quotas())? {
                 entity.sort_unstable();
@@ -109,11 +112,18 @@ impl ClusterState {
     ) -> anyhow::Result<()> {
         let mut topics = block_on(client.describe(None))?.topics;
         topics.retain(|name, topic| !topic.is_internal && !is_broker_topic(name));
+
+        // Read the configurations of only the listed topics.
         let names = topics.keys().map(|name| &**name);
         let listed: Vec<&str> = names.filter(|name| is_listed(name)).collect();
         let mut configs = block_on(client.topic_resource_configs(&listed))?;
+
         for (name, topic) in &topics {
-            let replicas = topic.partitions.iter().map(|it| it.replicas.len()).min();
+            let replicas = topic
+                .partitions
+                .iter()
+                .map(|partition| partition.replicas.len())
+                .min();
             let replicas = replicas
                 .with_context(|| format!("topic {name} has no partitions yet: try again"))?;
             let state = TopicState {

@@ -30,7 +30,7 @@ pub(super) struct UserSpec {
     iterations: Option<i32>,
 }
 
-/// The users by name. One without a password must exist, and is left as it is.
+/// The users by name. A user without a password must already exist, and is left unchanged.
 pub(super) type UserSpecs = BTreeMap<String, Option<UserSpec>>;
 
 /// The iteration count of each of a user's credentials.
@@ -50,14 +50,15 @@ pub(super) struct UserChange {
 
 impl UserChange {
     pub(super) fn send(&self, client: &mut BlockingClient) -> Result<(), Error> {
-        self.credentials
-            .iter()
-            .try_for_each(|(&mechanism, &iterations)| match &self.password {
+        for (&mechanism, &iterations) in &self.credentials {
+            match &self.password {
                 Some(password) => {
-                    block_on(client.set_password(&self.name, password, &[mechanism], iterations))
+                    block_on(client.set_password(&self.name, password, &[mechanism], iterations))?
                 }
-                None => block_on(client.delete_credentials(&self.name, &[mechanism])),
-            })
+                None => block_on(client.delete_credentials(&self.name, &[mechanism]))?,
+            }
+        }
+        Ok(())
     }
 }
 
@@ -70,7 +71,9 @@ pub(super) fn parse(
     let mut specs = UserSpecs::new();
     for (name, entry) in entries {
         match parse_entry(&name, entry, origin) {
-            Ok(spec) => drop(specs.insert(name, spec)),
+            Ok(spec) => {
+                specs.insert(name, spec);
+            }
             Err(reason) => problems.push(Problem::new(
                 &["users", &name],
                 format!("user {name}: {reason}"),
@@ -81,24 +84,26 @@ pub(super) fn parse(
 }
 
 fn parse_entry(name: &str, entry: Value, origin: Origin<'_>) -> Result<Option<UserSpec>, String> {
-    // The parser's error would quote a misplaced password.
+    // Replace the parser's error, which would quote a misplaced password.
     let UserEntry {
         password,
         iterations,
     } = serde_yaml_ng::from_value(entry).map_err(
         |_| "expected a mapping with `password`, which is env:NAME or file:PATH, and `iterations`",
     )?;
-    if iterations
-        .is_some_and(|it| password.is_none() || !(ITERATIONS_MIN..=ITERATIONS_MAX).contains(&it))
-    {
+
+    if iterations.is_some_and(|count| {
+        password.is_none() || !(ITERATIONS_MIN..=ITERATIONS_MAX).contains(&count)
+    }) {
         return Err(format!(
             "`iterations` needs a password, and must be from {ITERATIONS_MIN} to {ITERATIONS_MAX}"
         ));
     }
+
     let password = password
         .map(|reference| origin.secret(&reference))
         .transpose()?;
-    if name.is_empty() || password.as_ref().is_some_and(|it| it.0.is_empty()) {
+    if name.is_empty() || password.as_ref().is_some_and(|secret| secret.0.is_empty()) {
         return Err("the name and the password must not be empty".to_owned());
     }
     Ok(password.map(|password| UserSpec {
@@ -137,8 +142,10 @@ pub(super) fn export(client: &mut BlockingClient) -> Result<Option<UserEntries>,
     Ok((!users.is_empty()).then(|| users.into_keys().map(entry).collect()))
 }
 
-/// Adds the changes that make the users match `desired`. Passwords come first in the plan. Deletions come last, and then
-/// the caller's own user, because other changes may have to connect.
+/// Adds the changes that make the users match `desired`.
+///
+/// New passwords come first in the plan, and deletions come last. A change to the caller's own user
+/// comes after everything else, because the other changes may have to authenticate again.
 pub(super) fn plan(
     client: &mut BlockingClient,
     desired: &UserSpecs,
@@ -147,9 +154,11 @@ pub(super) fn plan(
     plan: &mut Plan,
 ) -> Result<(), Error> {
     let caller = caller
-        .and_then(|it| it.strip_prefix("User:"))
+        .and_then(|principal| principal.strip_prefix("User:"))
         .or(client.token_owner())
         .map(str::to_owned);
+
+    // Remove each listed user from `current`, so that only the unlisted users remain.
     let mut current = read(client)?;
     let mut first = Vec::new();
     let mut own = None;
@@ -169,6 +178,8 @@ pub(super) fn plan(
             None => {}
         }
     }
+
+    // When pruning, delete the unlisted users.
     current.retain(|name, _| prunes && !is_generated(name));
     for (name, credentials) in current {
         let is_own = caller.as_ref() == Some(&name);
@@ -189,11 +200,14 @@ pub(super) fn plan(
             plan.changes.push(change);
         }
     }
+
     plan.changes.splice(..0, first);
     plan.changes.extend(own);
     Ok(())
 }
 
+/// Returns the change that gives a user the desired credentials for every SCRAM mechanism, or
+/// `None` if the user already has them.
 fn difference(
     client: &mut BlockingClient,
     name: &str,
@@ -211,6 +225,7 @@ fn difference(
             details.push(format!("new {} credential", mechanism.name()));
             continue;
         };
+
         if before != iterations {
             details.push(format!("iterations: {before} -> {iterations}"));
         }
@@ -220,8 +235,10 @@ fn difference(
             None => details.push(NOT_COMPARED.to_owned()),
         }
     }
+
     details.sort_unstable();
     details.dedup();
+
     let action = Action::User(UserChange {
         name: name.to_owned(),
         verb: if old.is_empty() { "create" } else { "update" },

@@ -1,4 +1,9 @@
 //! `bench`: runs a named load against any Kafka-compatible broker, on a temporary topic.
+//!
+//! [`Bench::run`] creates the topic, starts the threads (`workers`), waits in [`measure`], deletes
+//! the topic and prints the results (`report`). A load with a rate is an *open loop*: each record
+//! is due at a fixed time (`schedule`), and its latency counts from that time (`tally`), so a
+//! stalled broker cannot hide its delays by slowing the producers down.
 
 mod profiles;
 mod report;
@@ -130,16 +135,18 @@ fn parse_acks(text: &str) -> Result<Acks, String> {
 
 impl Bench {
     pub(super) fn run(&self) -> anyhow::Result<()> {
+        // `--list` conflicts with the name of a profile, so no profile is found in that case.
         let named = PROFILES
             .iter()
             .find(|profile| Some(profile.name) == self.load.as_deref());
-        let Some(profile) = named.filter(|_| !self.list) else {
+        let Some(profile) = named else {
             return report::print_profiles(&self.output);
         };
         let load = self.with_overrides(profile.load)?;
         if self.output.is_help() {
             return report::print(&self.output, profile.name, &load, &[]);
         }
+
         let topic = format!("{TOPIC_PREFIX}{:016x}", u64::from_ne_bytes(random_bytes()));
         let run = Arc::new(Run::new(load, self.target.config()?, &topic));
         let mut client = self.target.connect()?;
@@ -150,6 +157,8 @@ impl Bench {
             profile.name,
             describe(&load)
         );
+
+        // Create the topic and run the load.
         let new_topic = NewTopic {
             name: topic.clone(),
             partitions: Some(load.partitions),
@@ -164,13 +173,15 @@ impl Bench {
             Err(error) => Err(error.into()),
             Ok(()) => measure(&run, &interrupt),
         };
+
+        // Delete the topic before printing anything, because a closed terminal makes printing fail.
         run.is_stopped.store(true, Ordering::SeqCst);
         let deleted = self.delete_topic(&topic);
-        // A closed terminal would make printing fail, so the topic is deleted first.
         if let Err(error) = &deleted {
             notice!("warning: cannot delete the temporary topic: {error:#}");
             notice!("  delete it with `tailwater topics delete {topic} --execute`");
         }
+
         interrupt.terminate_if_raised();
         let measurements = measured?;
         report::print(&self.output, profile.name, &load, &measurements)?;
@@ -190,6 +201,7 @@ impl Bench {
             warm_up: self.warm_up.unwrap_or(profile.warm_up),
             duration: self.duration.unwrap_or(profile.duration),
         };
+
         if load.duration.is_zero() {
             return Err(Usage("--duration must be greater than 0".to_owned()));
         }
@@ -201,7 +213,8 @@ impl Bench {
         Ok(load)
     }
 
-    /// Deletes the topic over a new connection, because an idle one may have been closed during a long benchmark.
+    /// Deletes the topic over a new connection, because the idle connection may have been closed
+    /// during a long benchmark.
     fn delete_topic(&self, topic: &str) -> anyhow::Result<()> {
         let _progress = Progress::waiting("deleting the temporary topic");
         match block_on(self.target.connect()?.delete_topic(topic)) {
@@ -231,11 +244,14 @@ fn describe(load: &Load) -> String {
 /// The threads are not joined, because one may be blocked on a broker that does not respond.
 fn measure(run: &Arc<Run>, interrupt: &Interrupt) -> anyhow::Result<Vec<Measurement>> {
     let producers = start_threads(run, interrupt).context("cannot start the benchmark")?;
+
+    // Setting the start time releases all threads at once.
     run.start.get_or_init(Instant::now);
     let progress = Progress::steps("bench", run.window.end);
     let deadline_ns = run.window.end + DRAIN_TIMEOUT.as_nanos() as u64;
+
     while !interrupt.is_raised() && run.now_ns() < deadline_ns {
-        // This is read first, so that the counts below are final if it is true.
+        // Check the producers first, so that the counts below are final if the producers are done.
         let are_producers_done = producers.iter().all(JoinHandle::is_finished);
         let (acknowledged, errors) = {
             let produced = run.produced();
@@ -245,17 +261,21 @@ fn measure(run: &Arc<Run>, interrupt: &Interrupt) -> anyhow::Result<Vec<Measurem
         if are_producers_done && is_consumed {
             break;
         }
+
         let now_ns = run.now_ns();
         progress.set_position(now_ns.min(run.window.end));
-        progress.set_status(&match now_ns {
-            _ if now_ns < run.window.start => "warming up".to_owned(),
-            _ if now_ns >= run.window.end => "waiting for the last records".to_owned(),
-            _ => format!(
+        let status = if now_ns < run.window.start {
+            "warming up".to_owned()
+        } else if now_ns >= run.window.end {
+            "waiting for the last records".to_owned()
+        } else {
+            format!(
                 "{}, {}",
                 counted(acknowledged, "record"),
                 counted(errors, "error")
-            ),
-        });
+            )
+        };
+        progress.set_status(&status);
         sleep(POLL_INTERVAL);
     }
     Ok(Measurement::all(run))
@@ -265,6 +285,8 @@ fn measure(run: &Arc<Run>, interrupt: &Interrupt) -> anyhow::Result<Vec<Measurem
 fn start_threads(run: &Arc<Run>, interrupt: &Interrupt) -> anyhow::Result<Vec<JoinHandle<()>>> {
     let progress = Progress::waiting("connecting");
     let mut threads = run.load.producers as usize;
+
+    // Start one consumer for each broker that leads a partition.
     if run.load.consumes {
         let leaders = run.leaders()?;
         for leader in BTreeSet::from_iter(leaders.clone()) {
@@ -273,8 +295,11 @@ fn start_threads(run: &Arc<Run>, interrupt: &Interrupt) -> anyhow::Result<Vec<Jo
             threads += 1;
         }
     }
+
     let producers = (0..run.load.producers).map(|index| run.spawn(move |run| run.produce(index)));
     let producers = producers.collect::<Result<_, _>>()?;
+
+    // Wait until every thread has connected.
     loop {
         if let Some(error) = run.take_setup_error() {
             return Err(error);

@@ -33,7 +33,10 @@ const RESULT: [Column; 8] = [
         "records_per_s",
         "records completed per second of the measured time",
     ),
-    Column("mib_per_s", "their values, in MiB per second"),
+    Column(
+        "mib_per_s",
+        "throughput of the record values, in MiB per second",
+    ),
     Column(
         "p50_us",
         "median latency from the time a record was due, in microseconds",
@@ -104,6 +107,8 @@ impl Measurement {
     pub(super) fn all(run: &Run) -> Vec<Self> {
         let produced = run.produced().clone();
         let acknowledged = produced.latencies.len();
+
+        // With a rate, records that were due but never sent also count as unfinished.
         let due = run
             .load
             .rate
@@ -113,6 +118,7 @@ impl Measurement {
             unfinished: due.saturating_sub(acknowledged + produced.errors),
             tally: produced,
         }];
+
         if run.load.consumes {
             let consumed = run.consumed().clone();
             all.push(Self {
@@ -134,6 +140,7 @@ impl Measurement {
                 json!(latencies.value_at_quantile(quantile) / 1_000)
             }
         };
+
         let rate = self.tally.completed_in_window as f64 / load.duration.as_secs_f64();
         let mib_per_s = rate * load.record_bytes as f64 / f64::from(1 << 20);
         vec![
@@ -157,19 +164,23 @@ pub(super) fn print(
     measurements: &[Measurement],
 ) -> anyhow::Result<()> {
     if !output.is_non_default() {
-        let rows = measurements.iter().map(|one| one.result(load));
+        let rows = measurements
+            .iter()
+            .map(|measurement| measurement.result(load));
         return output.print(&RESULT, rows.collect());
     }
-    let rows = measurements.iter().map(|one| {
+
+    // The JSON formats also have the details and the parameters of the load.
+    let rows = measurements.iter().map(|measurement| {
         let details = vec![
-            json!(one.tally.latencies.len()),
-            json!(one.unfinished),
+            json!(measurement.tally.latencies.len()),
+            json!(measurement.unfinished),
             json!(load.warm_up.as_secs_f64()),
             json!(load.duration.as_secs_f64()),
         ];
         [
             vec![json!(profile)],
-            one.result(load),
+            measurement.result(load),
             details,
             load_values(load),
         ]
@@ -199,7 +210,9 @@ pub(super) fn check(measurements: &[Measurement]) -> anyhow::Result<()> {
             );
         }
     }
-    let is_complete = |one: &Measurement| one.tally.errors == 0 && one.unfinished == 0;
+
+    let is_complete =
+        |measurement: &Measurement| measurement.tally.errors == 0 && measurement.unfinished == 0;
     anyhow::ensure!(
         measurements.iter().all(is_complete),
         "the benchmark is incomplete: its latencies omit the records that failed or did not finish"

@@ -24,7 +24,8 @@ impl Schedule {
         }
     }
 
-    /// Returns when the next record is due. Each time is computed from the start, so a late record delays no other.
+    /// Returns when the next record is due. Each time is computed from the start, so a late record
+    /// does not delay the following records.
     pub(super) fn next_due_ns(&self) -> u64 {
         (u128::from(self.next) * SECOND_NS / u128::from(self.rate)) as u64
     }

@@ -59,6 +59,7 @@ impl Tally {
         }
     }
 
+    /// Counts `count` errors with this message.
     pub(super) fn fail(&mut self, count: u64, message: String) {
         self.errors += count;
         if count > 0 && (self.messages.len() < MESSAGES_MAX || self.messages.contains_key(&message))

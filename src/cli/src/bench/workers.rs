@@ -1,7 +1,10 @@
 //! The producer and consumer threads of a benchmark.
 //!
-//! A producer has one request in flight, like a Kafka producer with `linger.ms=0` and
-//! `max.in.flight.requests.per.connection=1`: each request carries the records that have become due since the last.
+//! Each thread connects, increments [`Run::ready`], and then waits until [`Run::start`] is set. A
+//! producer has one request in flight, like a Kafka producer with `linger.ms=0` and
+//! `max.in.flight.requests.per.connection=1`: each request carries the records that have become due
+//! since the previous request. If there are consumers, each value starts with the record's due
+//! time, from which the consumer computes the end-to-end latency.
 
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -95,7 +98,7 @@ impl Run {
         self.start.wait().elapsed().as_nanos() as u64
     }
 
-    /// Runs `work` on a new thread. An error from it means that the thread could not get ready.
+    /// Runs `work` on a new thread. An error from `work` means that the thread could not get ready.
     pub(super) fn spawn(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> anyhow::Result<()> + Send + 'static,
@@ -113,14 +116,21 @@ impl Run {
     /// Connects, and waits until the broker knows a leader for each partition of the new topic.
     fn connect(&self) -> anyhow::Result<(BlockingClient, Arc<Topic>)> {
         let mut client = block_on(Client::connect(Thread::default(), self.config.clone()))?;
+
         let began = Instant::now();
         while began.elapsed() <= self.config.timeout {
             let cluster = block_on(client.describe(Some(&[&self.topic])))?;
             if let Some(topic) = cluster.topics.get(&self.topic) {
-                let led = topic.partitions.iter().filter(|one| one.leader.is_some());
+                let led = topic
+                    .partitions
+                    .iter()
+                    .filter(|partition| partition.leader.is_some());
                 if led.count() == self.load.partitions as usize {
                     return Ok((client, Arc::clone(topic)));
                 }
+
+                // A new topic may be unknown to the broker at first, so fail only on a permanent
+                // error.
                 match Error::check(topic.error, None, || format!("topic {}", self.topic)) {
                     Err(error) if topic.error != TOPIC_UNKNOWN && !error.is_retriable() => {
                         return Err(error.into());
@@ -130,6 +140,7 @@ impl Run {
             }
             sleep(RETRY_BACKOFF);
         }
+
         let message = "the benchmark's topic has partitions without a leader; check `tailwater cluster status`";
         Err(NoResponse(message.to_owned()).into())
     }
@@ -143,19 +154,26 @@ impl Run {
             partitions,
             ..
         } = self.load;
-        // By default the kernel may prolong a sleep by 50 us, which would count as latency. It is only less exact if
-        // this fails.
+
+        // Minimize the timer slack. By default the kernel may prolong a sleep by 50 us, which would
+        // count as latency. A failure only makes the measurement less exact.
         let _ = rustix::thread::set_current_timer_slack(Some(NonZeroU64::MIN));
+
         let config = ProducerConfig {
             acks,
             is_idempotent: acks == Acks::All,
             ..ProducerConfig::default()
         };
-        let mut producer = Producer::new(self.connect()?.0, config);
+        let (client, _) = self.connect()?;
+        let mut producer = Producer::new(client, config);
         let mut partition = index.cast_signed() % partitions;
-        // This gets a producer ID, and finds a missing permission or an oversized record before the clock starts.
+
+        // Send one unmeasured record before the clock starts. It obtains a producer ID, and reveals a
+        // missing permission or an oversized record.
         self.send(&mut producer, partition, &[NOT_MEASURED])?;
         self.ready.fetch_add(1, Ordering::SeqCst);
+
+        // Send each batch to the next partition in turn.
         let mut schedule = rate.map(|rate| Schedule::new(rate, index, producers));
         while let Some(due_ns) = self.next_batch(schedule.as_mut()) {
             let measured = {
@@ -164,6 +182,7 @@ impl Run {
                 produced.sent += measured;
                 measured
             };
+
             partition = (partition + 1) % partitions;
             let sent = self.send(&mut producer, partition, &due_ns);
             let now_ns = self.now_ns();
@@ -193,7 +212,11 @@ impl Run {
             }
             _ => return None,
         };
-        (!self.is_stopped.load(Ordering::SeqCst)).then_some(due_ns)
+
+        if self.is_stopped.load(Ordering::SeqCst) {
+            return None;
+        }
+        Some(due_ns)
     }
 
     /// Sends one batch and waits for its acknowledgement.
@@ -205,6 +228,7 @@ impl Run {
     ) -> Result<(), Error> {
         // Without cached metadata, `Producer::send` could auto-create the topic again after its deletion.
         block_on(producer.client().topic(&self.topic))?;
+
         let mut record = Record {
             timestamp: Timestamp::now().as_millisecond(),
             value: Some(self.value.clone()),
@@ -223,13 +247,15 @@ impl Run {
     /// Consumes the partitions that broker `leader` leads now, until the benchmark stops. Each broker has its own
     /// consumer, because a fetch that waits at one broker would delay the records of the others.
     pub(super) fn consume(&self, leaders: &[i32], leader: i32) -> anyhow::Result<()> {
-        let mut consumer = Consumer::new(self.connect()?.0);
+        let (client, _) = self.connect()?;
+        let mut consumer = Consumer::new(client);
         for (partition, _) in (0..).zip(leaders).filter(|(_, id)| **id == leader) {
             consumer.assign(&self.topic, partition, 0);
         }
         block_on(consumer.poll(Duration::ZERO))?;
         self.ready.fetch_add(1, Ordering::SeqCst);
         self.start.wait();
+
         while !self.is_stopped.load(Ordering::SeqCst) {
             let polled = block_on(consumer.poll(FETCH_WAIT));
             let now_ns = self.now_ns();
@@ -242,8 +268,10 @@ impl Run {
                     self.consumed().complete(&due_ns, now_ns);
                 }
                 Err(error) => {
-                    self.consumed()
-                        .fail(u64::from(now_ns >= self.window.start), error.to_string());
+                    // Errors during the warm-up are not counted.
+                    if now_ns >= self.window.start {
+                        self.consumed().fail(1, error.to_string());
+                    }
                     sleep(RETRY_BACKOFF);
                 }
             }
@@ -257,7 +285,7 @@ impl Run {
         Ok(topic
             .partitions
             .iter()
-            .filter_map(|one| one.leader)
+            .filter_map(|partition| partition.leader)
             .collect())
     }
 }

@@ -17,18 +17,21 @@ const SUMMARY: [Column; 1] = [Column(
 
 const OBSTACLES: [Column; 4] = [
     Column("kind", "name of the obstacle"),
-    Column("is_blocking", "whether it needs an operator"),
+    Column("is_blocking", "whether the obstacle needs an operator"),
     Column("count", "number of affected partitions or brokers"),
-    Column("message", "description of the first of them"),
+    Column(
+        "message",
+        "description of the first affected partition or broker",
+    ),
 ];
 
 const BROKERS: [Column; 5] = [
     Column("broker", "node ID"),
     Column("replicas", "number of replicas after the ongoing moves"),
-    Column("size_bytes", "their local size"),
+    Column("size_bytes", "local size of those replicas"),
     Column(
         "bytes_per_s",
-        "their average traffic, including replication",
+        "average traffic of those replicas, including replication",
     ),
     Column("disk_percent", "current disk usage"),
 ];
@@ -57,6 +60,7 @@ fn row(object: &Value, columns: &[Column]) -> Row {
 }
 
 impl Balancer {
+    /// Reads the balancer's status, which the controller reports as JSON in a configuration value.
     fn read(&self) -> anyhow::Result<BalancerStatus> {
         let mut client = self.cluster_args.target.connect()?;
         let controller = block_on(client.quorum())?.leader;
@@ -74,6 +78,8 @@ impl Balancer {
         } else {
             self.read()?
         };
+
+        // Each table is an array in the status, whose objects have the columns as their fields.
         let fields = json!(status);
         let sections: [(_, &[Column]); 3] = [
             ("obstacles", &OBSTACLES),
@@ -85,12 +91,13 @@ impl Balancer {
             (
                 name,
                 columns,
-                Vec::from_iter(objects.map(|it| row(it, columns))),
+                Vec::from_iter(objects.map(|object| row(object, columns))),
             )
         });
+
         output.print_sections((&SUMMARY, vec![row(&fields, &SUMMARY)]), sections, |_| None)?;
         if status.state == BalancerState::Off {
-            notice!("to enable it, run `tailwater configs set balancer.mode=full`");
+            notice!("to enable the balancer, run `tailwater configs set balancer.mode=full`");
         }
         Ok(())
     }

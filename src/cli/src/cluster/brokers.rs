@@ -42,18 +42,22 @@ struct Removal {
 }
 
 impl Decommission {
+    /// Checks that the broker can be removed, and plans the moves of its replicas.
     fn plan(&self, client: &mut BlockingClient) -> anyhow::Result<Removal> {
         let id = self.broker;
         let snapshot = Snapshot::read(client)?;
         ensure!(
             snapshot.brokers().any(|(known, _)| *known == id)
-                || (snapshot.partitions()).any(|(_, it)| it.replicas.contains(&id)),
+                || snapshot
+                    .partitions()
+                    .any(|(_, partition)| partition.replicas.contains(&id)),
             "the cluster has no broker {id}"
         );
         ensure!(
             snapshot.cluster.brokers.keys().any(|other| *other != id),
             "too few brokers: {id} is the only one that is running"
         );
+
         let quorum = block_on(client.quorum())?;
         check_other_voter_remains(&quorum, id)?;
         let moves = Moves::plan(client, &snapshot, Goal::Drain(&[id]))
@@ -65,6 +69,7 @@ impl Decommission {
         })
     }
 
+    /// Cordons the broker, moves its replicas away, removes it from the voters and unregisters it.
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let mut planned = None;
         let rows =
@@ -73,19 +78,26 @@ impl Decommission {
         let Some(removal) = planned else {
             return Ok(());
         };
+
         let id = self.broker;
         let running = &removal.snapshot.cluster.brokers;
         let is_running = running.contains_key(&id);
         let voter = voter(&removal.quorum, id);
+
         let mut steps = Vec::new();
-        steps.extend(is_running.then(|| format!("stop placing new replicas on broker {id}")));
+        if is_running {
+            steps.push(format!("stop placing new replicas on broker {id}"));
+        }
         steps.extend(removal.moves.steps(self.options));
-        steps.extend(voter.map(|_| voter_step(&removal.quorum, id, false)));
+        if voter.is_some() {
+            steps.push(voter_step(&removal.quorum, id, false));
+        }
         steps.push(format!("unregister broker {id}"));
         if !self.confirmation.confirm(&steps)? {
             return Ok(());
         }
-        // Connect to the other brokers, because this one exits.
+
+        // Connect to the other brokers, because the decommissioned broker exits.
         let mut config = self.cluster_args.target.config()?;
         let others = running.iter().filter(|(other, _)| **other != id);
         config.bootstrap = others.map(|(_, broker)| broker.addr.clone()).collect();
@@ -94,14 +106,20 @@ impl Decommission {
             let cordon = ConfigChange::Set(CORDONED.to_owned(), "*".to_owned());
             block_on(client.alter_broker_configs(Some(id), &[cordon]))?;
         }
+
         removal.moves.run(client, self.options)?;
+
+        // Check that no replica was placed on the broker in the meantime.
         let cluster = block_on(client.describe(None))?;
         let mut partitions = snapshot::partitions(&cluster);
-        if let Some(((topic, index), _)) = partitions.find(|(_, it)| it.replicas.contains(&id)) {
+        if let Some(((topic, index), _)) =
+            partitions.find(|(_, partition)| partition.replicas.contains(&id))
+        {
             bail!(
                 "broker {id} got a replica of {topic}-{index} after the plan was made: run the command again"
             );
         }
+
         if let Some(voter) = voter {
             block_on(client.remove_voter(voter))?;
             notice!("{UPDATE_VOTERS}");
@@ -134,21 +152,24 @@ const LEADERSHIPS: [Column; 4] = [
 ];
 
 impl Maintenance {
-    /// Returns the partitions whose leader is to change.
+    /// Returns the partitions whose leader is to change: the partitions that the broker leads, or
+    /// with `--end` the partitions that prefer the broker but have another leader.
     fn affected(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<(Position, Partition)>> {
         let id = self.broker;
         let cluster = block_on(client.describe(None))?;
-        let affected = snapshot::partitions(&cluster).filter(|(_, it)| {
+        let affected = snapshot::partitions(&cluster).filter(|(_, partition)| {
             if self.end {
-                it.replicas.first() == Some(&id) && it.leader != Some(id)
+                partition.replicas.first() == Some(&id) && partition.leader != Some(id)
             } else {
-                it.leader == Some(id)
+                partition.leader == Some(id)
             }
         });
-        Ok(affected.map(|(name, it)| (name, it.clone())).collect())
+        Ok(affected
+            .map(|(name, partition)| (name, partition.clone()))
+            .collect())
     }
 
-    /// Rejects an unknown broker, and one that would ignore the configuration key.
+    /// Rejects an unknown broker, and a cluster whose brokers would ignore the configuration key.
     fn check(&self, client: &mut BlockingClient) -> anyhow::Result<()> {
         let id = self.broker;
         let running = block_on(client.describe(Some(&[])))?.brokers;
@@ -156,6 +177,7 @@ impl Maintenance {
             running.contains_key(&id) || block_on(client.fenced_brokers())?.contains_key(&id),
             "the cluster has no broker {id}"
         );
+
         let any = running.into_keys().next().unwrap_or(id);
         ensure!(
             block_on(client.broker_configs(any, &[MAINTENANCE]))?.contains_key(MAINTENANCE),
@@ -168,12 +190,12 @@ impl Maintenance {
         let mut names = Vec::new();
         let rows = |client: &mut BlockingClient| {
             self.check(client)?;
-            let row = |((topic, index), it): &(Position, Partition)| -> Row {
+            let row = |((topic, index), partition): &(Position, Partition)| -> Row {
                 vec![
                     json!(&**topic),
                     json!(index),
-                    json!(it.leader),
-                    json!(it.isr),
+                    json!(partition.leader),
+                    json!(partition.isr),
                 ]
             };
             let affected = self.affected(client)?;
@@ -183,26 +205,27 @@ impl Maintenance {
         let Some(mut client) = self.cluster_args.query_plan(&LEADERSHIPS, rows)? else {
             return Ok(());
         };
+
         let id = self.broker;
         let leaderships = counted(names.len(), "leadership");
-        let (first, second, change) = if self.end {
-            (
-                format!("end the maintenance of broker {id}"),
-                format!("give it {leaderships} back"),
-                ConfigChange::Reset(MAINTENANCE.to_owned()),
-            )
+        let mut steps = Vec::new();
+        let change = if self.end {
+            steps.push(format!("end the maintenance of broker {id}"));
+            if !names.is_empty() {
+                steps.push(format!("give it {leaderships} back"));
+            }
+            ConfigChange::Reset(MAINTENANCE.to_owned())
         } else {
-            (
-                format!("put broker {id} into maintenance"),
-                format!("move its {leaderships} to other brokers"),
-                ConfigChange::Set(MAINTENANCE.to_owned(), "true".to_owned()),
-            )
+            steps.push(format!("put broker {id} into maintenance"));
+            if !names.is_empty() {
+                steps.push(format!("move its {leaderships} to other brokers"));
+            }
+            ConfigChange::Set(MAINTENANCE.to_owned(), "true".to_owned())
         };
-        let mut steps = vec![first];
-        steps.extend((!names.is_empty()).then_some(second));
         if !self.confirmation.confirm(&steps)? {
             return Ok(());
         }
+
         block_on(client.alter_broker_configs(Some(id), &[change]))?;
         if self.end {
             mover::elect(&mut client, &names)?;
@@ -212,6 +235,8 @@ impl Maintenance {
         self.wait_for_handover(&mut client)
     }
 
+    /// Waits until the broker has handed over every leadership that it can. Fails if any leadership
+    /// remains.
     fn wait_for_handover(&self, client: &mut BlockingClient) -> anyhow::Result<()> {
         let id = self.broker;
         let deadline = Instant::now() + METADATA_DELAY_MAX;
@@ -219,15 +244,17 @@ impl Maintenance {
         let mut topics = Vec::from_iter(led.iter().map(|((topic, _), _)| &**topic));
         topics.dedup();
         let modes = block_on(client.topic_config_values(&topics, STORAGE_MODE_CONFIG))?;
-        let is_diskless = |topic: &str| modes.get(topic).is_some_and(|it| it == "diskless");
-        while led
-            .iter()
-            .any(|(name, it)| it.isr.len() > 1 || is_diskless(&name.0))
-            && Instant::now() < deadline
-        {
+        let is_diskless = |topic: &str| modes.get(topic).is_some_and(|mode| mode == "diskless");
+
+        // A leadership can move if the partition has another in-sync replica, or is diskless.
+        let can_move = |((topic, _), partition): &(Position, Partition)| {
+            partition.isr.len() > 1 || is_diskless(topic)
+        };
+        while led.iter().any(can_move) && Instant::now() < deadline {
             std::thread::sleep(POLL_INTERVAL);
             led = self.affected(client)?;
         }
+
         if let Some(((topic, index), _)) = led.first() {
             bail!(
                 "broker {id} is in maintenance, but still leads {} that no other broker can take over, such as {topic}-{index}",
@@ -237,7 +264,7 @@ impl Maintenance {
         notice!("broker {id} is in maintenance and leads no partitions");
         if let Some(other) = block_on(client.fenced_brokers())?
             .into_keys()
-            .find(|it| *it != id)
+            .find(|fenced| *fenced != id)
         {
             notice!(
                 "warning: broker {other} is fenced, so stopping broker {id} too may cause an outage; see `tailwater check cluster`"
@@ -276,7 +303,10 @@ fn check_other_voter_remains(quorum: &Quorum, id: i32) -> anyhow::Result<()> {
 /// Rejects a quorum whose voters have no directory IDs, which changing them requires (KIP-853).
 fn check_voters_can_change(quorum: &Quorum) -> anyhow::Result<()> {
     ensure!(
-        quorum.members.iter().any(|it| !it.directory.is_nil()),
+        quorum
+            .members
+            .iter()
+            .any(|member| !member.directory.is_nil()),
         "the voters cannot be changed: this is a standalone broker, or Kafka with a static quorum; \
          to convert a standalone broker, restart it with `--convert-to-cluster --voters {}@HOST:9093`",
         quorum.leader
@@ -308,22 +338,25 @@ impl VoterChange {
             if !is_added {
                 check_other_voter_remains(&quorum, id)?;
             }
+
             let member = quorum.member(id).with_context(|| {
                 format!("node {id} is not a member of the cluster: start it with --voters first")
             })?;
-            let step = (member.is_voter != is_added).then(|| voter_step(&quorum, id, is_added));
-            if !self.confirmation.confirm(step.as_slice())? {
+
+            let mut steps = Vec::new();
+            if member.is_voter != is_added {
+                steps.push(voter_step(&quorum, id, is_added));
+            }
+            if !self.confirmation.confirm(&steps)? {
                 return Ok(false);
             }
+
             if is_added {
-                block_on(client.add_voter(member))?
+                block_on(client.add_voter(member))?;
+                notice!("node {id} is now a voter");
             } else {
-                block_on(client.remove_voter(member))?
-            }
-            if is_added {
-                notice!("node {id} is now a voter")
-            } else {
-                notice!("node {id} is no longer a voter")
+                block_on(client.remove_voter(member))?;
+                notice!("node {id} is no longer a voter");
             }
             notice!("{UPDATE_VOTERS}");
             Ok(true)

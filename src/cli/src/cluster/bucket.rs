@@ -12,11 +12,12 @@ const CONFLICT: &str = "remote.storage.conflict";
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Resolution {
-    /// Leave the bucket to the other copy, and keep new records on the disks. For a restore drill
+    /// Leave the bucket to the other copy of the cluster, and keep new records on the disks. Use
+    /// this for a restore drill
     Detach,
-    /// Take the bucket over, with its records. For a restore after the other copy was lost
+    /// Take over the bucket with its records. Use this for a restore after the other copy was lost
     Adopt,
-    /// Take the bucket over, and delete the records that conflict with this cluster's
+    /// Take over the bucket, and delete its records that conflict with this cluster's logs
     Overwrite,
 }
 
@@ -47,7 +48,7 @@ impl ResolveConflict {
                 "adopt",
                 [
                     TAKE_OVER,
-                    "replace the tiered and compacted partitions that are behind the bucket by its records, which deletes whatever they accepted while it was unreachable; topics, their retention, ACLs and committed offsets stay as they are",
+                    "replace the tiered and compacted partitions that are behind the bucket with the bucket's records, which deletes whatever those partitions accepted while the bucket was unreachable; topics, their retention, ACLs and committed offsets stay as they are",
                 ],
             ),
             Resolution::Overwrite => (
@@ -58,6 +59,7 @@ impl ResolveConflict {
                 ],
             ),
         };
+
         self.cluster_args.change(CONFLICT, |target| {
             let mut client = target.connect()?;
             if !self.confirmation.confirm(&steps.map(str::to_owned))? {

@@ -31,8 +31,12 @@ impl ExpectedBrokers {
                 findings.push(format!("broker {id} is not running"));
             }
         }
+
         let mut replica_counts = BTreeMap::<i32, usize>::new();
-        for id in snapshot.partitions().flat_map(|(_, it)| it.replicas.iter()) {
+        for id in snapshot
+            .partitions()
+            .flat_map(|(_, partition)| partition.replicas.iter())
+        {
             *replica_counts.entry(*id).or_default() += 1;
         }
         for (id, count) in replica_counts {
@@ -47,6 +51,7 @@ impl ExpectedBrokers {
                 ));
             }
         }
+
         if !findings.is_empty() {
             return Ok((CRITICAL, findings.join("; ")));
         }

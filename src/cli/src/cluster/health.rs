@@ -38,6 +38,22 @@ const BROKER_PROBLEMS: [(BrokerProblem, u8, &str); 7] = [
 /// The smallest quorum that survives a failure.
 const VOTERS_MIN: usize = 3;
 
+/// One result of the check.
+struct Finding {
+    /// The exit code that the finding calls for. [`OK`] marks a finding that is only informative.
+    code: u8,
+    text: String,
+}
+
+impl Finding {
+    fn new(code: u8, text: impl Into<String>) -> Self {
+        Self {
+            code,
+            text: text.into(),
+        }
+    }
+}
+
 /// Returns the exit code and the description of the cluster's health. It is `OK` only if every broker has responded.
 ///
 /// # Errors
@@ -49,22 +65,28 @@ pub(crate) fn check_health(target: &Target) -> anyhow::Result<(u8, String)> {
         }
         report => report?,
     };
+
     let mut findings = Vec::new();
     if report.lacks_controller {
-        findings.push((CRITICAL, "no active controller".to_owned()));
+        findings.push(Finding::new(CRITICAL, "no active controller"));
     }
     let problems = report.problems();
     for (problem, code) in PROBLEMS {
-        let count = problems.iter().filter(|(it, ..)| *it == problem).count();
+        let count = problems
+            .iter()
+            .filter(|found| found.problem == problem)
+            .count();
         if count > 0 {
             let noun = format!("{} partition", problem.name());
-            findings.push((code, counted(count, &noun)));
+            findings.push(Finding::new(code, counted(count, &noun)));
         }
     }
     findings.extend(broker_findings(&report));
+
+    // The worst finding decides the exit code. A known problem outranks an unknown state.
     let mut severities = [CRITICAL, WARNING, UNKNOWN].into_iter();
-    let worst = severities.find(|code| findings.iter().any(|(it, _)| it == code));
-    let texts = Vec::from_iter(findings.into_iter().map(|(_, text)| text));
+    let worst = severities.find(|code| findings.iter().any(|finding| finding.code == *code));
+    let texts = Vec::from_iter(findings.into_iter().map(|finding| finding.text));
     let summary = match worst {
         Some(_) => format!("{}; see `tailwater cluster status`", texts.join("; ")),
         None => {
@@ -73,6 +95,7 @@ pub(crate) fn check_health(target: &Target) -> anyhow::Result<(u8, String)> {
             [vec![brokers, partitions], texts].concat().join(", ")
         }
     };
+
     let counts = report
         .counts()
         .map(|(name, count)| format!("{name}={count}"));
@@ -85,64 +108,79 @@ pub(crate) fn check_health(target: &Target) -> anyhow::Result<(u8, String)> {
 /// Returns whether an error means that no broker responded, and not that the client's settings are wrong.
 fn is_outage(error: &Error) -> bool {
     let mut attempts = error.attempts();
-    attempts.all(|it| it.is_retriable() || matches!(it, Error::Unreachable { .. }))
+    attempts.all(|attempt| attempt.is_retriable() || matches!(attempt, Error::Unreachable { .. }))
 }
 
-/// Returns the problems that are not those of a partition, and what could not be checked.
-fn broker_findings(report: &Report) -> Vec<(u8, String)> {
+/// Returns the problems of the brokers and the quorum, and what could not be checked.
+fn broker_findings(report: &Report) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (problem, code, text) in BROKER_PROBLEMS {
-        let brokers = report.brokers_with(problem);
-        findings.extend(brokers.map(|brokers| (code, format!("{text} on {brokers}"))));
+        if let Some(brokers) = report.brokers_with(problem) {
+            findings.push(Finding::new(code, format!("{text} on {brokers}")));
+        }
     }
+
+    // Count the brokers that are not in normal operation.
     let in_state = |state| {
         report
             .probes
             .values()
-            .filter(|it| it.state == state)
+            .filter(|probe| probe.state == state)
             .count()
     };
-    for (code, count, noun, suffix) in [
-        (WARNING, report.snapshot.fenced.len(), "fenced broker", ""),
-        (
-            WARNING,
-            in_state(State::Unreachable),
-            "unreachable broker",
-            "",
-        ),
-        (
-            OK,
-            in_state(State::Maintenance),
-            "broker",
-            " in maintenance",
-        ),
-    ] {
-        findings.extend((count > 0).then(|| (code, counted(count, noun) + suffix)));
+    let fenced = report.snapshot.fenced.len();
+    let unreachable = in_state(State::Unreachable);
+    let in_maintenance = in_state(State::Maintenance);
+    if fenced > 0 {
+        findings.push(Finding::new(WARNING, counted(fenced, "fenced broker")));
     }
+    if unreachable > 0 {
+        findings.push(Finding::new(
+            WARNING,
+            counted(unreachable, "unreachable broker"),
+        ));
+    }
+    if in_maintenance > 0 {
+        findings.push(Finding::new(
+            OK,
+            counted(in_maintenance, "broker") + " in maintenance",
+        ));
+    }
+
+    // Check that the cluster has enough brokers and voters.
     let brokers = report.snapshot.brokers().count();
-    if let Some(factor) = report
-        .default_replication_factor()
-        .filter(|factor| *factor > brokers)
+    if let Some(factor) = report.default_replication_factor()
+        && factor > brokers
     {
-        findings.push((WARNING, format!("new topics need {factor} brokers")));
+        findings.push(Finding::new(
+            WARNING,
+            format!("new topics need {factor} brokers"),
+        ));
     }
     if let Some(quorum) = &report.quorum {
-        let voters = quorum.members.iter().filter(|it| it.is_voter).count();
+        let voters = quorum
+            .members
+            .iter()
+            .filter(|member| member.is_voter)
+            .count();
         if voters < VOTERS_MIN && brokers >= VOTERS_MIN {
-            findings.push((WARNING, format!("only {}", counted(voters, "voter"))));
+            findings.push(Finding::new(
+                WARNING,
+                format!("only {}", counted(voters, "voter")),
+            ));
         }
     }
-    let incomplete = report.probes.values().filter(|it| !it.is_complete);
-    let unchecked = incomplete.count() - in_state(State::Unreachable);
+
+    // Report what could not be checked. The unreachable brokers were already reported above.
+    let incomplete = report.probes.values().filter(|probe| !probe.is_complete);
+    let unchecked = incomplete.count() - unreachable;
     if unchecked > 0 {
-        findings.push((
-            UNKNOWN,
-            format!("{} could not be checked", counted(unchecked, "broker")),
-        ));
+        let text = format!("{} could not be checked", counted(unchecked, "broker"));
+        findings.push(Finding::new(UNKNOWN, text));
     } else if !report.is_complete && !report.lacks_controller {
-        findings.push((
+        findings.push(Finding::new(
             UNKNOWN,
-            "the cluster could not be checked completely".to_owned(),
+            "the cluster could not be checked completely",
         ));
     }
     findings

@@ -1,4 +1,7 @@
 //! `cluster`: shows the state of a cluster, moves replicas and changes its members.
+//!
+//! The subcommands that change the cluster work alike. They read a [`Snapshot`], compute a plan,
+//! print its steps, and run the plan once [`Confirmation::confirm`] allows it.
 
 mod balancer;
 mod brokers;
@@ -32,7 +35,7 @@ pub(crate) enum Cluster {
     Status(status::Status),
     /// Spread replicas and leaders evenly over brokers and racks
     Rebalance(Rebalance),
-    /// Show what the controller's balancer is doing, and what keeps it from doing more
+    /// Show what the controller's balancer is doing, and what is blocking it
     Balancer(balancer::Balancer),
     /// Move all replicas off a broker and remove it from the cluster
     Decommission(brokers::Decommission),
@@ -82,6 +85,7 @@ impl Confirmation {
             notice!("nothing to do");
             return Ok(false);
         }
+
         for (number, step) in (1..).zip(steps) {
             notice!("{number}. {step}");
         }
@@ -92,6 +96,7 @@ impl Confirmation {
             notice!("dry run, nothing was changed: use --yes (-y) to apply");
             return Ok(false);
         }
+
         std::io::stderr().write_all(b"Apply this plan? [y/N] ")?;
         let mut line = String::new();
         std::io::stdin().read_line(&mut line)?;
@@ -123,12 +128,15 @@ pub(crate) struct Rebalance {
 impl Rebalance {
     fn plan(&self, client: &mut BlockingClient) -> anyhow::Result<Moves> {
         let snapshot = Snapshot::read(client)?;
-        let mut replicas = snapshot.partitions().flat_map(|(_, it)| &it.replicas);
+        let mut replicas = snapshot
+            .partitions()
+            .flat_map(|(_, partition)| &partition.replicas);
         if let Some(id) = replicas.find(|id| !snapshot.cluster.brokers.contains_key(*id)) {
             anyhow::bail!(
                 "broker {id} has replicas but is not running: start it, or run `tailwater cluster decommission {id}`"
             );
         }
+
         let replication_factor = self.replication_factor.map(usize::from);
         let goal = if self.by_load {
             self.options.load_goal()
@@ -142,7 +150,9 @@ impl Rebalance {
         let mut planned = None;
         let rows = |client: &mut BlockingClient| Ok(planned.insert(self.plan(client)?).rows());
         let client = self.cluster_args.query_plan(&mover::COLUMNS, rows)?;
-        if let Some((mut client, moves)) = client.zip(planned)
+
+        if let Some(mut client) = client
+            && let Some(moves) = planned
             && self.confirmation.confirm(&moves.steps(self.options))?
         {
             moves.run(&mut client, self.options)?;

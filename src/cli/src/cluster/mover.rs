@@ -1,4 +1,9 @@
 //! Plans reassignments, and runs them in throttled batches.
+//!
+//! [`Moves::plan`] asks the planner for each partition's new replicas. [`Moves::run`] then takes
+//! one batch of moves at a time: it sets the replication throttle, starts the reassignments and
+//! polls until they are complete. At the end it removes the throttle and elects the preferred
+//! leaders.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
@@ -88,13 +93,14 @@ impl Move {
 pub(super) struct Moves {
     /// Ongoing reassignments come first.
     moves: Vec<Move>,
-    /// The partitions whose leader will not be the preferred one without an election.
+    /// The partitions that need an election to get their preferred leader.
     elections: Vec<Position>,
     throttle: Throttle,
 }
 
 impl Moves {
-    /// Plans from the state in which the ongoing reassignments end, so a command continues where it was stopped.
+    /// Plans the moves for `goal`. The plan starts from the state in which the ongoing
+    /// reassignments end, so a repeated command continues where the previous one stopped.
     pub(super) fn plan(
         client: &mut BlockingClient,
         snapshot: &Snapshot,
@@ -102,6 +108,7 @@ impl Moves {
     ) -> anyhow::Result<Self> {
         let input = PlannerInput::read(client, snapshot, goal)?;
         let changed = input.plan(goal)?;
+
         let mut moves = Vec::new();
         let mut elections = Vec::new();
         for (name, partition) in snapshot.partitions() {
@@ -109,13 +116,18 @@ impl Moves {
             let to = changed.get(&name).unwrap_or(&current.replicas);
             let ongoing = snapshot.reassignments.get(&name);
             let is_moved = ongoing.is_some() || changed.contains_key(&name);
-            let is_elected =
-                |id: &i32| partition.leader != Some(*id) && !input.in_maintenance.contains(id);
-            if to.first().is_some_and(is_elected) && (is_moved || !matches!(goal, Goal::Drain(_))) {
+
+            // Elect the preferred leader unless it leads already or is in maintenance. Draining a broker
+            // leaves the leaders of unmoved partitions alone.
+            let needs_election = to.first().is_some_and(|preferred| {
+                partition.leader != Some(*preferred) && !input.in_maintenance.contains(preferred)
+            });
+            if needs_election && (is_moved || !matches!(goal, Goal::Drain(_))) {
                 elections.push(name.clone());
             }
+
             if is_moved {
-                moves.push(Move {
+                let step = Move {
                     from: match ongoing {
                         Some(ongoing) => without(&ongoing.replicas, &ongoing.adding),
                         None => partition.replicas.clone(),
@@ -124,10 +136,12 @@ impl Moves {
                     size_bytes: current.load.size_bytes as u64,
                     is_ongoing: !changed.contains_key(&name),
                     partition: name,
-                });
-                check_can_be_copied(&moves[moves.len() - 1], partition)?;
+                };
+                check_can_be_copied(&step, partition)?;
+                moves.push(step);
             }
         }
+
         moves.sort_by_key(|step| !snapshot.reassignments.contains_key(&step.partition));
         Ok(Self {
             moves,
@@ -181,8 +195,10 @@ impl Moves {
         steps
     }
 
-    /// Runs the plan. After an error or a signal, it cancels the unfinished moves that it started, which would otherwise
-    /// continue without a throttle. A signal then terminates the process.
+    /// Runs the plan.
+    ///
+    /// After an error or a signal, this cancels the unfinished moves that it started, which would
+    /// otherwise continue without a throttle. A signal then terminates the process.
     pub(super) fn run(
         mut self,
         client: &mut BlockingClient,
@@ -190,18 +206,15 @@ impl Moves {
     ) -> anyhow::Result<()> {
         let signals = Signals::register()?;
         let mut progress = Progress::new(self.moves.len(), self.copy_bytes())?;
-        let mut outcome = Ok(());
         if options.throttle == ByteSize(0) {
             self.throttle.remove(client)?;
         }
+
+        // Run one batch at a time. At the first failure, cancel the rest of that batch and stop.
+        let mut outcome = Ok(());
         for batch in self.moves.chunks(BATCH_PARTITIONS_MAX) {
-            outcome = (|| {
-                if let ByteSize(rate @ 1..) = options.throttle {
-                    self.throttle.set(client, batch, rate)?;
-                }
-                block_on(client.reassign(&targets(batch, |step| Some(&step.to))))?;
-                wait_for(client, batch, &mut progress, &signals)
-            })();
+            outcome = start_batch(client, batch, &mut self.throttle, options)
+                .and_then(|()| wait_for(client, batch, &mut progress, &signals));
             if outcome.is_err() {
                 progress.bar.finish_and_clear();
                 if let Err(error) = block_on(client.reassign(&targets(batch, |_| None))) {
@@ -210,11 +223,14 @@ impl Moves {
                 break;
             }
         }
+
         progress.bar.finish_and_clear();
         if let Err(error) = self.throttle.remove(client) {
             notice!("warning: the throttle is still set: {error}");
             outcome = outcome.and(Err(error.into()));
         }
+
+        // Now that the throttle is removed, let a deferred signal or the error take effect.
         let stopped = format!(
             "stopped after {} of {}; run the command again to continue",
             progress.moved,
@@ -229,6 +245,20 @@ impl Moves {
     }
 }
 
+/// Throttles the moves of `batch` and starts their reassignments.
+fn start_batch(
+    client: &mut BlockingClient,
+    batch: &[Move],
+    throttle: &mut Throttle,
+    options: MoveOptions,
+) -> anyhow::Result<()> {
+    if let ByteSize(rate @ 1..) = options.throttle {
+        throttle.set(client, batch, rate)?;
+    }
+    block_on(client.reassign(&targets(batch, |step| Some(&step.to))))?;
+    Ok(())
+}
+
 /// Rejects a move whose new replicas would have no leader to copy from.
 fn check_can_be_copied(step: &Move, partition: &Partition) -> anyhow::Result<()> {
     let (topic, index) = &step.partition;
@@ -240,7 +270,8 @@ fn check_can_be_copied(step: &Move, partition: &Partition) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Pairs the moves that this run starts with their `target`.
+/// Pairs each move that this run starts with its `target`: the new replicas, or `None` to cancel
+/// the reassignment.
 fn targets<'a>(
     batch: &'a [Move],
     target: impl Fn(&'a Move) -> Option<&'a [i32]>,
@@ -250,7 +281,8 @@ fn targets<'a>(
         .collect()
 }
 
-/// Elects the preferred leaders of `partitions`, and warns about those that cannot lead yet.
+/// Elects the preferred leaders of `partitions`, and warns about the preferred leaders that cannot
+/// lead yet.
 pub(super) fn elect(client: &mut BlockingClient, partitions: &[Position]) -> anyhow::Result<()> {
     let ineligible = block_on(client.elect_preferred_leaders(partitions))?;
     if ineligible > 0 {
@@ -272,21 +304,27 @@ fn wait_for(
     let mut pending: Vec<&Move> = batch.iter().collect();
     let mut last_consistent = Instant::now();
     loop {
+        // A move is done when its reassignment has ended and the metadata shows the new replicas.
         let ongoing = block_on(client.reassignments())?;
         let topics: BTreeSet<&str> = pending.iter().map(|step| &*step.partition.0).collect();
         let cluster = block_on(client.describe(Some(&Vec::from_iter(topics))))?;
         let states: BTreeMap<_, _> = snapshot::partitions(&cluster).collect();
         let is_done = |step: &mut &Move| {
             let state = states.get(&step.partition);
-            !ongoing.contains_key(&step.partition) && state.is_none_or(|it| it.replicas == step.to)
+            !ongoing.contains_key(&step.partition)
+                && state.is_none_or(|state| state.replicas == step.to)
         };
         for step in pending.extract_if(.., is_done) {
             progress.moved += 1;
             progress.moved_bytes = progress.moved_bytes.saturating_add(step.copy_bytes());
         }
+
         if pending.is_empty() {
             return Ok(());
         }
+
+        // A reassignment that has ended without the planned replicas may only be waiting for the
+        // metadata to catch up. If that lasts too long, another client has interfered.
         let mut names = pending.iter().map(|step| &step.partition);
         match names.find(|name| !ongoing.contains_key(*name)) {
             None => last_consistent = Instant::now(),
@@ -295,13 +333,15 @@ fn wait_for(
                 "the reassignment of {topic}-{index} was cancelled or replaced by another client"
             ),
         }
+
         progress.show(copied_bytes(client, &pending, &cluster));
         anyhow::ensure!(!signals.is_received(), "interrupted");
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// Returns how much of `moves` has been copied. A broker that does not respond counts as having nothing.
+/// Returns how many bytes of `moves` have been copied. A broker that does not respond counts as
+/// having copied nothing.
 fn copied_bytes(
     client: &mut BlockingClient,
     moves: &[&Move],
@@ -314,9 +354,10 @@ fn copied_bytes(
         if names.is_empty() {
             continue;
         }
+
         let sizes = block_on(client.replica_sizes(broker, Some(&names))).unwrap_or_default();
         for step in incoming() {
-            let size = sizes.get(&step.partition).map_or(0, |it| *it.max(&0));
+            let size = sizes.get(&step.partition).map_or(0, |size| *size.max(&0));
             copied = copied.saturating_add(size.unsigned_abs().min(step.size_bytes));
         }
     }
@@ -345,7 +386,7 @@ impl Progress {
         })
     }
 
-    /// Shows the completed moves, plus `partial_bytes` of those in progress.
+    /// Shows the completed moves, plus `partial_bytes` for the moves in progress.
     fn show(&mut self, partial_bytes: u64) {
         let bytes = self.moved_bytes.saturating_add(partial_bytes);
         let message = format!("{} of {}", self.moved, counted(self.total, "partition"));
@@ -358,7 +399,8 @@ impl Progress {
     }
 }
 
-/// Defers the first SIGINT or SIGTERM until the moves have been cleaned up. A second one terminates the process.
+/// Defers the first SIGINT or SIGTERM until the moves have been cleaned up. A second signal
+/// terminates the process.
 struct Signals {
     /// The number of the received signal, or 0.
     received: Arc<AtomicUsize>,
@@ -382,7 +424,7 @@ impl Signals {
         self.received.load(Ordering::SeqCst) != 0
     }
 
-    /// Stops deferring signals, and returns the one that was received.
+    /// Stops deferring signals, and returns the signal that was received, if any.
     fn restore(self) -> Option<i32> {
         self.is_fatal.store(true, Ordering::SeqCst);
         let number = i32::try_from(self.received.load(Ordering::SeqCst));

@@ -26,12 +26,14 @@ pub(super) struct PlannerInput {
 }
 
 impl PlannerInput {
+    /// Reads the topics' placement settings, and each running broker's settings and usage.
     pub(super) fn read(
         client: &mut BlockingClient,
         snapshot: &Snapshot,
         goal: Goal<'_>,
     ) -> anyhow::Result<Self> {
         let mut input = Self::default();
+
         let names = Vec::from_iter(snapshot.cluster.topics.keys().map(|name| &**name));
         let racks = block_on(client.topic_config_values(&names, LEADER_RACK_CONFIG))?;
         let modes = block_on(client.topic_config_values(&names, STORAGE_MODE_CONFIG))?;
@@ -40,11 +42,13 @@ impl PlannerInput {
             let partition = PlannedPartition {
                 replicas,
                 leader_rack: rack.map(|rack| Arc::from(&**rack)),
-                has_fixed_factor: modes.get(&*name.0).is_some_and(|it| it == "diskless"),
+                has_fixed_factor: modes.get(&*name.0).is_some_and(|mode| mode == "diskless"),
                 ..PlannedPartition::default()
             };
             input.partitions.insert(name, partition);
         }
+
+        // A fenced broker stays unusable. A running broker is usable unless it is cordoned.
         for (&id, broker) in snapshot.brokers() {
             let mut planned = PlannedBroker {
                 rack: broker.rack.clone(),
@@ -55,15 +59,23 @@ impl PlannerInput {
                 let configs =
                     block_on(client.broker_configs(id, &[CORDONED, MAINTENANCE, DISK_LIMIT]))?;
                 planned.is_usable = configs.get(CORDONED).is_none_or(|dirs| dirs != "*");
-                if configs.get(MAINTENANCE).is_some_and(|it| it == "true") {
+                if configs
+                    .get(MAINTENANCE)
+                    .is_some_and(|value| value == "true")
+                {
                     input.in_maintenance.insert(id);
                     // The controller would reject a diskless partition, whose only replica must lead.
-                    planned.is_usable &= !modes.values().any(|it| it == "diskless");
+                    planned.is_usable &= !modes.values().any(|mode| mode == "diskless");
                 }
+
                 let usage = block_on(client.broker_usage(id, None))?;
-                let percent_max = configs.get(DISK_LIMIT).and_then(|it| it.parse().ok());
+                let percent_max = configs.get(DISK_LIMIT).and_then(|value| value.parse().ok());
                 planned.disk = disk(&usage, goal, percent_max.unwrap_or(DISK_PERCENT_MAX));
-                if matches!(goal, Goal::Load(_)) && usage.replicas.values().any(|it| it.1.is_none())
+                if matches!(goal, Goal::Load(_))
+                    && usage
+                        .replicas
+                        .values()
+                        .any(|(_, traffic)| traffic.is_none())
                 {
                     notice!(
                         "warning: broker {id} does not report traffic, so only its sizes count"
@@ -76,6 +88,8 @@ impl PlannerInput {
         Ok(input)
     }
 
+    /// Adds a broker's replicas to their partitions' loads. Traffic is summed over the replicas,
+    /// and the size is that of the largest replica.
     fn add_loads(&mut self, usage: &BrokerUsage) {
         for (name, (size_bytes, traffic)) in &usage.replicas {
             let Some(partition) = self.partitions.get_mut(name) else {
@@ -100,10 +114,11 @@ impl PlannerInput {
                 "warning: broker {id} keeps more than its share, because of racks, disks, the throttle or a large or hot partition"
             );
         }
-        plan.unplaced
-            .into_iter()
-            .next()
-            .map_or(Ok(plan.changed), Err)
+
+        match plan.unplaced.into_iter().next() {
+            Some(unplaced) => Err(unplaced),
+            None => Ok(plan.changed),
+        }
     }
 }
 

@@ -36,7 +36,8 @@ pub(super) fn without(ids: &[i32], removed: &[i32]) -> Vec<i32> {
 
 impl Snapshot {
     pub(super) fn read(client: &mut BlockingClient) -> Result<Self, Error> {
-        // Read first: metadata then never has a reassignment's extra replicas after the reassignment has ended.
+        // Read the reassignments first. In the other order, the metadata could have the extra
+        // replicas of a reassignment that has ended and is no longer listed.
         let reassignments = block_on(client.reassignments())?;
         Ok(Self {
             cluster: block_on(client.describe(None))?,

@@ -1,4 +1,8 @@
-//! `cluster status`. It needs only one broker to respond, and reports whatever else is unavailable.
+//! `cluster status`: shows the brokers, the controller, unhealthy partitions and reassignments.
+//!
+//! [`Report::read`] needs only one broker to respond. It reads the metadata from that broker, and
+//! then *probes* every unfenced broker for its state and its replicas' end offsets. Whatever cannot
+//! be read is reported as a warning. `check cluster` uses the same report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +35,7 @@ const WARNINGS: [(BrokerProblem, &str); 7] = [
     ),
     (
         BrokerProblem::TakeoverPending,
-        "diskless partitions are unavailable until they are loaded from the bucket; the log shows any failure",
+        "diskless partitions are unavailable until they are loaded from the bucket; the broker's log shows any failure",
     ),
     (
         BrokerProblem::DiskFull,
@@ -43,7 +47,7 @@ const WARNINGS: [(BrokerProblem, &str); 7] = [
     ),
     (
         BrokerProblem::BucketFailing,
-        "requests to the bucket fail, or an object is missing or corrupt; the log has details",
+        "requests to the bucket fail, or an object is missing or corrupt; the broker's log has details",
     ),
     (
         BrokerProblem::BucketConflict,
@@ -100,7 +104,7 @@ const BROKERS: [Column; 8] = [
     Column("leaders", "number of partitions that this broker leads"),
     Column(
         "metadata_lag",
-        "number of metadata log entries that it lacks",
+        "number of metadata log entries that this node lacks",
     ),
 ];
 
@@ -117,7 +121,7 @@ const UNHEALTHY: [Column; 8] = [
     Column("lagging", "broker IDs of the replicas outside the ISR"),
     Column(
         "lag",
-        "number of offsets by which each of them is behind the leader, or null if it is down",
+        "number of offsets by which each lagging replica is behind the leader, or null if its broker is down",
     ),
 ];
 
@@ -136,7 +140,7 @@ const REASSIGNMENTS: [Column; 6] = [
 /// A partition's problem, worst first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Problem {
-    /// The leader's replica is damaged, or there is no leader and any replica is.
+    /// The leader's replica is damaged, or there is no leader and some replica is damaged.
     Damaged,
     Offline,
     UnderMinIsr,
@@ -152,6 +156,20 @@ impl Problem {
             Problem::UnderReplicated => "under-replicated",
         }
     }
+}
+
+/// A partition that has a problem.
+pub(super) struct UnhealthyPartition<'a> {
+    pub(super) problem: Problem,
+    name: Position,
+    partition: &'a Partition,
+}
+
+/// How many replicas a broker has, and how many of them are leaders.
+#[derive(Clone, Copy, Default)]
+struct ReplicaCounts {
+    replicas: usize,
+    leaders: usize,
 }
 
 /// The state of an unfenced broker.
@@ -181,7 +199,7 @@ pub(super) struct Probe {
     pub(super) is_complete: bool,
     /// The values of the keys that were requested.
     configs: BTreeMap<String, String>,
-    /// `None` for a damaged replica.
+    /// The log end offsets of the probed replicas. The offset is `None` for a damaged replica.
     end_offsets: BTreeMap<Position, Option<i64>>,
 }
 
@@ -205,6 +223,7 @@ impl Status {
         } else {
             Some(Report::read(&self.target)?)
         };
+
         let rows = |rows: fn(&Report) -> Vec<Row>| report.as_ref().map_or(Vec::new(), rows);
         let summary = rows(|report| vec![report.summary()]);
         let sections: [(_, &[Column], _); 3] = [
@@ -245,7 +264,8 @@ fn is_incomplete(partition: &Partition) -> bool {
     partition.isr.len() < partition.replicas.len()
 }
 
-/// Asks a broker for its state, and for the end offsets of the replicas that it leads or whose partitions are incomplete.
+/// Asks a broker for its state, and for the end offsets of its replicas that are leaders or belong
+/// to a partition with a replica outside the ISR.
 fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
     let mut config = config.clone();
     config.bootstrap = vec![snapshot.cluster.brokers[&id].addr.clone()];
@@ -257,6 +277,7 @@ fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
             end_offsets: BTreeMap::new(),
         };
     };
+
     let mut read = |keys: &[&str]| block_on(client.broker_configs(id, keys));
     let configs = read(&[MAINTENANCE, CORDONED, REPLICATION_FACTOR]).and_then(|mut configs| {
         configs.extend(read(&[BrokerProblem::CONFIG])?);
@@ -266,30 +287,38 @@ fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
         configs,
         &format!("the configuration of broker {id} is unknown"),
     );
-    let has = |key: &str, value: &str| {
+    let has = |key: &str, expected: &str| {
         configs
             .as_ref()
-            .and_then(|it| it.get(key))
-            .is_some_and(|it| it == value)
+            .and_then(|configs| configs.get(key))
+            .is_some_and(|value| value == expected)
     };
-    let hosted = snapshot.partitions();
-    let hosted = hosted
-        .filter(|(_, it)| it.leader == Some(id) || is_incomplete(it) && it.replicas.contains(&id));
+    let state = if has(MAINTENANCE, "true") {
+        State::Maintenance
+    } else if has(CORDONED, "*") {
+        State::Cordoned
+    } else {
+        State::Active
+    };
+
+    // The leaders' offsets reveal damage, and the other replicas' offsets give their lag.
+    let hosted = snapshot.partitions().filter(|(_, partition)| {
+        partition.leader == Some(id)
+            || (is_incomplete(partition) && partition.replicas.contains(&id))
+    });
     let names: Vec<Position> = hosted.map(|(name, _)| name).collect();
     let end_offsets = or_warn(
         block_on(client.replica_end_offsets(id, &names)),
         &format!("the state of the replicas on broker {id} is unknown"),
     );
+
     let has_all_leaders = |ends: &BTreeMap<Position, _>| {
-        let mut all = snapshot.partitions();
-        all.all(|(name, it)| it.leader != Some(id) || ends.contains_key(&name))
+        snapshot
+            .partitions()
+            .all(|(name, partition)| partition.leader != Some(id) || ends.contains_key(&name))
     };
     Probe {
-        state: match (has(MAINTENANCE, "true"), has(CORDONED, "*")) {
-            (true, _) => State::Maintenance,
-            (false, true) => State::Cordoned,
-            (false, false) => State::Active,
-        },
+        state,
         is_complete: configs.is_some() && end_offsets.as_ref().is_some_and(has_all_leaders),
         configs: configs.unwrap_or_default(),
         end_offsets: end_offsets.unwrap_or_default(),
@@ -304,7 +333,7 @@ fn probe_all(config: &Config, snapshot: &Snapshot) -> BTreeMap<i32, Probe> {
         std::thread::scope(|scope| {
             let spawn = |&id| scope.spawn(move || (id, probe(config, snapshot, id)));
             let threads: Vec<_> = ids.iter().map(spawn).collect();
-            probes.extend(threads.into_iter().filter_map(|it| it.join().ok()));
+            probes.extend(threads.into_iter().filter_map(|thread| thread.join().ok()));
         });
     }
     probes
@@ -315,7 +344,7 @@ fn discount_unreachable(snapshot: &mut Snapshot, probes: &BTreeMap<i32, Probe>) 
     let is_reachable = |id: &i32| {
         probes
             .get(id)
-            .is_some_and(|it| it.state != State::Unreachable)
+            .is_some_and(|probe| probe.state != State::Unreachable)
     };
     for topic in snapshot.cluster.topics.values_mut() {
         for partition in &mut Arc::make_mut(topic).partitions {
@@ -325,6 +354,7 @@ fn discount_unreachable(snapshot: &mut Snapshot, probes: &BTreeMap<i32, Probe>) 
     }
 }
 
+/// Reads `min.insync.replicas` of the topics that have a replica outside the ISR.
 fn read_min_isr(
     client: &mut BlockingClient,
     snapshot: &Snapshot,
@@ -337,13 +367,15 @@ fn read_min_isr(
 }
 
 impl Report {
+    /// Reads the state of the cluster, and prints a warning for each problem and each part that is
+    /// unknown.
     pub(super) fn read(target: &Target) -> anyhow::Result<Self> {
         let config = config(target)?;
         let mut client = block_on(Client::connect(Thread::default(), config.clone()))?;
-        let (cluster, fenced) = (
-            block_on(client.describe(None))?,
-            block_on(client.fenced_brokers())?,
-        );
+
+        // Only the metadata is required. Everything after it may be unavailable.
+        let cluster = block_on(client.describe(None))?;
+        let fenced = block_on(client.fenced_brokers())?;
         let reassignments = or_warn(
             block_on(client.reassignments()),
             "reassignments are unknown",
@@ -354,15 +386,20 @@ impl Report {
             fenced,
             reassignments: reassignments.unwrap_or_default(),
         };
+
+        // Query the quorum while the brokers are probed, so that their timeouts overlap.
         let (quorum, probes) = std::thread::scope(|scope| {
             let probes = scope.spawn(|| probe_all(&config, &snapshot));
             (block_on(client.quorum()), probes.join().unwrap_or_default())
         });
+
+        // Without a controller, nobody removes failed brokers from the metadata.
         let lacks_controller = quorum.as_ref().is_err_and(Error::is_retriable);
         if lacks_controller {
             discount_unreachable(&mut snapshot, &probes);
         }
         let min_isr = read_min_isr(&mut client, &snapshot);
+
         let problem = if lacks_controller {
             "no active controller, so acks=all may block, and LEADER may be a replica that only serves reads; start a majority of the voters, or see `tailwater cluster recover --help`"
         } else {
@@ -376,12 +413,17 @@ impl Report {
             probes,
             min_isr: min_isr.unwrap_or_default(),
         };
+
         for (problem, warning) in WARNINGS {
             if let Some(brokers) = report.brokers_with(problem) {
                 notice!("warning: {brokers}: {warning}");
             }
         }
-        if let Some((Problem::Damaged, ..)) = report.problems().first() {
+        if report
+            .problems()
+            .first()
+            .is_some_and(|worst| worst.problem == Problem::Damaged)
+        {
             notice!(
                 "warning: a partition is damaged and has no intact replica in sync; its broker's log says what is missing, and \"Damaged partitions\" in docs/cluster.md says what to do"
             );
@@ -410,40 +452,60 @@ impl Report {
             .max()
     }
 
+    /// Returns the worst problem of a partition, or `None` if the partition is healthy.
     fn problem(&self, name: &Position, partition: &Partition) -> Option<Problem> {
+        // Replicas that a reassignment is adding do not count towards the replication factor. The
+        // exception is a replica on an unregistered broker, as after `cluster recover`, which counts as
+        // missing.
         let ongoing = self.snapshot.reassignments.get(name);
-        // After `cluster recover`, the replicas of the unregistered brokers are being added, and are missed until then.
         let adding = ongoing
             .iter()
             .flat_map(|ongoing| &ongoing.adding)
             .filter(|id| self.snapshot.brokers().any(|(known, _)| known == *id))
             .count();
         let factor = partition.replicas.len().saturating_sub(adding);
-        let min_isr: Option<usize> = self.min_isr.get(&*name.0).and_then(|it| it.parse().ok());
+        let min_isr: Option<usize> = self
+            .min_isr
+            .get(&*name.0)
+            .and_then(|value| value.parse().ok());
+
         let is_damaged = |id| {
             self.probes
                 .get(id)
                 .is_some_and(|probe| probe.end_offsets.get(name) == Some(&None))
         };
-        let is_lost = partition
-            .leader
-            .as_ref()
-            .map_or_else(|| partition.replicas.iter().any(is_damaged), is_damaged);
-        match partition.isr.len() {
-            _ if is_lost => Some(Problem::Damaged),
-            _ if partition.leader.is_none() => Some(Problem::Offline),
-            in_sync if in_sync >= factor => None,
-            in_sync if in_sync < min_isr.unwrap_or(1) => Some(Problem::UnderMinIsr),
-            _ => Some(Problem::UnderReplicated),
+        let is_lost = match &partition.leader {
+            Some(leader) => is_damaged(leader),
+            None => partition.replicas.iter().any(is_damaged),
+        };
+
+        let in_sync = partition.isr.len();
+        if is_lost {
+            Some(Problem::Damaged)
+        } else if partition.leader.is_none() {
+            Some(Problem::Offline)
+        } else if in_sync >= factor {
+            None
+        } else if in_sync < min_isr.unwrap_or(1) {
+            Some(Problem::UnderMinIsr)
+        } else {
+            Some(Problem::UnderReplicated)
         }
     }
 
     /// Returns the unhealthy partitions, worst first.
-    pub(super) fn problems(&self) -> Vec<(Problem, Position, &Partition)> {
-        let all = self.snapshot.partitions();
-        let found = all.filter_map(|(name, it)| Some((self.problem(&name, it)?, name, it)));
-        let mut found: Vec<_> = found.collect();
-        found.sort_by_key(|(problem, ..)| *problem);
+    pub(super) fn problems(&self) -> Vec<UnhealthyPartition<'_>> {
+        let mut found = Vec::new();
+        for (name, partition) in self.snapshot.partitions() {
+            if let Some(problem) = self.problem(&name, partition) {
+                found.push(UnhealthyPartition {
+                    problem,
+                    name,
+                    partition,
+                });
+            }
+        }
+        found.sort_by_key(|unhealthy| unhealthy.problem);
         found
     }
 
@@ -457,8 +519,15 @@ impl Report {
     /// Returns the summary's numbers of unhealthy partitions, by column. As in Kafka, one partition can count in several.
     pub(super) fn counts(&self) -> [(&'static str, usize); 4] {
         let problems = self.problems();
-        let count = |problem| problems.iter().filter(|(it, ..)| *it == problem).count();
-        let offline = problems.iter().filter(|(.., it)| it.leader.is_none());
+        let count = |problem| {
+            problems
+                .iter()
+                .filter(|found| found.problem == problem)
+                .count()
+        };
+        let offline = problems
+            .iter()
+            .filter(|found| found.partition.leader.is_none());
         [
             (
                 "under_replicated",
@@ -482,35 +551,52 @@ impl Report {
     }
 
     fn brokers(&self) -> Vec<Row> {
-        let mut counts: BTreeMap<i32, (usize, usize)> = BTreeMap::new();
+        let mut counts: BTreeMap<i32, ReplicaCounts> = BTreeMap::new();
         for (_, partition) in self.snapshot.partitions() {
             for id in &partition.replicas {
-                let (replicas, leaders) = counts.entry(*id).or_default();
-                *replicas += 1;
-                *leaders += usize::from(partition.leader == Some(*id));
+                let count = counts.entry(*id).or_default();
+                count.replicas += 1;
+                if partition.leader == Some(*id) {
+                    count.leaders += 1;
+                }
             }
         }
+
+        // List every node that is registered, has a replica, or is a member of the quorum.
         let registered: BTreeMap<_, _> = self.snapshot.brokers().collect();
         let members = self.quorum.iter().flat_map(|quorum| &quorum.members);
         let ids = registered.keys().copied().chain(counts.keys());
-        let ids: BTreeSet<i32> = ids.copied().chain(members.map(|it| it.id)).collect();
+        let ids: BTreeSet<i32> = ids
+            .copied()
+            .chain(members.map(|member| member.id))
+            .collect();
+
         let row = |id: i32| {
             let broker = registered.get(&id);
             let is_broker = broker.is_some() || counts.contains_key(&id);
             let state = self.probes.get(&id).map(|probe| probe.state.name());
             let member = self.quorum.as_ref().and_then(|quorum| quorum.member(id));
-            let is_controller = self.quorum.as_ref().is_some_and(|it| it.leader == id);
-            let (replicas, leaders) = counts.get(&id).copied().unwrap_or_default();
+            let is_controller = self
+                .quorum
+                .as_ref()
+                .is_some_and(|quorum| quorum.leader == id);
+            let role = member.map(|member| {
+                if !member.is_voter {
+                    "observer"
+                } else if is_controller {
+                    "controller"
+                } else {
+                    "voter"
+                }
+            });
+            let ReplicaCounts { replicas, leaders } = counts.get(&id).copied().unwrap_or_default();
+
             vec![
                 json!(id),
                 json!(broker.and_then(|broker| broker.rack.as_ref())),
                 json!(broker.map(|broker| broker.addr.to_string())),
                 json!(state.or(is_broker.then_some("fenced"))),
-                json!(member.map(|member| match member.is_voter {
-                    true if is_controller => "controller",
-                    true => "voter",
-                    false => "observer",
-                })),
+                json!(role),
                 json!(replicas),
                 json!(leaders),
                 json!(member.and_then(|member| member.lag)),
@@ -520,7 +606,11 @@ impl Report {
     }
 
     fn unhealthy(&self) -> Vec<Row> {
-        let row = |(problem, name, partition): (Problem, Position, &Partition)| {
+        let row = |UnhealthyPartition {
+                       problem,
+                       name,
+                       partition,
+                   }: UnhealthyPartition<'_>| {
             let lagging = without(&partition.replicas, &partition.isr);
             vec![
                 json!(&*name.0),

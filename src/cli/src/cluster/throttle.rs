@@ -1,6 +1,8 @@
 //! Sets and removes Kafka's replication throttle (KIP-73).
 //!
-//! The rates are set as the default of all brokers, which also works while one is down.
+//! A throttle has two parts: the rates, and for each topic the lists of the replicas that the rates
+//! apply to. The rates are set as the default of all brokers, which also works while a broker is
+//! down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,6 +19,15 @@ const RATES: [&str; 2] = [
 ];
 const LEADERS: &str = "leader.replication.throttled.replicas";
 const FOLLOWERS: &str = "follower.replication.throttled.replicas";
+
+/// The throttled replicas of one topic, each as `PARTITION:BROKER`.
+#[derive(Default)]
+struct ReplicaLists {
+    /// The existing replicas, which may send data.
+    leaders: Vec<String>,
+    /// The added replicas, which receive data.
+    followers: Vec<String>,
+}
 
 /// The throttle configurations that must be removed again.
 #[derive(Default)]
@@ -42,34 +53,39 @@ impl Throttle {
         self.has_rates || !self.topics.is_empty()
     }
 
-    /// Limits the copying of `moves` to `bytes_per_s` on each broker, instead of the moves that were limited before.
+    /// Limits the copying of `moves` to `bytes_per_s` on each broker, and stops limiting the
+    /// previous moves.
     pub(super) fn set(
         &mut self,
         client: &mut BlockingClient,
         moves: &[Move],
         bytes_per_s: u64,
     ) -> Result<(), Error> {
-        let mut lists: BTreeMap<&Arc<str>, [Vec<String>; 2]> = BTreeMap::new();
+        let mut lists: BTreeMap<&Arc<str>, ReplicaLists> = BTreeMap::new();
         for step in moves.iter().filter(|step| !step.added().is_empty()) {
             let (topic, index) = &step.partition;
             let entry = |broker: &i32| format!("{index}:{broker}");
-            let [leaders, followers] = lists.entry(topic).or_default();
+            let ReplicaLists { leaders, followers } = lists.entry(topic).or_default();
             leaders.extend(step.from.iter().map(entry));
             followers.extend(step.added().iter().map(entry));
         }
         if lists.is_empty() {
             return Ok(());
         }
-        // The lists are set before the rates and removed after them, so that `find` misses nothing.
-        for (topic, [leaders, followers]) in &lists {
+
+        // Set the lists before the rates, and remove them after the rates. `find` looks only for lists,
+        // so it then never misses a rate.
+        for (topic, ReplicaLists { leaders, followers }) in &lists {
             self.topics.insert(Arc::clone(topic));
             let changes = [(LEADERS, leaders), (FOLLOWERS, followers)]
                 .map(|(key, list)| ConfigChange::Set(key.to_owned(), list.join(",")));
             alter_topic(client, topic, &changes)?;
         }
+
         self.has_rates = true;
         let rates = RATES.map(|key| ConfigChange::Set(key.to_owned(), bytes_per_s.to_string()));
         block_on(client.alter_broker_configs(None, &rates))?;
+
         self.remove_lists(client, |topic| !lists.contains_key(topic))
     }
 
@@ -104,7 +120,7 @@ fn alter_topic(
 ) -> Result<(), Error> {
     let mut alter = || block_on(client.alter_configs(topic, changes, false));
     let altered = match alter() {
-        // These changes can be repeated safely, for example after the controller has failed.
+        // Retry once, for example after a controller failover. These changes are safe to repeat.
         Err(error) if error.is_retriable() => alter(),
         altered => altered,
     };

@@ -26,8 +26,8 @@ pub(super) struct Filters {
     /// Print the result of this jq expression for each record. JSON keys and values are parsed
     #[arg(long, value_name = "EXPR", conflicts_with_all = ["format", "template"])]
     jq: Option<String>,
-    /// Print exactly N of the matching records, or all if there are fewer; or about this percentage. The sample is
-    /// uniform and deterministic
+    /// Print a sample of the matching records: exactly N (all if there are fewer), or about this
+    /// percentage. The sample is uniform and deterministic
     #[arg(long, value_name = "N|PERCENT%", value_parser = Sample::parse)]
     sample: Option<Sample>,
 }
@@ -39,6 +39,16 @@ pub(super) struct Filter {
     inverts: bool,
     jq: Option<Program>,
     sample: Option<Sample>,
+}
+
+/// What to do with a record.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Skip,
+    /// Print the record in the selected format.
+    Print,
+    /// Print these lines, which the jq expression has produced, instead of the record.
+    PrintJqOutput(Vec<u8>),
 }
 
 impl Filters {
@@ -73,18 +83,15 @@ fn program(code: &str) -> Result<Program, Usage> {
 }
 
 impl Filter {
-    /// Applies the filters. Returns `None` to skip the record, `Some(None)` to print it normally, or the output of the
-    /// jq expression.
-    #[expect(
-        clippy::option_option,
-        reason = "the outer option is the filter result, the inner one the jq output"
-    )]
-    pub(super) fn pass(
+    /// Applies the regular expressions, the sampling percentage and the jq expression, in that order.
+    /// Fails if the jq expression fails.
+    pub(super) fn apply(
         &self,
         topic: &str,
         partition: i32,
         record: &Record,
-    ) -> anyhow::Result<Option<Option<Vec<u8>>>> {
+    ) -> anyhow::Result<Verdict> {
+        // An absent expression matches everything, and a null key or value matches no expression.
         let is_in = |regex: &Option<Regex>, bytes: &Option<bytes::Bytes>| {
             let bytes = bytes.as_deref();
             regex
@@ -92,20 +99,25 @@ impl Filter {
                 .is_none_or(|regex| bytes.is_some_and(|bytes| regex.is_match(bytes)))
         };
         let matches = is_in(&self.value, &record.value) && is_in(&self.key, &record.key);
-        if matches == self.inverts && (self.value.is_some() || self.key.is_some()) {
-            return Ok(None);
+        let has_regex = self.value.is_some() || self.key.is_some();
+        if has_regex && matches == self.inverts {
+            return Ok(Verdict::Skip);
         }
+
         if let Some(Sample::Fraction(threshold)) = self.sample
             && sample_hash(partition, record.offset) >= threshold
         {
-            return Ok(None);
+            return Ok(Verdict::Skip);
         }
-        match &self.jq {
-            None => Ok(Some(None)),
-            Some(program) => {
-                let lines = evaluate(program, topic, partition, record)?;
-                Ok((!lines.is_empty()).then_some(Some(lines)))
-            }
+
+        let Some(program) = &self.jq else {
+            return Ok(Verdict::Print);
+        };
+        let lines = evaluate(program, topic, partition, record)?;
+        if lines.is_empty() {
+            Ok(Verdict::Skip)
+        } else {
+            Ok(Verdict::PrintJqOutput(lines))
         }
     }
 }
@@ -152,7 +164,7 @@ mod tests {
 
     fn passes(filters: &Filters, value: &'static str) -> bool {
         let filter = filters.compile().unwrap();
-        filter.pass("t", 0, &record(0, value)).unwrap().is_some()
+        filter.apply("t", 0, &record(0, value)).unwrap() != Verdict::Skip
     }
 
     #[test]
@@ -173,9 +185,12 @@ mod tests {
         let mut by = filters();
         by.jq = Some(r#"select(.value.n > 1) | "\(.offset) \(.value.n)""#.to_owned());
         let filter = by.compile().unwrap();
-        let pass = |value| filter.pass("t", 0, &record(7, value)).unwrap();
-        assert_eq!(pass(r#"{"n": 2}"#), Some(Some(b"\"7 2\"\n".to_vec())));
-        assert_eq!(pass(r#"{"n": 1}"#), None);
+        let verdict = |value| filter.apply("t", 0, &record(7, value)).unwrap();
+        assert_eq!(
+            verdict(r#"{"n": 2}"#),
+            Verdict::PrintJqOutput(b"\"7 2\"\n".to_vec())
+        );
+        assert_eq!(verdict(r#"{"n": 1}"#), Verdict::Skip);
         by.jq = Some("{".to_owned());
         assert!(by.compile().is_err());
     }
@@ -201,8 +216,8 @@ mod tests {
         by.sample = Sample::parse("10%").ok();
         let taken = || {
             let filter = by.compile().unwrap();
-            let all =
-                (0..10_000).filter(|at| filter.pass("t", 1, &record(*at, "")).unwrap().is_some());
+            let all = (0..10_000)
+                .filter(|at| filter.apply("t", 1, &record(*at, "")).unwrap() != Verdict::Skip);
             all.collect::<Vec<_>>()
         };
         assert!((900..1_100).contains(&taken().len()));

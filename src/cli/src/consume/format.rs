@@ -72,6 +72,7 @@ impl Template {
             });
             rest = letters.as_str();
         }
+
         parts.push(Part::Literal(unescape(rest)?));
         parts.retain(|part| *part != Part::Literal(Vec::new()));
         Ok(Self(parts))
@@ -84,6 +85,9 @@ impl Template {
         timestamp_type: impl FnOnce() -> anyhow::Result<&'static str>,
     ) -> anyhow::Result<Self> {
         let properties = ToolProperties::parse(arguments, &PROPERTIES)?;
+
+        // Add each selected field with its label and a separator. Only the value is selected by
+        // default.
         let mut parts: Vec<Part> = Vec::new();
         for (key, label, part) in [
             ("print.timestamp", ":", Part::Timestamp),
@@ -98,9 +102,13 @@ impl Template {
                 parts.extend([Part::Literal(label.into()), part, separator]);
             }
         }
+
+        // The last separator becomes the end of the line.
         if let Some(last_separator) = parts.last_mut() {
             *last_separator = Part::Literal(vec![b'\n']);
         }
+
+        // The timestamp comes first, and its label starts with its type, as in `CreateTime:`.
         if parts.contains(&Part::Timestamp) {
             parts.insert(0, Part::Literal(timestamp_type()?.into()));
         }

@@ -1,4 +1,10 @@
-//! `consume`: prints a topic's records up to the end offsets at the time it starts, or follows new records.
+//! `consume`: prints a topic's records up to the end offsets at the time it starts, or follows new
+//! records.
+//!
+//! [`Consume::run`] selects one of four ways to read: an offset range, the last records (`--tail`),
+//! a consumer group (`--group`) or a share group (`--share-group`). Each passes its records to a
+//! [`Printer`], which decodes, filters and formats them. A group member commits only the records
+//! that have been printed.
 
 mod filter;
 mod format;
@@ -26,7 +32,7 @@ use super::offsets::{OffsetSpec, Range};
 use super::output::JsonStream;
 use super::registry::RegistryArgs;
 use super::{completions, json, times};
-use filter::{Filter, Filters};
+use filter::{Filter, Filters, Verdict};
 use format::Template;
 use sample::Reservoir;
 
@@ -47,9 +53,9 @@ enum Format {
 /// The formats in which `consume` decodes records that have a schema ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Decode {
-    /// Except with --format jsonl, which stays lossless
+    /// Decode, except with --format jsonl, which stays lossless
     Auto,
-    /// In every format
+    /// Decode in every format
     Always,
     /// Print the bytes as they are
     Never,
@@ -116,10 +122,12 @@ pub(crate) struct Consume {
     /// Take records from a queue as a member of this share group, and accept each once it is printed
     #[arg(long, value_name = "GROUP", add = completions::groups(), conflicts_with_all = ["group", "partition", "offsets", "last", "at", "tail", "grep", "grep_key", "sample", "jq"])]
     share_group: Option<String>,
-    /// Release the records at the end instead. This uses up one of their deliveries, and archives them after the last
+    /// Release the records on exit instead of accepting them. This counts as one delivery attempt,
+    /// and a record is archived after its last attempt
     #[arg(long, requires_all = ["share_group", "count"])]
     release: bool,
-    /// Reject the records instead, which sends them to the group's dead-letter topic
+    /// Reject the records instead of accepting them, which sends them to the group's dead-letter
+    /// topic
     #[arg(long, requires = "share_group", conflicts_with = "release")]
     reject: bool,
     #[command(flatten)]
@@ -154,11 +162,13 @@ struct Printer {
     stream: JsonStream,
     /// With `--sample N`, the records to print at the end.
     reservoir: Option<Reservoir>,
+    /// The number of records that `--count` still allows.
     left: Option<u64>,
     printed: u64,
     /// Number of records on which the jq expression failed.
     failed: u64,
-    /// Whether to stop at such a record. A group member does, because it would otherwise commit past it.
+    /// Whether to stop when the jq expression fails. A group member stops, because it would
+    /// otherwise commit past the record.
     stops_at_failure: bool,
 }
 
@@ -173,18 +183,22 @@ impl Printer {
         if self.left == Some(0) {
             return Ok(false);
         }
+
+        // Decode the record. Warn only about the first record that cannot be decoded.
         let has_warned = self.decoder.first_error().is_some();
         let record = &*self.decoder.decode(record);
-        if let Some(error) = self.decoder.first_error().filter(|_| !has_warned) {
+        if !has_warned && let Some(error) = self.decoder.first_error() {
             notice!(
                 "warning: cannot decode {topic}-{partition} at offset {}: {error}; such records are printed as they are \
                  (see --registry-url and --decode)",
                 record.offset
             );
         }
-        let found = match self.filter.pass(topic, partition, record) {
-            Ok(Some(found)) => found,
-            Ok(None) => return Ok(true),
+
+        let jq_output = match self.filter.apply(topic, partition, record) {
+            Ok(Verdict::Skip) => return Ok(true),
+            Ok(Verdict::Print) => None,
+            Ok(Verdict::PrintJqOutput(lines)) => Some(lines),
             // Without a group, keep going, so that one bad record does not hide the rest.
             Err(error) => {
                 notice!("{topic}-{partition} at offset {}: {error}", record.offset);
@@ -192,9 +206,10 @@ impl Printer {
                 return Ok(!self.stops_at_failure);
             }
         };
+
         match &mut self.reservoir {
-            Some(reservoir) => reservoir.offer(partition, record, found),
-            None => self.write(topic, partition, record, found)?,
+            Some(reservoir) => reservoir.offer(partition, record, jq_output),
+            None => self.write(topic, partition, record, jq_output)?,
         }
         Ok(self.left != Some(0))
     }
@@ -219,6 +234,7 @@ impl Printer {
             out.write_all(record.value.as_deref().unwrap_or_default())?;
             out.write_all(b"\n")?;
         }
+
         self.printed += 1;
         self.left = self.left.map(|left| left - 1);
         Ok(())
@@ -226,12 +242,10 @@ impl Printer {
 
     /// Writes the sample, if any, and the end of the output.
     fn finish(&mut self, topic: &str) -> anyhow::Result<()> {
-        for it in self
-            .reservoir
-            .take()
-            .map_or_else(Vec::new, Reservoir::into_sorted)
-        {
-            self.write(topic, it.partition, &it.record, it.jq_output)?;
+        if let Some(reservoir) = self.reservoir.take() {
+            for sampled in reservoir.into_sorted() {
+                self.write(topic, sampled.partition, &sampled.record, sampled.jq_output)?;
+            }
         }
         self.stream.finish(&mut self.out)?;
         Ok(self.out.flush()?)
@@ -243,8 +257,13 @@ impl Printer {
         let records = fetched.records.iter();
         for record in records.take_while(|record| record.offset < below) {
             if !self.print(&fetched.topic, fetched.partition, record)? {
-                let is_consumed = !self.has_stopped_at_failure();
-                return Ok(Some(record.offset + i64::from(is_consumed)));
+                // The record on which the jq expression failed must be read again.
+                let next_offset = if self.has_stopped_at_failure() {
+                    record.offset
+                } else {
+                    record.offset + 1
+                };
+                return Ok(Some(next_offset));
             }
         }
         Ok(None)
@@ -269,6 +288,7 @@ impl Consume {
             )
             .into());
         }
+
         let mut printer = Printer {
             out: TerminalSafe::stdout(BufWriter::with_capacity(64 << 10, std::io::stdout())),
             decoder: self.decoder()?,
@@ -286,21 +306,26 @@ impl Consume {
         if self.follow && range.to.is_some() {
             return Err(Usage("--follow cannot be used with an end offset".to_owned()).into());
         }
-        match (self.group.as_ref().or(self.share_group.as_ref()), self.tail) {
-            _ if self.count == Some(0) => {}
-            (Some(group), _) if self.share_group.is_some() => {
-                self.read_as_share_member(group, &mut printer)?
-            }
-            (Some(group), _) => self.read_as_member(group, range, &mut printer)?,
-            (None, Some(tail)) => self.read_tail(tail, &mut printer)?,
-            (None, None) => self.read(self.reader(range)?, &mut printer)?,
+
+        if self.count == Some(0) {
+            // No record may be printed, so do not connect at all.
+        } else if let Some(group) = &self.share_group {
+            self.read_as_share_member(group, &mut printer)?;
+        } else if let Some(group) = &self.group {
+            self.read_as_member(group, range, &mut printer)?;
+        } else if let Some(tail) = self.tail {
+            self.read_tail(tail, &mut printer)?;
+        } else {
+            self.read(self.reader(range)?, &mut printer)?;
         }
+
         printer.finish(&self.topic)?;
         if printer.has_stopped_at_failure() {
             anyhow::bail!(
                 "stopped at the record on which the jq expression failed, without committing it: correct the expression, or skip such records with `try (EXPR)`"
             );
         }
+
         let is_end = printer.left != Some(0) && !self.follow;
         if is_end && self.filters.sample_count().is_none() {
             notice!(
@@ -346,13 +371,14 @@ impl Consume {
         let configs = block_on(client.configs(&self.topic)).unwrap_or_default();
         let entry = configs
             .iter()
-            .find(|it| it.name == "message.timestamp.type");
-        Ok(match entry.and_then(|it| it.value.as_deref()) {
+            .find(|config| config.name == "message.timestamp.type");
+        Ok(match entry.and_then(|config| config.value.as_deref()) {
             Some("LogAppendTime") => "LogAppendTime",
             _ => "CreateTime",
         })
     }
 
+    /// Returns the range that `--last`, `--at` or `-o` selects.
     fn range(&self) -> anyhow::Result<Range> {
         let now = Zoned::now();
         let at = |ms| Range {
@@ -367,9 +393,11 @@ impl Consume {
                 ))
             })?));
         }
+
         if let Some(time) = &self.at {
             return Ok(at(times::parse_time(time, &now)?));
         }
+
         // By default `--follow` starts at the end; without it, start at the beginning.
         let default_offset = if self.follow && !self.from_beginning {
             "end"
@@ -395,6 +423,7 @@ impl Consume {
         Ok(reader)
     }
 
+    /// Prints the records up to the reader's stop offsets, or without end with `--follow`.
     fn read(&self, mut reader: RangeReader, printer: &mut Printer) -> anyhow::Result<()> {
         while self.follow || !reader.is_done() {
             for fetched in reader.poll()? {
@@ -417,7 +446,9 @@ impl Consume {
         Ok(())
     }
 
+    /// Prints the last `tail` records of the topic, in timestamp order.
     fn read_tail(&self, tail: usize, printer: &mut Printer) -> anyhow::Result<()> {
+        // Any one partition may hold all of the newest records, so read `tail` records from each.
         let from = OffsetSpec::BeforeEnd(u64::try_from(tail).unwrap_or(u64::MAX));
         let mut reader = self.reader(Range { from, to: None })?;
         let mut records: Vec<(i32, Record)> = Vec::new();
@@ -431,6 +462,7 @@ impl Consume {
                 records.extend(found.map(|record| (fetched.partition, record)));
             }
         }
+
         records.sort_by_key(|(partition, record)| (record.timestamp, *partition, record.offset));
         let first = records.len().saturating_sub(tail);
         for (partition, record) in records.iter().skip(first) {
@@ -438,6 +470,7 @@ impl Consume {
                 return Ok(());
             }
         }
+
         if self.follow {
             reader.resume_at_end();
             return self.read(reader, printer);
@@ -463,12 +496,15 @@ impl Consume {
                 return Err(Usage(text.to_owned()).into());
             }
         };
+
+        // The reader only supplies the end offsets at which to stop. The member does the fetching.
         let reader = RangeReader::begin(self.target.connect()?, &self.topic, &[], true)?;
         let topics = [Arc::from(self.topic.as_str())];
         let client = self.target.connect()?;
         let mut config = GroupConfig::new(group);
         config.start = start;
         let mut member = block_on(Member::join_with(client, config, &topics))?;
+
         let interrupt = Interrupt::catch_termination()?;
         let read = self.poll_as_member(&mut member, &reader, &interrupt, printer);
         if let Err(error) = read {
@@ -476,6 +512,7 @@ impl Consume {
             let _ = block_on(member.abandon());
             return Err(error);
         }
+
         let committed = block_on(member.commit());
         let left = block_on(member.abandon());
         committed.with_context(|| {
@@ -486,6 +523,8 @@ impl Consume {
         Ok(())
     }
 
+    /// Prints the group's records until the end offsets, the `--count` limit or a signal, and
+    /// commits periodically.
     fn poll_as_member(
         &self,
         member: &mut Member<Thread>,
@@ -494,12 +533,13 @@ impl Consume {
         printer: &mut Printer,
     ) -> anyhow::Result<()> {
         let mut keep_going = true;
-        let mut committed = Instant::now();
+        let mut last_commit = Instant::now();
         while keep_going && !interrupt.is_raised() {
             let polled = block_on(member.poll(WAIT))?;
             if let Some(error) = member.rejected_commit() {
                 report_rejected_commit(error);
             }
+
             for fetched in polled {
                 // Seek back over records that were not printed, so that they are not committed.
                 let unread = if keep_going {
@@ -512,15 +552,21 @@ impl Consume {
                     keep_going = false;
                 }
             }
-            member.resets().iter().for_each(report_reset);
+            for reset in member.resets() {
+                report_reset(reset);
+            }
+
+            // Flush before committing, so that only records that have been written are committed.
             printer.out.flush()?;
-            if committed.elapsed() > COMMIT_EVERY {
+            if last_commit.elapsed() > COMMIT_EVERY {
                 match block_on(member.commit()) {
                     Err(error) if error.requires_rejoin() => report_rejected_commit(&error),
                     result => result?,
                 }
-                committed = Instant::now();
+                last_commit = Instant::now();
             }
+
+            // Stop once every assigned partition has reached its end offset.
             let mut positions = member.positions().iter();
             let at_end =
                 positions.all(|((_, index), offset)| *offset >= reader.stop_offset(*index));

@@ -57,7 +57,7 @@ impl Reservoir {
         }
     }
 
-    /// Keeps the record if there is room, or in place of one with a higher hash.
+    /// Keeps the record if there is room, or in place of a record with a higher hash.
     pub(super) fn offer(&mut self, partition: i32, record: &Record, jq_output: Option<Vec<u8>>) {
         let rank = (
             sample_hash(partition, record.offset),
@@ -70,6 +70,7 @@ impl Reservoir {
             };
             last.remove();
         }
+
         let record = detached(record.clone());
         self.records.insert(
             rank,
@@ -84,7 +85,13 @@ impl Reservoir {
     /// Returns the sample in timestamp order.
     pub(super) fn into_sorted(self) -> Vec<SampledRecord> {
         let mut records = Vec::from_iter(self.records.into_values());
-        records.sort_by_key(|it| (it.record.timestamp, it.partition, it.record.offset));
+        records.sort_by_key(|sampled| {
+            (
+                sampled.record.timestamp,
+                sampled.partition,
+                sampled.record.offset,
+            )
+        });
         records
     }
 }

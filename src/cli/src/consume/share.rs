@@ -1,7 +1,11 @@
-//! `consume --share-group`: one worker on a queue.
+//! `consume --share-group`: reads a topic as one member of a share group (KIP-932).
+//!
+//! The member acknowledges each record after printing it. A queue has no end offsets to stop at, so
+//! without `--follow` the command ends once no record has arrived for [`IDLE_MAX`].
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};
+use tailwater_settings::client::BlockingClient;
 
 use tailwater_client::{
     AcknowledgeType, ConfigChange, ConfigResource, ShareConsumer, Thread, block_on,
@@ -12,6 +16,7 @@ use tailwater_terminal::notice;
 use super::{Consume, Printer};
 use crate::interrupt::Interrupt;
 
+/// The most records that are requested in one poll.
 const RECORDS_MAX: u64 = 500;
 /// The time without a record after which the queue counts as empty.
 const IDLE_MAX: Duration = Duration::from_secs(2);
@@ -24,55 +29,17 @@ impl Consume {
         printer: &mut Printer,
     ) -> anyhow::Result<()> {
         let mut client = self.target.connect()?;
-        let resource = ConfigResource::Group(group.to_owned());
-        block_on(client.topic(&self.topic))?;
-        if block_on(client.describe_group(group)).is_ok_and(|it| !it.is_share_group()) {
-            anyhow::bail!("{group} is not a share group; use --group, or choose another name");
-        }
-        let configs = block_on(client.resource_configs(&resource)).unwrap_or_default();
-        let dead_letter_topic = configs.get(DEAD_LETTER_TOPIC_CONFIG);
-        if self.reject
-            && dead_letter_topic.is_some_and(|it| it.value.as_ref().is_none_or(String::is_empty))
-        {
-            notice!(
-                "warning: share group {group} has no {DEAD_LETTER_TOPIC_CONFIG}, so rejected records are skipped"
-            );
-        }
-        let reset = format!(
-            "tailwater groups reset {group} --topic {} --to start --yes",
-            self.topic
-        );
-        let start = configs.get(RESET_CONFIG).and_then(|it| it.value.as_deref());
-        if !block_on(client.share_offsets(group))?
-            .keys()
-            .any(|(topic, _)| **topic == *self.topic)
-        {
-            if self.from_beginning && start != Some("earliest") {
-                crate::configs::alter(
-                    &mut client,
-                    &resource,
-                    &[ConfigChange::Set(
-                        RESET_CONFIG.to_owned(),
-                        "earliest".to_owned(),
-                    )],
-                    false,
-                )?;
-            } else if start == Some("latest") {
-                notice!(
-                    "share group {group} starts at the end of {}; for older records, run `{reset}`",
-                    self.topic
-                );
-            }
-        } else if self.from_beginning {
-            notice!(
-                "share group {group} continues where it stopped; to start again, run `{reset}`"
-            );
-        }
+        self.prepare_share_group(&mut client, group)?;
+
+        // Close the consumer even after an error or a signal.
         let mut consumer = ShareConsumer::new(client, group, &[&self.topic]);
         let interrupt = Interrupt::catch_termination()?;
         let read = self.poll_queue(&mut consumer, &interrupt, printer);
-        read.and(block_on(consumer.close()).map_err(Into::into))?;
+        let closed = block_on(consumer.close());
+        read?;
+        closed?;
         interrupt.terminate_if_raised();
+
         if printer.left == Some(0) || printer.has_stopped_at_failure() {
             Ok(())
         } else {
@@ -80,13 +47,57 @@ impl Consume {
         }
     }
 
-    /// Says what is left when no more records arrive.
+    /// Checks the topic and the group, and applies `--from-beginning` if the group has not read the
+    /// topic yet.
+    fn prepare_share_group(&self, client: &mut BlockingClient, group: &str) -> anyhow::Result<()> {
+        block_on(client.topic(&self.topic))?;
+        if block_on(client.describe_group(group)).is_ok_and(|found| !found.is_share_group()) {
+            anyhow::bail!("{group} is not a share group; use --group, or choose another name");
+        }
+
+        let resource = ConfigResource::Group(group.to_owned());
+        let configs = block_on(client.resource_configs(&resource)).unwrap_or_default();
+        let lacks_dead_letter_topic = configs
+            .get(DEAD_LETTER_TOPIC_CONFIG)
+            .is_some_and(|config| config.value.as_ref().is_none_or(String::is_empty));
+        if self.reject && lacks_dead_letter_topic {
+            notice!(
+                "warning: share group {group} has no {DEAD_LETTER_TOPIC_CONFIG}, so rejected records are skipped"
+            );
+        }
+
+        // The start position is a setting of the group, and matters only until the group has offsets.
+        let topic = &self.topic;
+        let reset = format!("tailwater groups reset {group} --topic {topic} --to start --yes");
+        let start = configs
+            .get(RESET_CONFIG)
+            .and_then(|config| config.value.as_deref());
+        let offsets = block_on(client.share_offsets(group))?;
+        let has_offsets = offsets.keys().any(|(name, _)| **name == **topic);
+        if has_offsets {
+            if self.from_beginning {
+                notice!(
+                    "share group {group} continues where it stopped; to start again, run `{reset}`"
+                );
+            }
+        } else if self.from_beginning && start != Some("earliest") {
+            let change = ConfigChange::Set(RESET_CONFIG.to_owned(), "earliest".to_owned());
+            crate::configs::alter(client, &resource, &[change], false)?;
+        } else if start == Some("latest") {
+            notice!(
+                "share group {group} starts at the end of {topic}; for older records, run `{reset}`"
+            );
+        }
+        Ok(())
+    }
+
+    /// Reports the records that remain although no more arrive. Fails if a partition has no leader.
     fn report_unfinished(&self, group: &str) -> anyhow::Result<()> {
         let mut client = self.target.connect()?;
         if let Some(offline) = block_on(client.topic(&self.topic))?
             .partitions
             .iter()
-            .find(|it| it.leader.is_none())
+            .find(|partition| partition.leader.is_none())
         {
             anyhow::bail!(
                 "{}-{} has no leader, so its records were not read",
@@ -94,10 +105,11 @@ impl Consume {
                 offline.index
             );
         }
+
         let offsets = block_on(client.share_offsets(group))?.into_iter();
         let lag: i64 = offsets
-            .filter(|it| *it.0.0 == *self.topic)
-            .map(|it| it.1.lag.max(0))
+            .filter(|((topic, _), _)| **topic == *self.topic)
+            .map(|(_, offset)| offset.lag.max(0))
             .sum();
         if lag > 0 {
             notice!(
@@ -107,6 +119,8 @@ impl Consume {
         Ok(())
     }
 
+    /// Prints and acknowledges records until the queue is idle, the `--count` limit is reached, or
+    /// a signal arrives.
     fn poll_queue(
         &self,
         consumer: &mut ShareConsumer<Thread>,
@@ -117,45 +131,56 @@ impl Consume {
         let mut idle_since = None;
         while printer.left != Some(0) && !printer.has_stopped_at_failure() && !interrupt.is_raised()
         {
-            let records = block_on(consumer.poll(
-                printer.left.unwrap_or(RECORDS_MAX).min(RECORDS_MAX) as usize,
-                Duration::ZERO,
-            ))?;
-            idle_since = (records.is_empty() && consumer.has_assignment())
-                .then(|| idle_since.unwrap_or_else(Instant::now));
-            if !self.follow && idle_since.is_some_and(|it| it.elapsed() >= IDLE_MAX) {
+            let records_max = printer.left.unwrap_or(RECORDS_MAX).min(RECORDS_MAX) as usize;
+            let records = block_on(consumer.poll(records_max, Duration::ZERO))?;
+
+            // Waiting for an assignment does not count as being idle.
+            if records.is_empty() && consumer.has_assignment() {
+                idle_since.get_or_insert_with(Instant::now);
+            } else {
+                idle_since = None;
+            }
+            if !self.follow && idle_since.is_some_and(|since| since.elapsed() >= IDLE_MAX) {
                 break;
             }
+
             let mut printed = 0;
-            for it in &records {
-                printer.print(&it.topic, it.partition, &it.record)?;
+            for delivery in &records {
+                printer.print(&delivery.topic, delivery.partition, &delivery.record)?;
                 if printer.has_stopped_at_failure() {
                     break;
                 }
                 printed += 1;
             }
+
+            // Flush before acknowledging, so that only records that have been written are
+            // acknowledged.
             printer.out.flush()?;
             if self.release {
-                // A record that was released now would come back at once.
+                // Hold the records until the end. A record that was released now would be delivered
+                // again at once.
                 held.extend(records);
                 continue;
             }
+
             let outcome = if self.reject {
                 AcknowledgeType::Reject
             } else {
                 AcknowledgeType::Accept
             };
-            records[..printed]
-                .iter()
-                .for_each(|it| consumer.acknowledge(it, outcome));
+            for delivery in &records[..printed] {
+                consumer.acknowledge(delivery, outcome);
+            }
             if let Err(error) = block_on(consumer.commit()) {
                 notice!(
                     "warning: an acknowledgement failed, so some records may be delivered again: {error}"
                 );
             }
         }
-        held.iter()
-            .for_each(|it| consumer.acknowledge(it, AcknowledgeType::Release));
+
+        for delivery in &held {
+            consumer.acknowledge(delivery, AcknowledgeType::Release);
+        }
         Ok(())
     }
 }

@@ -19,7 +19,7 @@ use super::{LinkArgs, STATUS_COLUMNS, status_rows};
 use crate::dry_run::report_change;
 
 #[derive(Debug, Args)]
-#[command(mut_arg("from", |it| it.required(true)), mut_arg("topics", |it| it.required(true)))]
+#[command(mut_arg("from", |arg| arg.required(true)), mut_arg("topics", |arg| arg.required(true)))]
 pub(crate) struct Create {
     #[command(flatten)]
     settings: Settings,
@@ -78,7 +78,8 @@ struct Settings {
     /// Interval for synchronizing topics, configurations and group offsets [default: 5s]
     #[arg(long, value_name = "TIME", value_parser = interval)]
     refresh: Option<Duration>,
-    /// If the source deletes a topic or loses mirrored records: keep them and stop, or delete them too [default: hold]
+    /// What to do if the source deletes a topic or loses mirrored records: keep them here and stop
+    /// mirroring (hold), or delete them here too (follow) [default: hold]
     #[arg(long, value_name = "ACTION", value_parser = ["hold", "follow"])]
     on_source_loss: Option<String>,
 }
@@ -97,26 +98,36 @@ impl Settings {
         }
     }
 
+    /// Returns the link configuration of the flags that were given.
     fn values(&self) -> LinkConfigs {
         let values = [
             ("bootstrap.servers", self.from.clone()),
             (
                 "topics",
-                self.topics.as_ref().map(|it| it.text().to_owned()),
+                self.topics
+                    .as_ref()
+                    .map(|pattern| pattern.text().to_owned()),
             ),
             ("groups", self.groups.clone()),
             ("secret", self.secret.clone()),
-            ("sync.schemas", self.schemas.map(|it| it.to_string())),
-            ("sync.acls", self.acls.map(|it| it.to_string())),
-            ("sync.quotas", self.quotas.map(|it| it.to_string())),
+            (
+                "sync.schemas",
+                self.schemas.map(|enabled| enabled.to_string()),
+            ),
+            ("sync.acls", self.acls.map(|enabled| enabled.to_string())),
+            (
+                "sync.quotas",
+                self.quotas.map(|enabled| enabled.to_string()),
+            ),
             (
                 "remote.storage.enable",
-                self.tiered.map(|it| it.to_string()),
+                self.tiered.map(|enabled| enabled.to_string()),
             ),
-            ("bytes.per.second", self.rate.map(|it| it.to_string())),
+            ("bytes.per.second", self.rate.map(|rate| rate.to_string())),
             (
                 "refresh.ms",
-                self.refresh.map(|it| it.as_millis().to_string()),
+                self.refresh
+                    .map(|interval| interval.as_millis().to_string()),
             ),
             ("on.source.loss", self.on_source_loss.clone()),
         ];
@@ -133,6 +144,7 @@ impl Create {
             let message = "--from-config and --from-setting apply only to this command: the brokers need the properties as --secret NAME";
             return Err(Usage(message.to_owned()).into());
         }
+
         let name = &self.args.link;
         let columns: &[Column] = if self.dry_run {
             &PLAN_COLUMNS
@@ -147,6 +159,7 @@ impl Create {
             if self.dry_run {
                 return self.plan(link.client);
             }
+
             notice!("created link {name}");
             link.sync(Instant::now() + self.timeout)
                 .context("the link does not work yet, and keeps retrying; correct it with `tailwater links alter`")?;
@@ -158,23 +171,25 @@ impl Create {
     fn plan(&self, destination: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
         let config = LinkConfig::parse(&self.settings.values())?;
         let mut source = source::connect(&self.source.target(&config.bootstrap))?;
-        let (remote, local) = (
-            block_on(source.describe(None))?,
-            block_on(destination.describe(None))?,
-        );
+        let remote = block_on(source.describe(None))?;
+        let local = block_on(destination.describe(None))?;
+
         ensure!(
             remote.id != local.id,
-            "the source has the same cluster ID as this cluster"
+            "the source has the same cluster ID as this cluster: check --from"
         );
         ensure!(
             !(config.syncs_acls && lacks_authorizer(&mut source)),
             "the source has no authorizer, so it has no ACLs to mirror: omit --acls"
         );
+
         let mut rows = Vec::new();
         for (name, topic) in &remote.topics {
             if topic.is_internal || !config.selects(name) {
                 continue;
             }
+
+            // The number of offsets is known only if every partition has reported its bounds.
             let bounds = block_on(source.bounds(topic))?;
             let lengths = bounds
                 .values()
@@ -193,10 +208,12 @@ impl Create {
                 json!(message),
             ]);
         }
+
+        // Warn of likely mistakes in the arguments.
         for name in config
             .topics
             .names()
-            .filter(|it| !remote.topics.contains_key(*it))
+            .filter(|name| !remote.topics.contains_key(*name))
         {
             notice!(
                 "warning: topic {name} does not exist on the source, or this user may not describe it"
@@ -210,6 +227,7 @@ impl Create {
         if let Some(secret) = &self.settings.secret {
             notice!("warning: secret {secret} was not checked, because only the brokers read it");
         }
+
         report_change(
             true,
             &format!(

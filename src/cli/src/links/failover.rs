@@ -29,11 +29,11 @@ const COLUMNS: [Column; 6] = [
     Column("offset", "first offset that was not copied from the source"),
     Column(
         "missing",
-        "offsets that the source had beyond it at its last response; none if unknown",
+        "number of further offsets that the source had at its last response; empty if unknown",
     ),
     Column(
         "unknown_ms",
-        "time since that response, in which the source may have accepted more",
+        "time since that response, in which the source may have accepted more records",
     ),
     Column(
         "aborted",
@@ -59,9 +59,10 @@ impl Failover {
     fn fail_over(&self, link: &mut Link<'_>) -> anyhow::Result<Vec<Row>> {
         let status = link.status()?;
         let mut before = self.selection.of(&status)?;
-        for skipped in before.extract_if(.., |it| {
-            matches!(it.state, TopicState::Rejected | TopicState::Frozen)
-        }) {
+        let is_not_mirror = |topic: &mut TopicStatus| {
+            matches!(topic.state, TopicState::Rejected | TopicState::Frozen)
+        };
+        for skipped in before.extract_if(.., is_not_mirror) {
             notice!(
                 "warning: {} is not a mirror, and stays {}",
                 skipped.topic,
@@ -69,22 +70,26 @@ impl Failover {
             );
         }
         ensure!(!before.is_empty(), "there is no mirror to promote");
+
         print_notes(&status);
         print_topic_warnings(&before);
         if let Some(problem) = &status.groups_problem {
             notice!("warning: group offsets may be out of date: {problem}");
         }
-        let names: Vec<_> = before.iter().map(|it| it.topic.clone()).collect();
+
+        let names: Vec<_> = before.iter().map(|topic| topic.topic.clone()).collect();
         let after = if self.dry_run {
             before.clone()
         } else {
             link.promote(LinkAction::Failover, &names)?
         };
         report_promotion(&before, self.dry_run);
-        // A source that returns must not add topics or move groups. The report matters more, since it cannot be repeated.
+
+        // Pause the link once it has no mirrors left, so that a returning source cannot add topics or
+        // move group offsets. A failure is only a warning, because the report cannot be repeated later.
         if !self.dry_run
             && !status.paused
-            && status.mirrors().all(|it| names.contains(&it.topic))
+            && status.mirrors().all(|mirror| names.contains(&mirror.topic))
             && let Err(error) = set_paused(link, true)
         {
             notice!(
@@ -92,20 +97,21 @@ impl Failover {
                 link.name
             );
         }
+
         let gaps: Vec<_> = before
             .iter()
             .zip(&after)
             .flat_map(|(before, after)| gaps_of(before, after))
             .collect();
         summarize(&gaps);
-        let row = |it: &Gap<'_>| {
+        let row = |gap: &Gap<'_>| {
             vec![
-                json!(it.topic),
-                json!(it.partition),
-                json!(it.offset),
-                json!(it.missing),
-                json!(it.unknown_ms),
-                json!(it.aborted),
+                json!(gap.topic),
+                json!(gap.partition),
+                json!(gap.offset),
+                json!(gap.missing),
+                json!(gap.unknown_ms),
+                json!(gap.aborted),
             ]
         };
         Ok(gaps.iter().map(row).collect())
@@ -121,29 +127,38 @@ fn gaps_of<'a>(before: &'a TopicStatus, after: &'a TopicStatus) -> impl Iterator
     (0..count).map(move |partition| {
         let known = before.partitions.get(partition).copied().flatten();
         let handover = after.handovers.get(partition);
-        let offset = handover.map(|it| it.offset).or(known.map(|it| it.end));
+        let offset = handover
+            .map(|handover| handover.offset)
+            .or(known.map(|known| known.end));
+
         // The offsets of a source that has diverged say nothing about this log.
-        let source_end = known
-            .and_then(|it| it.source_end)
-            .filter(|_| before.state != TopicState::Held);
+        let source_end = if before.state == TopicState::Held {
+            None
+        } else {
+            known.and_then(|known| known.source_end)
+        };
+        let missing = match (source_end, offset) {
+            (Some(end), Some(offset)) => Some(end.saturating_sub(offset).max(0)),
+            _ => None,
+        };
+
         Gap {
             topic: &before.topic,
             partition,
             offset,
-            missing: source_end
-                .zip(offset)
-                .map(|(end, offset)| end.saturating_sub(offset).max(0)),
-            unknown_ms: source_end.and(known).map(|it| it.silent_ms),
-            aborted: handover.map(|it| it.aborted),
+            missing,
+            unknown_ms: source_end.and(known).map(|known| known.silent_ms),
+            aborted: handover.map(|handover| handover.aborted),
         }
     })
 }
 
+/// Prints how much data may be missing in total, and what to do next.
 fn summarize(gaps: &[Gap<'_>]) {
-    if let Some(unknown_ms) = gaps.iter().filter_map(|it| it.unknown_ms).max() {
+    if let Some(unknown_ms) = gaps.iter().filter_map(|gap| gap.unknown_ms).max() {
         let missing = gaps
             .iter()
-            .filter_map(|it| it.missing)
+            .filter_map(|gap| gap.missing)
             .fold(0, i64::saturating_add);
         notice!(
             "missing: {}, and whatever the source has accepted in the last {} s",
@@ -151,7 +166,8 @@ fn summarize(gaps: &[Gap<'_>]) {
             unknown_ms.div_ceil(1000).max(1)
         );
     }
-    let unknown = gaps.iter().filter(|it| it.missing.is_none()).count();
+
+    let unknown = gaps.iter().filter(|gap| gap.missing.is_none()).count();
     if unknown > 0 {
         notice!(
             "missing: an unknown number of offsets in {}",

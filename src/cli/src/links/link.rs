@@ -1,4 +1,8 @@
 //! Requests about one link on one cluster.
+//!
+//! A link is a configuration resource. An *action*, such as a promotion, is sent as JSON in the
+//! value of a special configuration key. Actions take effect asynchronously, so the commands poll
+//! the link's status with [`wait_until`].
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -25,7 +29,7 @@ pub(super) struct Link<'a> {
     pub(super) name: &'a str,
 }
 
-/// A result, or the reason why there is none yet.
+/// The outcome of one poll: a result, or the reason why there is no result yet.
 pub(super) type Attempt<T> = Result<T, String>;
 
 pub(super) fn link_names(client: &mut BlockingClient) -> anyhow::Result<Vec<String>> {
@@ -34,8 +38,8 @@ pub(super) fn link_names(client: &mut BlockingClient) -> anyhow::Result<Vec<Stri
 
 /// Returns the names of the topics that have one of `states`.
 pub(super) fn names_in(topics: &[TopicStatus], states: &[TopicState]) -> Vec<String> {
-    let found = topics.iter().filter(|it| states.contains(&it.state));
-    found.map(|it| it.topic.clone()).collect()
+    let found = topics.iter().filter(|topic| states.contains(&topic.state));
+    found.map(|topic| topic.topic.clone()).collect()
 }
 
 /// Repeats `attempt` until it has a result or fails. After `deadline`, fails with the last reason.
@@ -54,6 +58,8 @@ pub(super) fn wait_until<T>(
         if Instant::now() >= deadline {
             return Err(NoResponse(format!("timed out {what}: {reason}")).into());
         }
+
+        // Poll quickly at first, and less often the longer the wait lasts.
         progress.set_status(&reason);
         sleep((began.elapsed() / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
     }
@@ -71,7 +77,9 @@ impl<'a> Link<'a> {
     }
 
     pub(super) fn exists(&mut self) -> anyhow::Result<bool> {
-        Ok(link_names(self.client)?.iter().any(|it| it == self.name))
+        Ok(link_names(self.client)?
+            .iter()
+            .any(|name| name == self.name))
     }
 
     pub(super) fn configs(&mut self) -> Result<LinkConfigs, Error> {
@@ -96,6 +104,7 @@ impl<'a> Link<'a> {
         block_on(self.client.alter_link(self.name, changes, only_validate))
     }
 
+    /// Deletes the link by removing all of its settings.
     pub(super) fn delete(&mut self, only_validate: bool) -> Result<(), Error> {
         let resets: Vec<_> = self
             .configs()?
@@ -146,8 +155,9 @@ impl<'a> Link<'a> {
         )
     }
 
-    /// Waits until `check` accepts all of `topics` in the same status. Returns its results in their order. Fails at once
-    /// if a topic leaves `state`.
+    /// Waits until `check` accepts all of `topics` in the same status response, and returns its
+    /// results in the order of `topics`. If `state` is given, fails at once when a topic is in
+    /// another state.
     pub(super) fn wait_for_topics<T>(
         &mut self,
         what: &str,
@@ -158,14 +168,18 @@ impl<'a> Link<'a> {
     ) -> anyhow::Result<Vec<T>> {
         wait_until(what, deadline, || {
             let status = self.status()?;
-            for name in topics.iter().filter(|_| state.is_some()) {
-                let found = status.topic(name).map(|it| it.state);
-                ensure!(
-                    found == state,
-                    "{name} is now {}: see `tailwater links status`, and whether another command is running",
-                    found.map_or("not in the link", TopicState::name)
-                );
+            if let Some(state) = state {
+                for name in topics {
+                    let found = status.topic(name).map(|topic| topic.state);
+                    ensure!(
+                        found == Some(state),
+                        "{name} is now {}: see `tailwater links status`, and check whether another command is running",
+                        found.map_or("not in the link", TopicState::name)
+                    );
+                }
             }
+
+            // The first topic that is not ready gives the reason for waiting.
             let results = topics.iter().map(|name| {
                 let topic = status
                     .topic(name)

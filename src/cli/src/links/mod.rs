@@ -1,4 +1,9 @@
 //! `links`: the commands that mirror another cluster, and move its applications to this one.
+//!
+//! A *link* lives on the destination cluster and copies topics from its *source*. Each copy is a
+//! read-only *mirror* until it is *promoted* to a writable topic. `switchover` promotes mirrors
+//! without losing records, and `failover` promotes them when the source is gone. The brokers do the
+//! copying. These commands only send requests through [`Link`] and poll its status.
 
 mod create;
 mod failover;
@@ -46,11 +51,12 @@ pub(crate) enum Links {
     Resume(LinkArgs),
     /// Compare the mirrors with their source, batch by batch
     Verify(verify::Verify),
-    /// Make the mirrors writable without losing records. A Tailwater source then mirrors this cluster
+    /// Make the mirrors writable without losing records. If the source is a Tailwater cluster, it
+    /// then mirrors this cluster
     Switchover(switchover::Switchover),
     /// Make the mirrors writable without the source, and report what may be missing
     Failover(failover::Failover),
-    /// Make a source writable again after its destination was lost in a switchover
+    /// Make a source writable again after its destination was lost during a switchover
     Unfreeze {
         #[command(flatten)]
         link: LinkArgs,
@@ -98,11 +104,11 @@ const LIST_COLUMNS: [Column; 6] = [
 
 const SETTING_COLUMNS: [Column; 2] = [
     Column("config", "key, as in a file for `apply`"),
-    Column("value", "its value"),
+    Column("value", "value of the setting"),
 ];
 
 const STATUS_COLUMNS: [Column; 6] = [
-    Column("topic", "topic name; none in a row about the whole link"),
+    Column("topic", "topic name; empty in a row about the whole link"),
     Column(
         "state",
         "following, paused, held, rejected, promoting, promoted or frozen; failing for the whole link",
@@ -170,12 +176,13 @@ impl LinkArgs {
 }
 
 impl TopicSelection {
-    /// Returns the selected topics. Fails if there is none, or if one that is named is not in the link.
+    /// Returns the selected topics. Fails if no topic is selected, or if a named topic is not in
+    /// the link.
     fn of(&self, status: &LinkStatus) -> anyhow::Result<Vec<TopicStatus>> {
         let link = &status.link;
         let mut topics = status.topics.clone();
         if let Some(pattern) = &self.topics {
-            topics.retain(|it| pattern.matches(&it.topic));
+            topics.retain(|topic| pattern.matches(&topic.topic));
             for name in pattern.names() {
                 ensure!(
                     status.topic(name).is_some(),
@@ -207,6 +214,8 @@ fn list_rows(client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
     Ok(rows)
 }
 
+/// Prints a link's source and notes. Returns a row for each problem of the whole link, and then a
+/// row for each topic.
 fn status_rows(status: &LinkStatus) -> Vec<Row> {
     match status.groups {
         _ if status.paused => notice!("source {}; the link is paused", status.source),
@@ -214,33 +223,37 @@ fn status_rows(status: &LinkStatus) -> Vec<Row> {
         None => notice!("source {}", status.source),
     }
     print_notes(status);
-    let of_groups = status
-        .groups_problem
-        .iter()
-        .filter(|_| status.groups_problem != status.problem);
-    let problems = status.problem.iter().chain(of_groups);
-    let problems = problems.map(|it| {
+
+    // Show the groups' problem only if it differs from the link's problem.
+    let mut problems = Vec::from_iter(&status.problem);
+    if status.groups_problem != status.problem {
+        problems.extend(&status.groups_problem);
+    }
+    let problems = problems.into_iter().map(|problem| {
         vec![
             Value::Null,
             json!("failing"),
             Value::Null,
             Value::Null,
             Value::Null,
-            json!(it),
+            json!(problem),
         ]
     });
-    let topics = status.topics.iter().map(|it| {
+
+    let topics = status.topics.iter().map(|topic| {
         vec![
-            json!(it.topic),
-            json!(it.state),
-            json!(it.partitions.len()),
-            // The source may have grown since its last response.
+            json!(topic.topic),
+            json!(topic.state),
+            json!(topic.partitions.len()),
+            // With a problem, a lag of 0 is unknown, because the source may have grown since its
+            // last response.
             json!(
-                it.lag_records()
-                    .filter(|lag| *lag > 0 || it.problem.is_none())
+                topic
+                    .lag_records()
+                    .filter(|lag| *lag > 0 || topic.problem.is_none())
             ),
-            json!(it.lag_ms()),
-            json!(it.problem.as_ref().or(it.note.as_ref())),
+            json!(topic.lag_ms()),
+            json!(topic.problem.as_ref().or(topic.note.as_ref())),
         ]
     });
     problems.chain(topics).collect()
@@ -262,7 +275,7 @@ fn print_topic_warnings(topics: &[TopicStatus]) {
     }
 }
 
-/// Prints what a command has promoted, given the status of its topics from before.
+/// Prints what a command has promoted, given the status of its topics before the promotion.
 fn report_promotion(before: &[TopicStatus], is_dry_run: bool) {
     let earlier = names_in(before, &[TopicState::Promoted]).len();
     if earlier > 0 {
@@ -291,6 +304,7 @@ fn unfreeze(link: &mut Link<'_>, execute: Execute) -> anyhow::Result<bool> {
         notice!("link {} has no frozen topics", link.name);
         return Ok(false);
     }
+
     let count = counted(frozen.len(), "topic");
     notice!(
         "warning: if the destination has promoted its copies of {count}, both clusters will accept writes; \
@@ -305,6 +319,7 @@ fn unfreeze(link: &mut Link<'_>, execute: Execute) -> anyhow::Result<bool> {
 }
 
 fn delete(link: &mut Link<'_>, execute: Execute) -> anyhow::Result<bool> {
+    // Validate the deletion first, so that a dry run reports what would prevent it.
     link.delete(true)?;
     if !execute.is_confirmed() {
         return Ok(false);

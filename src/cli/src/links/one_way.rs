@@ -1,4 +1,8 @@
-//! The switchover from a source that cannot be made read-only. Its end offsets are checked before and after instead.
+//! The switchover from a source that cannot be made read-only.
+//!
+//! The user must have stopped the source's producers. [`switch`] checks that by comparing the
+//! source's end offsets before the mirrors catch up, after they have caught up, and after the
+//! promotion.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +21,8 @@ use super::report_promotion;
 /// The offset of each partition, by topic.
 type Ends = BTreeMap<String, Vec<i64>>;
 
-/// Promotes `topics` and returns their new status. Fails if the source has records that they lack.
+/// Promotes `topics` and returns their new status. Fails if the source has records that the
+/// promoted topics lack.
 pub(super) fn switch(
     link: &mut Link<'_>,
     source: &mut BlockingClient,
@@ -29,10 +34,14 @@ pub(super) fn switch(
     if !mirrors.is_empty() {
         catch_up(link, source, &mirrors, quiet, timeout).context("nothing was promoted")?;
     }
-    let names: Vec<_> = topics.iter().map(|it| it.topic.clone()).collect();
-    // The source stays writable, so its later offsets may have other records.
+
+    let names: Vec<_> = topics.iter().map(|topic| topic.topic.clone()).collect();
+    // Promote as in a failover. The source stays writable, so its later offsets may hold other
+    // records than this cluster's.
     let promoted = link.promote(LinkAction::Failover, &names)?;
     report_promotion(topics, false);
+
+    // Check that the source accepted nothing while the mirrors were being promoted.
     let ends = end_offsets(source, &names, OffsetQuery::HighWatermark)
         .context("cannot check the source for late writes: repeat the command")?;
     for topic in &promoted {
@@ -40,7 +49,7 @@ pub(super) fn switch(
             topic
                 .handovers
                 .iter()
-                .map(|it| &it.offset)
+                .map(|handover| &handover.offset)
                 .eq(&ends[&topic.topic]),
             "the source's {} has changed since mirroring ended: stop its producers, and see `tailwater links verify {}` for the records that are missing here",
             topic.topic,
@@ -53,6 +62,8 @@ pub(super) fn switch(
     Ok(promoted)
 }
 
+/// Checks that the source is idle for `quiet`, and waits until the mirrors have all its records and
+/// group offsets.
 fn catch_up(
     link: &mut Link<'_>,
     source: &mut BlockingClient,
@@ -64,12 +75,13 @@ fn catch_up(
     notice!("checking that the source receives no writes for {quiet:?}");
     sleep(quiet);
     check_idle(source, mirrors, &ends)?;
+
     let deadline = Instant::now() + timeout;
-    let caught_up = link.wait_for_topics("catching up", mirrors, FOLLOWING, deadline, |it| {
-        require_ends(it, &ends[&it.topic])
+    let caught_up = link.wait_for_topics("catching up", mirrors, FOLLOWING, deadline, |mirror| {
+        require_ends(mirror, &ends[&mirror.topic])
     });
     let synced = caught_up.and_then(|_| link.sync(deadline));
-    // A write also explains a timeout.
+    // Report a write to the source first, because a write also explains a timeout.
     check_idle(source, mirrors, &ends).and(synced)
 }
 
@@ -77,10 +89,10 @@ fn catch_up(
 fn check_idle(source: &mut BlockingClient, topics: &[String], ends: &Ends) -> anyhow::Result<()> {
     let stable = end_offsets(source, topics, OffsetQuery::Latest)?;
     let current = end_offsets(source, topics, OffsetQuery::HighWatermark)?;
-    if let Some(name) = topics.iter().find(|it| current[*it] != ends[*it]) {
+    if let Some(name) = topics.iter().find(|name| current[*name] != ends[*name]) {
         bail!("{name} is still receiving writes on the source: stop its producers");
     }
-    if let Some(name) = topics.iter().find(|it| stable[*it] != ends[*it]) {
+    if let Some(name) = topics.iter().find(|name| stable[*name] != ends[*name]) {
         bail!(
             "{name} has an open transaction on the source: see `tailwater transactions list` there"
         );
@@ -88,6 +100,7 @@ fn check_idle(source: &mut BlockingClient, topics: &[String], ends: &Ends) -> an
     Ok(())
 }
 
+/// Returns the offset at `query` of every partition of the source's `topics`.
 fn end_offsets(
     source: &mut BlockingClient,
     topics: &[String],
@@ -95,6 +108,7 @@ fn end_offsets(
 ) -> anyhow::Result<Ends> {
     let names: Vec<_> = topics.iter().map(String::as_str).collect();
     let cluster = block_on(source.describe(Some(&names)))?;
+
     let mut requested = Vec::new();
     let mut ends = Ends::new();
     for name in names {
@@ -107,10 +121,11 @@ fn end_offsets(
             topic
                 .partitions
                 .iter()
-                .map(|it| (Arc::clone(&topic.name), it.index, query)),
+                .map(|partition| (Arc::clone(&topic.name), partition.index, query)),
         );
         ends.insert(name.to_owned(), Vec::new());
     }
+
     for ((topic, index, _), offset) in requested.iter().zip(block_on(source.offsets(&requested))?) {
         let offset = offset
             .with_context(|| format!("the source reports no end offset of {topic}-{index}"))?;

@@ -1,5 +1,8 @@
 //! The switchover between two Tailwater clusters, after which the source mirrors the destination.
 //!
+//! [`Reversal::run`] derives the next step from a topic's state on both sides. A *frozen* topic is
+//! a source topic that has been made read-only.
+//!
 //! | Source | Destination | Next step |
 //! |---|---|---|
 //! | writable | following | Create the reverse link, catch up, and freeze the source |
@@ -7,12 +10,17 @@
 //! | frozen | promoting or promoted | Reverse |
 //! | following | promoted | None |
 //!
-//! At most one side is writable in each row. Concurrent commands are ordered by the topics' revisions:
+//! At most one side is writable in each row. A switchover and a cancellation may run concurrently,
+//! and the topics' revisions order them.
 //!
-//! - A switchover reads the mirror's revision, raises the source's by freezing it, and promotes if the first is unchanged.
-//! - A cancellation reads the source's revision, raises the mirror's by fencing it, and unfreezes if the first is unchanged.
+//! A switchover reads the mirror's revision and then freezes the source, which raises the source's
+//! revision. It promotes the mirror only if the mirror's revision is unchanged.
 //!
-//! So a cancellation that undoes a freeze has fenced the switchover that relies on it.
+//! A cancellation reads the source's revision and then fences the mirror, which raises the mirror's
+//! revision. It unfreezes the source only if the source's revision is unchanged.
+//!
+//! So a cancellation that undoes a freeze has always fenced the switchover that relies on that
+//! freeze.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -24,7 +32,7 @@ use tailwater_metadata::link::{LinkAction, LinkConfig, PromotedTopic, TopicState
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::{counted, notice};
 
-use super::link::{FOLLOWING, Link, names_in, require_ends};
+use super::link::{Attempt, FOLLOWING, Link, names_in, require_ends};
 use super::report_promotion;
 use crate::NoResponse;
 
@@ -88,11 +96,17 @@ impl<'a> Reversal<'a> {
         let cluster = block_on(self.destination.client.describe(Some(&[])))?;
         let cluster_id = cluster.id.clone().context("the cluster has no ID")?;
         self.check_not_diverged(topics)?;
+
+        // Freeze the source, copy its last records, and promote. Topics that an interrupted command
+        // has already promoted skip this step.
         let mirrors = names_in(topics, &[TopicState::Following]);
         if !mirrors.is_empty() {
             self.prepare(&cluster, &mirrors).context(NOT_PROMOTED)?;
             self.drain(&mirrors)
                 .map_err(|error| self.roll_back(&mirrors, error))?;
+
+            // Promote only if no cancellation has fenced the mirrors. After a timeout the promotion
+            // may have taken effect, so the source must stay frozen in that case.
             let expected = topics.iter().map(TopicStatus::precondition).collect();
             match self.destination.perform(&LinkAction::PromoteIf(expected)) {
                 Err(error) if !error.is::<NoResponse>() => {
@@ -101,13 +115,16 @@ impl<'a> Reversal<'a> {
                 result => result.context(INCOMPLETE)?,
             }
         }
-        let names: Vec<_> = topics.iter().map(|it| it.topic.clone()).collect();
+
+        let names: Vec<_> = topics.iter().map(|topic| topic.topic.clone()).collect();
         let promoted = self
             .destination
             .wait_until_promoted(&names)
             .context(INCOMPLETE)?;
         report_promotion(topics, false);
         notice!("restart the applications with this cluster's address");
+
+        // Turn the source's frozen topics into mirrors of the promoted topics.
         let topics = promoted.iter().map(promoted_topic).collect();
         self.source
             .perform(&LinkAction::Reverse { cluster_id, topics })
@@ -119,7 +136,7 @@ impl<'a> Reversal<'a> {
         Ok(promoted)
     }
 
-    /// Undoes the freeze after `error`, and adds the outcome to it.
+    /// Undoes the freeze after `error`, and adds the outcome to the error.
     fn roll_back(&mut self, mirrors: &[String], error: anyhow::Error) -> anyhow::Error {
         match self.unfreeze(mirrors) {
             Ok(_) => error.context(NOT_PROMOTED),
@@ -135,9 +152,10 @@ impl<'a> Reversal<'a> {
             let status = self.source.status()?;
             let own = self.own_bootstrap(&cluster);
             let is_reverse = match status.source_cluster_id {
+                // The link has not reported a cluster ID, so compare the addresses.
                 None => own
                     .split(',')
-                    .any(|own| status.source.split(',').any(|it| it == own)),
+                    .any(|own| status.source.split(',').any(|address| address == own)),
                 id => id == cluster.id,
             };
             ensure!(
@@ -150,18 +168,21 @@ impl<'a> Reversal<'a> {
         self.unfreeze(topics)
     }
 
-    /// Makes the frozen ones of `topics` writable on the source. Returns whether there were any.
+    /// Makes the frozen topics among `topics` writable on the source. Returns whether any was
+    /// frozen.
     fn unfreeze(&mut self, topics: &[String]) -> anyhow::Result<bool> {
         if self.source.exists()? {
             self.source.wait_for_earlier_actions()?;
         }
         let mut frozen = self.source_topics()?;
-        frozen.retain(|it| it.state == TopicState::Frozen && topics.contains(&it.topic));
+        frozen.retain(|topic| topic.state == TopicState::Frozen && topics.contains(&topic.topic));
         if frozen.is_empty() {
             notice!("no topic is frozen on the source");
             return Ok(false);
         }
-        let names = frozen.iter().map(|it| it.topic.clone()).collect();
+
+        // Fence the mirrors first, so that a concurrent switchover can no longer promote them.
+        let names = frozen.iter().map(|topic| topic.topic.clone()).collect();
         self.destination.perform(&LinkAction::Fence(names))?;
         let expected = frozen.iter().map(TopicStatus::precondition).collect();
         self.source.perform(&LinkAction::UnfreezeIf(expected))?;
@@ -180,24 +201,28 @@ impl<'a> Reversal<'a> {
     /// Rejects a topic that is writable on both sides.
     fn check_not_diverged(&mut self, topics: &[TopicStatus]) -> anyhow::Result<()> {
         let mut read_only = self.source_topics()?;
-        read_only.retain(|it| it.state == TopicState::Frozen || it.state.is_mirror());
+        read_only.retain(|topic| topic.state == TopicState::Frozen || topic.state.is_mirror());
         for name in names_in(topics, &[TopicState::Promoting, TopicState::Promoted]) {
             ensure!(
-                read_only.iter().any(|it| it.topic == name),
+                read_only.iter().any(|topic| topic.topic == name),
                 "{name} is writable on both clusters, as after a failover: see `tailwater links verify`, or select the other topics with --topics"
             );
         }
         Ok(())
     }
 
-    /// Does all that is possible while the source is writable.
+    /// Does everything that is possible while the source is still writable: sets up the reverse
+    /// link, and waits until the mirrors have nearly caught up.
     fn prepare(&mut self, cluster: &Cluster, mirrors: &[String]) -> anyhow::Result<()> {
         self.destination.wait_for_earlier_actions()?;
+
         let is_new = !self.source.exists()?;
         if is_new {
             self.create_reverse_link(cluster)
                 .context("cannot create the reverse link on the source")?;
         }
+
+        // If the reverse link does not work and this command created it, delete it again.
         if let Err(error) = self.check_reverse_link(cluster, mirrors) {
             let advice = if is_new && self.source.delete(false).is_ok() {
                 "see --reverse-from and --reverse-secret"
@@ -209,31 +234,35 @@ impl<'a> Reversal<'a> {
                 self.source.name
             )));
         }
+
         self.source.wait_for_earlier_actions()?;
         let deadline = Instant::now() + self.timeout;
-        self.destination
-            .wait_for_topics("catching up", mirrors, FOLLOWING, deadline, |topic| match (
-                topic.lag_records(),
-                topic.lag_ms(),
-                &topic.problem,
-            ) {
-                (Some(..=FREEZE_LAG_MAX_OFFSETS), _, None)
-                | (_, Some(..=FREEZE_LAG_MAX_MS), None) => Ok(()),
-                (Some(lag), _, None) => Err(format!("is {} behind", counted(lag, "offset"))),
-                _ => Err("is not being copied".to_owned()),
-            })?;
+        self.destination.wait_for_topics(
+            "catching up",
+            mirrors,
+            FOLLOWING,
+            deadline,
+            require_small_lag,
+        )?;
         Ok(())
     }
 
     /// Returns the addresses at which the source reaches the destination.
     fn own_bootstrap(&self, cluster: &Cluster) -> String {
-        let advertised = Vec::from_iter(cluster.brokers.values().map(|it| it.addr.to_string()));
+        let advertised = Vec::from_iter(
+            cluster
+                .brokers
+                .values()
+                .map(|broker| broker.addr.to_string()),
+        );
         self.args
             .reverse_from
             .clone()
             .unwrap_or_else(|| advertised.join(","))
     }
 
+    /// Creates the reverse link on the source, as a copy of the link's settings that points to the
+    /// destination.
     fn create_reverse_link(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
         let bootstrap = self.own_bootstrap(cluster);
         let mut configs = self.destination.configs()?;
@@ -241,21 +270,20 @@ impl<'a> Reversal<'a> {
         configs.remove("secret");
         // The source may have no bucket.
         configs.remove("remote.storage.enable");
-        configs.extend(
-            self.args
-                .reverse_secret
-                .clone()
-                .map(|it| ("secret".to_owned(), it)),
-        );
+        if let Some(secret) = &self.args.reverse_secret {
+            configs.insert("secret".to_owned(), secret.clone());
+        }
         Ok(self.source.set(configs, false)?)
     }
 
+    /// Checks that the reverse link is running, selects the mirrors, and reaches the destination.
     fn check_reverse_link(&mut self, cluster: &Cluster, mirrors: &[String]) -> anyhow::Result<()> {
         let config = LinkConfig::parse(&self.source.configs()?)?;
         ensure!(!config.is_paused, "it is paused");
         for name in mirrors {
             ensure!(config.selects(name), "it does not select {name}");
         }
+
         self.source
             .sync(Instant::now() + self.timeout.min(CONNECT_TIMEOUT))?;
         let status = self.source.status()?;
@@ -276,16 +304,19 @@ impl<'a> Reversal<'a> {
         let deadline = Instant::now() + self.timeout;
         self.source.perform(&LinkAction::Freeze(mirrors.to_vec()))?;
         let ends = self.frozen_ends(mirrors, deadline)?;
+
         let by_topic: BTreeMap<_, _> = mirrors.iter().zip(&ends).collect();
         self.destination.wait_for_topics(
             "copying the last records",
             mirrors,
             FOLLOWING,
             deadline,
-            |it| require_ends(it, by_topic[&it.topic]),
+            |mirror| require_ends(mirror, by_topic[&mirror.topic]),
         )?;
         self.destination.sync(deadline)?;
-        // `links unfreeze` does not fence the mirrors.
+
+        // Check the source's end offsets again. `links unfreeze` does not fence the mirrors, so it may
+        // have made the source writable in the meantime.
         ensure!(
             self.frozen_ends(mirrors, deadline)? == ends,
             "the source has accepted more records"
@@ -293,6 +324,8 @@ impl<'a> Reversal<'a> {
         Ok(())
     }
 
+    /// Waits until the frozen topics' end offsets are final, and returns them by topic and
+    /// partition.
     fn frozen_ends(
         &mut self,
         topics: &[String],
@@ -312,11 +345,28 @@ impl<'a> Reversal<'a> {
     }
 }
 
+/// Checks that a mirror is close enough to its source for the source to be frozen.
+fn require_small_lag(mirror: &TopicStatus) -> Attempt<()> {
+    if mirror.problem.is_some() {
+        return Err("is not being copied".to_owned());
+    }
+
+    match (mirror.lag_records(), mirror.lag_ms()) {
+        (Some(..=FREEZE_LAG_MAX_OFFSETS), _) | (_, Some(..=FREEZE_LAG_MAX_MS)) => Ok(()),
+        (Some(lag), _) => Err(format!("is {} behind", counted(lag, "offset"))),
+        (None, _) => Err("is not being copied".to_owned()),
+    }
+}
+
 fn promoted_topic(status: &TopicStatus) -> PromotedTopic {
     PromotedTopic {
         topic: status.topic.clone(),
         topic_id: status.topic_id,
         source_topic_id: status.source_topic_id,
-        ends: status.handovers.iter().map(|it| it.offset).collect(),
+        ends: status
+            .handovers
+            .iter()
+            .map(|handover| handover.offset)
+            .collect(),
     }
 }

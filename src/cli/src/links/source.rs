@@ -82,6 +82,7 @@ pub(super) fn check_identity(
             "the link's source is cluster {expected}, but this command reached cluster {found}: set --from"
         );
     }
+
     for mirror in topics {
         let name = &*mirror.topic;
         let id = mirror.source_topic_id;
@@ -89,7 +90,7 @@ pub(super) fn check_identity(
             cluster
                 .topics
                 .get(name)
-                .is_some_and(|it| it.id == id || id.is_nil()),
+                .is_some_and(|topic| topic.id == id || id.is_nil()),
             "the source's topic {name} was deleted or recreated, or this user may not describe it: select the others with --topics"
         );
     }

@@ -1,7 +1,11 @@
-//! `links switchover`: promotes mirrors once they have all records and group offsets of their source.
+//! `links switchover`: promotes mirrors once they have all records and group offsets of their
+//! source.
 //!
-//! The command has no state of its own. It derives the next step from the topics' states on both clusters, so running
-//! it again completes one that was interrupted.
+//! If the source is a Tailwater cluster, the module `reversal` freezes it and reverses the link.
+//! Otherwise, the module `one_way` relies on the user to have stopped the source's producers.
+//!
+//! The command has no state of its own. It derives the next step from the topics' states on both
+//! clusters, so running it again completes an interrupted switchover.
 
 use std::time::{Duration, Instant};
 
@@ -24,13 +28,15 @@ use super::{LinkArgs, TopicSelection, one_way, print_notes, print_topic_warnings
 pub(crate) struct Switchover {
     #[command(flatten)]
     selection: TopicSelection,
-    /// Change nothing on the source, whose applications you have stopped. Implied if it is Apache Kafka
+    /// Do not change the source; you must have stopped its applications. This is implied if the
+    /// source is Apache Kafka
     #[arg(long, conflicts_with_all = ["cancel", "ReverseArgs"])]
     one_way: bool,
     /// Time for which the source's end offsets must not move in a one-way switchover
     #[arg(long, value_name = "TIME", default_value = "3s", value_parser = interval)]
     quiet: Duration,
-    /// Maximum time to catch up, and then to keep the source read-only. On timeout nothing is promoted
+    /// Maximum time to catch up, and also the maximum time for which the source is read-only. After
+    /// a timeout, nothing is promoted
     #[arg(long, value_name = "TIME", default_value = "90s", value_parser = interval)]
     timeout: Duration,
     /// Undo an interrupted switchover that has promoted nothing yet
@@ -62,34 +68,46 @@ impl Switchover {
     fn undo(&self, link: &mut Link<'_>) -> anyhow::Result<bool> {
         let status = link.status()?;
         let mut topics = self.selection.of(&status)?;
-        topics.retain(|it| it.state != TopicState::Rejected);
+        topics.retain(|topic| topic.state != TopicState::Rejected);
         let mut source = source::connect(&self.source.target(&status))?;
         source::check_identity(&mut source, &status, &topics)?;
-        let names: Vec<_> = topics.into_iter().map(|it| it.topic).collect();
+        let names: Vec<_> = topics.into_iter().map(|topic| topic.topic).collect();
         Reversal::new(link, &mut source, &self.reverse, self.timeout).cancel(&names)
     }
 
     fn switch(&self, link: &mut Link<'_>) -> anyhow::Result<Vec<Row>> {
         let mut status = link.status()?;
         let mut source = source::connect(&self.source.target(&status))?;
-        // The sync finds the newest topics. After a promotion, groups that have moved here could make it fail.
+
+        // Synchronize first, to find the source's newest topics. Skip that once all mirrors are promoted,
+        // because groups that have moved here could make it fail.
         if !status.paused && (status.topics.is_empty() || status.mirrors().next().is_some()) {
             link.sync(Instant::now() + self.timeout)
                 .context("nothing was promoted")?;
             status = link.status()?;
         }
+
+        // Check that every selected topic can be switched.
         print_notes(&status);
         let topics = self.selection.of(&status)?;
         topics.iter().try_for_each(check_state)?;
         print_topic_warnings(&topics);
         source::check_identity(&mut source, &status, &topics)?;
-        let reverses = !self.one_way
-            && block_on(source.links()).context("cannot tell whether the source can reverse the link; for Apache Kafka, add --one-way")?.is_some();
+
+        // Only a source that supports links can reverse the link.
+        let reverses = if self.one_way {
+            false
+        } else {
+            let links = block_on(source.links()).context("cannot tell whether the source can reverse the link; for Apache Kafka, add --one-way")?;
+            links.is_some()
+        };
         let promoted = if reverses {
             Reversal::new(link, &mut source, &self.reverse, self.timeout).run(&topics)?
         } else {
             one_way::switch(link, &mut source, &topics, self.quiet, self.timeout)?
         };
+
+        // Report what is left for the user to do.
         if let Err(error) = warn_of_consumers(&mut source, &promoted) {
             notice!("warning: cannot check for consumers on the source: {error}");
         }
@@ -100,9 +118,12 @@ impl Switchover {
                 counted(remaining.len(), "topic")
             );
         }
+
         let rows = promoted.iter().flat_map(|topic| {
             let handovers = topic.handovers.iter().enumerate();
-            handovers.map(|(index, it)| vec![json!(topic.topic), json!(index), json!(it.offset)])
+            handovers.map(|(index, handover)| {
+                vec![json!(topic.topic), json!(index), json!(handover.offset)]
+            })
         });
         Ok(rows.collect())
     }
@@ -129,16 +150,17 @@ fn check_state(topic: &TopicStatus) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Warns of each group that still has members on the source that are assigned one of `topics`.
 fn warn_of_consumers(source: &mut BlockingClient, topics: &[TopicStatus]) -> Result<(), Error> {
     for listed in block_on(source.list_groups())?
         .iter()
-        .filter(|it| it.state != "Empty")
+        .filter(|group| group.state != "Empty")
     {
         let group = block_on(source.describe_group(&listed.group))?;
-        let mut assigned = group.members.iter().flat_map(|it| &it.assigned);
-        if assigned.any(|(name, _)| topics.iter().any(|it| *it.topic == **name)) {
+        let mut assigned = group.members.iter().flat_map(|member| &member.assigned);
+        if assigned.any(|(name, _)| topics.iter().any(|topic| *topic.topic == **name)) {
             notice!(
-                "warning: group {} still has members on the source; it may consume here again what they consume from now on",
+                "warning: group {} still has members on the source; whatever they consume from now on may be consumed again on this cluster",
                 listed.group
             );
         }

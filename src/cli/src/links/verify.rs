@@ -28,7 +28,7 @@ use super::{LinkArgs, TopicSelection};
 pub(crate) struct Verify {
     #[command(flatten)]
     selection: TopicSelection,
-    /// Remove the stored warnings of the topics that are equal
+    /// Remove the stored warnings of the topics that are equal to their source
     #[arg(long)]
     clear_warnings: bool,
     #[command(flatten)]
@@ -60,8 +60,24 @@ struct Side {
     client: BlockingClient,
 }
 
-/// For each key, the offset of its last record and that record's hash, or `None` for a tombstone.
-type Keys = BTreeMap<Vec<u8>, (i64, Option<u64>)>;
+/// The last committed record of a key.
+#[derive(PartialEq, Eq)]
+struct LastRecord {
+    offset: i64,
+    /// The hash of the record, or `None` for a tombstone.
+    hash: Option<u64>,
+}
+
+/// The last committed record of each key in one partition.
+type Keys = BTreeMap<Vec<u8>, LastRecord>;
+
+/// What is compared of a batch.
+#[derive(PartialEq)]
+struct BatchSummary {
+    header: BatchHeader,
+    /// The checksum that was recomputed from the batch's bytes.
+    crc: Option<u32>,
+}
 
 impl Verify {
     pub(super) fn run(&self) -> anyhow::Result<()> {
@@ -76,7 +92,8 @@ impl Verify {
         Ok(())
     }
 
-    /// Compares the selected topics, and adds those that differ or cannot be compared to `failed`.
+    /// Compares the selected topics, and adds the topics that differ or cannot be compared to
+    /// `failed`.
     fn compare(&self, link: &mut Link<'_>, failed: &mut Vec<String>) -> anyhow::Result<Vec<Row>> {
         let status = link.status()?;
         let mut rows = Vec::new();
@@ -96,7 +113,7 @@ impl Verify {
     }
 }
 
-/// Adds a row for each partition. Fails unless all are equal.
+/// Adds a row for each partition. Fails unless all partitions are equal.
 fn compare_topic(
     topic: &TopicStatus,
     mirror_side: &mut Side,
@@ -104,12 +121,13 @@ fn compare_topic(
     rows: &mut Vec<Row>,
 ) -> anyhow::Result<()> {
     ensure!(topic.state != TopicState::Rejected, "it is not mirrored");
+
     let policy = block_on(
         mirror_side
             .client
             .topic_config_value(&topic.topic, "cleanup.policy"),
     )?;
-    let is_compacted = policy.is_some_and(|it| it.contains("compact"));
+    let is_compacted = policy.is_some_and(|policy| policy.contains("compact"));
     let at_source = block_on(source_side.client.topic(&topic.topic))?
         .partitions
         .len() as i32;
@@ -117,17 +135,23 @@ fn compare_topic(
         TopicState::Promoted => topic.handovers.len() as i32,
         _ => topic.partitions.len() as i32,
     };
-    // After a switchover that has reversed the link, the source's later records come from here.
+    // A promoted topic is disconnected unless a switchover has reversed the link. After a reversal,
+    // the source's later records are copies from this cluster, so they are not missing here.
     let is_disconnected = topic.state == TopicState::Promoted && !source_side.is_mirror()?;
+
     let progress = Progress::steps(
         "comparing",
         (f64::from(copied) * STEPS_PER_PARTITION) as u64,
     );
     let mut differing = 0;
     for index in 0..copied.min(at_source) {
+        // Compare the offsets that both sides have, up to the promotion if there was one.
         let mirror = mirror_side.offsets(index)?;
         let source = source_side.offsets(index)?;
-        let promoted_at = topic.handovers.get(index as usize).map(|it| it.offset);
+        let promoted_at = topic
+            .handovers
+            .get(index as usize)
+            .map(|handover| handover.offset);
         let mut end = promoted_at.unwrap_or(mirror.end);
         let both = mirror.start.max(source.start).min(end)..end;
         progress.set_status(&format!("{}-{index}", topic.topic));
@@ -135,17 +159,26 @@ fn compare_topic(
             let share = offset.abs_diff(both.start) as f64 / both.end.abs_diff(both.start) as f64;
             progress.set_position(((f64::from(index) + share) * STEPS_PER_PARTITION) as u64);
         };
+
+        // Compare the batches. Compaction rewrites batches, so a compacted topic gets a second
+        // chance by key.
         let (equal, mut difference) =
             compare_batches(mirror_side, source_side, index, both.clone(), on_offset)?;
         let by_key = difference.is_some() && is_compacted && end <= source.end;
         if by_key {
             (end, difference) = compare_keys(mirror_side, source_side, index, both.clone())?;
         }
+
+        // An active mirror must not start after its source, or end before the source starts.
         if promoted_at.is_none() && (mirror.start > source.start || mirror.end < source.start) {
             difference = Some(source.start.min(mirror.start));
         }
+
         let is_incomplete = is_disconnected && source.end > both.end;
-        differing += usize::from(difference.is_some() || is_incomplete);
+        if difference.is_some() || is_incomplete {
+            differing += 1;
+        }
+
         let outcome = match difference {
             Some(offset) => format!("differs at offset {offset}"),
             None if is_incomplete => format!("lacks the source's offsets from {}", both.end),
@@ -162,6 +195,7 @@ fn compare_topic(
             json!(outcome),
         ]);
     }
+
     ensure!(
         copied == at_source,
         "the source has {}, but the mirror has {copied}",
@@ -175,8 +209,8 @@ fn compare_topic(
     Ok(())
 }
 
-/// Returns the number of leading batches that are equal, and the offset of the first that differs. Calls
-/// `on_offset` before each batch.
+/// Returns the number of leading batches that are equal, and the offset of the first batch that
+/// differs. Calls `on_offset` before each batch.
 fn compare_batches(
     mirror_side: &mut Side,
     source_side: &mut Side,
@@ -195,8 +229,11 @@ fn compare_batches(
         if source_data.is_empty() {
             source_data = source_side.batches(index, left.start)?;
         }
+
         match (mirror_data.pop_front(), source_data.pop_front()) {
-            (Some(copied), Some(other)) if copied == other => left.start = copied.0.next_offset(),
+            (Some(copied), Some(other)) if copied == other => {
+                left.start = copied.header.next_offset()
+            }
             _ => return Ok((equal, Some(left.start))),
         }
         equal += 1;
@@ -215,29 +252,34 @@ fn compare_keys(
     let (mirror_data, mirror_end) = mirror_side.keys(index, both.start)?;
     let (source_data, source_end) = source_side.keys(index, both.start)?;
     let end = both.end.min(mirror_end).min(source_end);
+
     let differs_at = |key: &Vec<u8>| {
-        let lasts = [mirror_data.get(key), source_data.get(key)];
-        // Skip a key whose last record is beyond the compared range: that record may have superseded the one that was
-        // copied.
-        let is_newer = lasts.iter().flatten().any(|(offset, _)| *offset >= end);
-        let [copied, other] = lasts.map(|last| last.filter(|(_, hash)| hash.is_some()));
-        copied
-            .or(other)
-            .filter(|_| !is_newer && copied != other)
-            .map(|(offset, _)| *offset)
+        let in_mirror = mirror_data.get(key);
+        let in_source = source_data.get(key);
+
+        // Skip a key whose last record is beyond the compared range, because that record may have
+        // superseded the record that was copied.
+        let is_newer = |last: &LastRecord| last.offset >= end;
+        if in_mirror.is_some_and(is_newer) || in_source.is_some_and(is_newer) {
+            return None;
+        }
+
+        // A tombstone equals an absent key, because one side may already have removed the tombstone.
+        let in_mirror = in_mirror.filter(|last| last.hash.is_some());
+        let in_source = in_source.filter(|last| last.hash.is_some());
+        if in_mirror == in_source {
+            return None;
+        }
+        in_mirror.or(in_source).map(|last| last.offset)
     };
-    // Detect a transaction that has ended in the source cluster but is still open in the mirror, although both
-    // have the same records.
-    let hangs = (mirror_end < source_end && source_end <= both.end).then_some(mirror_end);
-    Ok((
-        end,
-        mirror_data
-            .keys()
-            .chain(source_data.keys())
-            .filter_map(differs_at)
-            .chain(hangs)
-            .min(),
-    ))
+
+    // Detect a transaction that has ended in the source cluster but is still open in the mirror,
+    // although both have the same records.
+    let hangs_at = (mirror_end < source_end && source_end <= both.end).then_some(mirror_end);
+
+    let keys = mirror_data.keys().chain(source_data.keys());
+    let first_difference = keys.filter_map(differs_at).chain(hangs_at).min();
+    Ok((end, first_difference))
 }
 
 impl Side {
@@ -256,7 +298,7 @@ impl Side {
 
     fn is_mirror(&mut self) -> anyhow::Result<bool> {
         let configs = block_on(self.client.configs(&self.topic))?;
-        Ok(configs.iter().any(|it| it.name == SOURCE_CONFIG))
+        Ok(configs.iter().any(|config| config.name == SOURCE_CONFIG))
     }
 
     fn offsets(&mut self, index: i32) -> anyhow::Result<Range<i64>> {
@@ -270,17 +312,16 @@ impl Side {
     }
 
     /// Fetches batch headers starting at `offset`, each with its recomputed checksum.
-    fn batches(
-        &mut self,
-        index: i32,
-        offset: i64,
-    ) -> anyhow::Result<VecDeque<(BatchHeader, Option<u32>)>> {
+    fn batches(&mut self, index: i32, offset: i64) -> anyhow::Result<VecDeque<BatchSummary>> {
         let bytes = block_on(self.client.batches(&self.topic, index, offset))?;
         let found = batches(&bytes)
             .flatten()
             .filter(|batch| batch.header.next_offset() > offset);
         Ok(found
-            .map(|batch| (batch.header, computed_crc(&bytes[batch.range])))
+            .map(|batch| BatchSummary {
+                header: batch.header,
+                crc: computed_crc(&bytes[batch.range]),
+            })
             .collect())
     }
 
@@ -296,28 +337,32 @@ impl Side {
             index,
             OffsetQuery::Latest,
         )]))?[0];
+
         consumer.assign(&self.topic, index, from);
         let mut keys = Keys::new();
         while consumer.positions().values().any(|at| *at < end) {
             for fetched in block_on(consumer.poll(Duration::from_millis(500)))? {
-                keys.extend(fetched.records.iter().filter_map(|record| {
-                    Some((
-                        record.key.as_ref()?.to_vec(),
-                        (record.offset, hash_of(record)),
-                    ))
-                }));
+                for record in &fetched.records {
+                    if let Some(key) = &record.key {
+                        let last = LastRecord {
+                            offset: record.offset,
+                            hash: hash_of(record),
+                        };
+                        keys.insert(key.to_vec(), last);
+                    }
+                }
             }
         }
         Ok((keys, end))
     }
 }
 
+/// Hashes a record's timestamp, value and headers. Returns `None` for a tombstone.
 fn hash_of(record: &Record) -> Option<u64> {
     let mut hasher = DefaultHasher::new();
     (record.timestamp, record.value.as_ref()?).hash(&mut hasher);
-    record
-        .headers
-        .iter()
-        .for_each(|header| (&header.key, &header.value).hash(&mut hasher));
+    for header in &record.headers {
+        (&header.key, &header.value).hash(&mut hasher);
+    }
     Some(hasher.finish())
 }

@@ -1,4 +1,7 @@
 //! Record sources for `produce`.
+//!
+//! [`Input::next`] returns one record at a time. [`Lines`] does its own buffering instead of using
+//! a `BufReader`, so that [`Input::may_block`] can tell whether a whole line is available.
 
 use std::fs::File;
 use std::io::{IsTerminal, Read};
@@ -20,6 +23,13 @@ use tailwater_analytics_api::ValueTemplate;
 
 /// Maximum line length: above the largest record that fits a broker's default `socket.request.max.bytes`.
 const LINE_BYTES_MAX: usize = 128 << 20;
+
+/// A record to send.
+pub(super) struct InputRecord {
+    /// The partition, if the input specifies one.
+    pub(super) partition: Option<i32>,
+    pub(super) record: Record,
+}
 
 /// A source of records.
 pub(super) enum Input {
@@ -68,30 +78,32 @@ impl Input {
         }
     }
 
-    /// Returns the next record and its partition, if the input specifies one.
-    pub(super) fn next(
-        &mut self,
-        common: &Record,
-    ) -> anyhow::Result<Option<(Option<i32>, Record)>> {
-        let with = |value| Record {
-            value,
-            timestamp: now_ms(),
-            ..common.clone()
+    /// Returns the next record. `common` supplies the default key and headers.
+    pub(super) fn next(&mut self, common: &Record) -> anyhow::Result<Option<InputRecord>> {
+        let with = |value| InputRecord {
+            partition: None,
+            record: Record {
+                value,
+                timestamp: now_ms(),
+                ..common.clone()
+            },
         };
+
         match self {
             Input::Same { left: 0, .. } | Input::ValueTemplate { left: 0, .. } => Ok(None),
             Input::Same { value, left } => {
                 *left -= 1;
-                Ok(Some((None, with(value.clone()))))
+                Ok(Some(with(value.clone())))
             }
             Input::ValueTemplate {
                 template,
                 made,
                 left,
             } => {
+                let value = template.render(*made);
                 *made += 1;
                 *left -= 1;
-                Ok(Some((None, with(Some(template.render(*made - 1).into())))))
+                Ok(Some(with(Some(value.into()))))
             }
             Input::Lines(lines) => lines.next(common),
         }
@@ -110,8 +122,9 @@ impl<T: Read + AsFd> Source for T {}
 /// Records read from a stream, one per line.
 pub(super) struct Lines {
     from: Box<dyn Source>,
-    of: InputFormat,
+    input_format: InputFormat,
     format: Option<LineFormat>,
+    /// The number of lines that `--count` still allows.
     left: u64,
     /// The size of the input, if it is a regular file that will be read to its end.
     size_bytes: Option<u64>,
@@ -129,7 +142,7 @@ pub(super) struct Lines {
 impl Lines {
     pub(super) fn open(
         file: Option<&Path>,
-        of: InputFormat,
+        input_format: InputFormat,
         format: Option<LineFormat>,
         count: Option<u64>,
     ) -> anyhow::Result<Self> {
@@ -142,7 +155,7 @@ impl Lines {
             from,
             size_bytes: (metadata.is_file() && count.is_none()).then_some(metadata.len()),
             consumed_bytes: 0,
-            of,
+            input_format,
             format,
             left: count.unwrap_or(u64::MAX),
             number: 0,
@@ -156,6 +169,7 @@ impl Lines {
     /// Returns whether reading the rest of the next line would block.
     fn may_block(&mut self) -> anyhow::Result<bool> {
         while !self.at_eof && self.end().is_none() {
+            // Poll with a zero timeout, and read whatever is ready.
             let mut fds = [PollFd::from_borrowed_fd(self.from.as_fd(), PollFlags::IN)];
             let now = rustix::event::Timespec {
                 tv_sec: 0,
@@ -173,20 +187,26 @@ impl Lines {
     fn end(&mut self) -> Option<usize> {
         let from = self.seen.max(self.at);
         let unseen = self.buffer.get(from..).unwrap_or_default();
-        let found = unseen.iter().position(|byte| *byte == b'\n');
-        self.seen = found.map_or(self.buffer.len(), |found| from + found);
-        found.map(|found| from + found)
+        let newline = unseen
+            .iter()
+            .position(|byte| *byte == b'\n')
+            .map(|index| from + index);
+        self.seen = newline.unwrap_or(self.buffer.len());
+        newline
     }
 
+    /// Discards the consumed bytes, and appends the result of one read to the buffer.
     fn read(&mut self) -> anyhow::Result<()> {
         const STEP_BYTES: usize = 256 << 10;
+
         self.buffer.drain(..self.at);
-        self.seen = self.seen - self.at;
+        self.seen -= self.at;
         self.at = 0;
         if self.buffer.len() > LINE_BYTES_MAX {
             let number = self.number + 1;
             anyhow::bail!("line {number} exceeds the limit of {LINE_BYTES_MAX} bytes");
         }
+
         let buffered = self.buffer.len();
         self.buffer.resize(buffered + STEP_BYTES, 0);
         let read = self.from.read(&mut self.buffer[buffered..]);
@@ -196,6 +216,8 @@ impl Lines {
         Ok(())
     }
 
+    /// Returns the next line without its newline. The last line of the input need not end with a
+    /// newline.
     fn line(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         let end = loop {
             match self.end() {
@@ -207,6 +229,7 @@ impl Lines {
         if self.at_eof && self.at == self.buffer.len() {
             return Ok(None);
         }
+
         let line = self.buffer[self.at..end].to_vec();
         self.at = (end + 1).min(self.buffer.len());
         self.seen = self.at;
@@ -215,7 +238,7 @@ impl Lines {
         Ok(Some(line))
     }
 
-    fn next(&mut self, common: &Record) -> anyhow::Result<Option<(Option<i32>, Record)>> {
+    fn next(&mut self, common: &Record) -> anyhow::Result<Option<InputRecord>> {
         if self.left == 0 {
             return Ok(None);
         }
@@ -224,17 +247,19 @@ impl Lines {
         };
         self.left -= 1;
         let number = self.number;
-        if self.of == InputFormat::Jsonl {
+
+        if self.input_format == InputFormat::Jsonl {
             let line = String::from_utf8(line).with_context(|| format!("line {number}"))?;
             let (partition, mut record) =
                 json::to_record(&line).with_context(|| format!("line {number}"))?;
             record.key = record.key.or_else(|| common.key.clone());
             record.headers.extend(common.headers.iter().cloned());
-            return Ok(Some((partition, record)));
+            return Ok(Some(InputRecord { partition, record }));
         }
+
         let (key, value) = match &self.format {
             None => (None, Bytes::from(line)),
-            Some(format) => format.of(&line).with_context(|| {
+            Some(format) => format.split(&line).with_context(|| {
                 format!("line {number} does not match the -f format or key.separator")
             })?,
         };
@@ -244,13 +269,18 @@ impl Lines {
             timestamp: now_ms(),
             ..common.clone()
         };
-        Ok(Some((None, record)))
+        Ok(Some(InputRecord {
+            partition: None,
+            record,
+        }))
     }
 }
 
 /// A parsed `-f` format: an optional prefix, optionally `%k` and a separator, then `%v`.
 pub(super) struct LineFormat {
+    /// The literal text at the start of each line.
     before: Vec<u8>,
+    /// The separator between key and value, or `None` if lines have no key.
     between: Option<Vec<u8>>,
 }
 
@@ -278,6 +308,8 @@ impl LineFormat {
                 "invalid format `{text}`: expected `%v`, or `%k` and `%v` with a separator, such as `%k %v`"
             ))
         };
+
+        // The format must end with the value. Split what precedes the value at the key.
         let value = text.strip_suffix("%v").or_else(|| text.strip_suffix("%s"));
         let value = value.ok_or_else(invalid)?;
         let (before, between) = match value.split_once("%k") {
@@ -295,11 +327,13 @@ impl LineFormat {
         }
     }
 
-    fn of(&self, line: &[u8]) -> Option<(Option<Bytes>, Bytes)> {
+    /// Splits a line into its key and value. Returns `None` if the line does not match the format.
+    fn split(&self, line: &[u8]) -> Option<(Option<Bytes>, Bytes)> {
         let rest = line.strip_prefix(self.before.as_slice())?;
         let Some(between) = &self.between else {
             return Some((None, Bytes::copy_from_slice(rest)));
         };
+
         let at = rest
             .windows(between.len())
             .position(|window| window == between)?;
@@ -322,7 +356,7 @@ mod tests {
             |arguments: [&str; 2]| LineFormat::from_properties(&arguments.map(String::from));
         let format = parse(["parse.key=true", "key.separator=%"]).unwrap();
         let expected = (Some(Bytes::from("a")), Bytes::from("b%c"));
-        assert_eq!(format.unwrap().of(b"a%b%c"), Some(expected));
+        assert_eq!(format.unwrap().split(b"a%b%c"), Some(expected));
         assert!(matches!(
             parse(["parse.key=false", "key.separator=:"]),
             Ok(None)
@@ -333,7 +367,7 @@ mod tests {
     #[test]
     fn format_splits_lines_into_key_and_value() {
         let of = |format: &str, line: &str| {
-            let (key, value) = LineFormat::parse(format).unwrap().of(line.as_bytes())?;
+            let (key, value) = LineFormat::parse(format).unwrap().split(line.as_bytes())?;
             let text = |bytes: Bytes| String::from_utf8(bytes.to_vec()).unwrap();
             Some((key.map(text), text(value)))
         };

@@ -1,4 +1,8 @@
 //! `produce`: sends a single value, lines of text, JSON records or generated values.
+//!
+//! [`Produce::run`] takes records from an [`Input`] and passes them to a batching producer. It
+//! flushes the producer whenever it is about to wait, for the rate limit or for more input, so that
+//! a record that is typed by hand is delivered at once.
 
 mod input;
 
@@ -19,15 +23,16 @@ use super::completions;
 use super::latency::print_waterfall;
 use super::nodes::{NodeArgs, Nodes};
 use super::output::Output;
-use super::registry::EncodeArgs;
+use super::registry::{EncodeArgs, RecordEncoder};
 use crate::unoptimized;
-use input::{Input, LineFormat, Lines};
+use input::{Input, InputRecord, LineFormat, Lines};
 
 use tailwater_analytics_api::ValueTemplate;
 
 /// The broker records the stage times of every request whose client ID has this prefix.
 const EXPLAINED_CLIENT: &str = "tailwater-explain";
 
+/// How long `--explain` waits for the broker to record the stage times of the request.
 const EXPLAINED_WITHIN: Duration = Duration::from_secs(1);
 
 const COLUMNS: [Column; 4] = [
@@ -155,6 +160,7 @@ impl Produce {
                 self.compression
             ))
         })?;
+
         let acks = match self.acks.as_str() {
             "all" | "-1" => Acks::All,
             "1" => Acks::Leader,
@@ -165,6 +171,7 @@ impl Produce {
                 );
             }
         };
+
         Ok(ProducerConfig {
             acks,
             compression: Compression::of(codec),
@@ -192,42 +199,47 @@ impl Produce {
         })
     }
 
+    /// Returns the source of records that the arguments select.
     fn input(&self) -> anyhow::Result<Input> {
         let once = |value| Input::Same {
             value,
             left: self.count.unwrap_or(1),
         };
-        let value = self.value.as_ref().or(self.flag_value.as_ref());
-        Ok(match (&self.template, value, self.null) {
-            (_, _, true) => once(None),
-            (_, Some(value), _) => once(Some(Bytes::from(value.clone()))),
-            (Some(template), ..) => Input::ValueTemplate {
+
+        if self.null {
+            return Ok(once(None));
+        }
+        if let Some(value) = self.value.as_ref().or(self.flag_value.as_ref()) {
+            return Ok(once(Some(Bytes::from(value.clone()))));
+        }
+        if let Some(template) = &self.template {
+            return Ok(Input::ValueTemplate {
                 template: ValueTemplate::parse(template).map_err(Usage)?,
                 made: 0,
                 left: self.count.unwrap_or(1),
-            },
-            // Other tools call the format of the input `--format`.
-            _ if self.input.is_none()
-                && self.line_format.is_none()
-                && self.property.is_empty()
-                && self.prints_summary() =>
-            {
-                let text = "--format applies to the output: say what the lines are, with --input text or --input jsonl";
-                return Err(Usage(text.to_owned()).into());
-            }
-            _ => {
-                let format = match &self.line_format {
-                    Some(text) => Some(LineFormat::parse(text)?),
-                    None => LineFormat::from_properties(&self.property)?,
-                };
-                Input::Lines(Lines::open(
-                    self.file.as_deref(),
-                    self.input.unwrap_or(InputFormat::Text),
-                    format,
-                    self.count,
-                )?)
-            }
-        })
+            });
+        }
+
+        // The input consists of lines. Other tools use `--format` for the format of the input, so reject
+        // that flag unless the input format is given too.
+        let has_input_format =
+            self.input.is_some() || self.line_format.is_some() || !self.property.is_empty();
+        if !has_input_format && self.prints_summary() {
+            let text = "--format applies to the output: name the format of the input too, with --input text or --input jsonl";
+            return Err(Usage(text.to_owned()).into());
+        }
+
+        let format = match &self.line_format {
+            Some(text) => Some(LineFormat::parse(text)?),
+            None => LineFormat::from_properties(&self.property)?,
+        };
+        let lines = Lines::open(
+            self.file.as_deref(),
+            self.input.unwrap_or(InputFormat::Text),
+            format,
+            self.count,
+        )?;
+        Ok(Input::Lines(lines))
     }
 
     /// Returns whether the output is a row of [`COLUMNS`].
@@ -242,20 +254,42 @@ impl Produce {
         if self.rate.is_some_and(|rate| rate.is_nan() || rate <= 0.0) {
             return Err(Usage("--rate must be greater than 0".to_owned()).into());
         }
+
         let config = self.config()?;
         let common = self.common()?;
-        let mut input = self.input()?;
+        let input = self.input()?;
         let encoder = self.encoding.encoder(&self.topic, &self.target)?;
-        let mut client = self.target.config()?;
+
+        // With `--explain`, a unique client ID lets this command find its request on the broker.
+        let mut client_config = self.target.config()?;
         if self.explain {
-            client.client_id = format!(
-                "{EXPLAINED_CLIENT}-{}",
-                uuid::Builder::from_random_bytes(tailwater_security::random_bytes()).into_uuid()
-            );
+            let id =
+                uuid::Builder::from_random_bytes(tailwater_security::random_bytes()).into_uuid();
+            client_config.client_id = format!("{EXPLAINED_CLIENT}-{id}");
         }
-        let name = client.client_id.clone();
-        let client = block_on(Client::connect(Thread::default(), client))?;
+        let client_id = client_config.client_id.clone();
+        let client = block_on(Client::connect(Thread::default(), client_config))?;
         let mut producer = Producer::new(client, config);
+
+        let summary = self.send_all(&mut producer, input, &common, &encoder)?;
+        summary.print(&self.topic);
+        if self.explain {
+            self.explained(&client_id, summary.last.as_ref())
+        } else if self.prints_summary() {
+            self.output.print(&COLUMNS, vec![summary.row(&self.topic)])
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Sends every record of `input`, and waits until all are delivered.
+    fn send_all(
+        &self,
+        producer: &mut Producer<Thread>,
+        mut input: Input,
+        common: &Record,
+        encoder: &RecordEncoder,
+    ) -> anyhow::Result<DeliverySummary> {
         let topic: Arc<str> = Arc::from(self.topic.as_str());
         let mut summary = DeliverySummary::default();
         let mut limiter = RateLimiter {
@@ -264,27 +298,27 @@ impl Produce {
             rate: self.rate,
         };
         let progress = input.progress();
+
         loop {
-            let wait = limiter.left();
             // Flush before waiting, so that earlier records are not held back.
+            let wait = limiter.left();
             if !wait.is_zero() || input.may_block()? {
                 summary.add(block_on(producer.flush())?);
                 std::thread::sleep(wait);
             }
-            let next = input.next(&common).and_then(|next| {
-                next.map(|(partition, record)| anyhow::Ok((partition, encoder.encode(record)?)))
-                    .transpose()
-            });
-            let next = match next {
-                Ok(next) => next,
+
+            // After invalid input, deliver the earlier records, so that the reported count is exact.
+            let InputRecord { partition, record } = match next_encoded(&mut input, common, encoder)
+            {
+                Ok(Some(next)) => next,
+                Ok(None) => break,
                 Err(error) => {
                     summary.add(block_on(producer.flush())?);
                     return Err(error.context(summary.error_context()));
                 }
             };
-            let Some((partition, record)) = next else {
-                break;
-            };
+
+            // Looking the topic up may create it, so wait until there is a record to send.
             if limiter.sent == 0 {
                 look_up_topic(producer.client(), &topic)?;
             }
@@ -293,20 +327,14 @@ impl Produce {
             limiter.sent += 1;
             progress.set_position(input.position(limiter.sent));
         }
+
         summary.add(block_on(producer.flush())?);
-        drop(progress);
-        summary.print(&topic);
-        match self.explain {
-            true => self.explained(&name, summary.last.as_ref()),
-            false if self.prints_summary() => {
-                self.output.print(&COLUMNS, vec![summary.row(&topic)])
-            }
-            false => Ok(()),
-        }
+        Ok(summary)
     }
 
     /// Prints the stage times of the last produce request from `client`, which delivered `last`.
     fn explained(&self, client: &str, last: Option<&Delivered>) -> anyhow::Result<()> {
+        // Ask the leader of the last record's partition, or else the first node.
         let leader = last.and_then(|last| self.leader(last.partition));
         let nodes = match self.node_args.named(&self.target) {
             Some(addresses) => Nodes::at(&addresses, &self.target)?.found,
@@ -314,11 +342,13 @@ impl Produce {
         };
         let node = nodes.iter().find(|node| node.id() == leader.map(i64::from));
         let node = node.unwrap_or(&nodes[0]);
+
         let began = Instant::now();
         loop {
             let response = node.api.json("/v1/slow")?;
             let explained = response["explained"].as_array().into_iter().flatten();
-            let mut own = explained.filter(|of| of["client"] == client && of["api"] == "Produce");
+            let mut own = explained
+                .filter(|request| request["client"] == client && request["api"] == "Produce");
             if let Some(own) = own.next() {
                 unoptimized::warn_if_reported(&response);
                 if let Some(follower) = own["slowest_follower"].as_i64() {
@@ -326,6 +356,7 @@ impl Produce {
                 }
                 return print_waterfall(&self.output, &own["stages"]);
             }
+
             // The broker records the times just after sending the response, so retry briefly.
             anyhow::ensure!(
                 began.elapsed() < EXPLAINED_WITHIN,
@@ -340,11 +371,27 @@ impl Produce {
     fn leader(&self, partition: i32) -> Option<i32> {
         let topic = block_on(self.target.connect().ok()?.topic(&self.topic)).ok()?;
         let mut partitions = topic.partitions.iter();
-        partitions.find(|it| it.index == partition)?.leader
+        partitions
+            .find(|candidate| candidate.index == partition)?
+            .leader
     }
 }
 
-/// Requests the topic's metadata, which may create it, and says so if the producer is going to wait for it.
+/// Reads the next record, and encodes it with the selected schemas.
+fn next_encoded(
+    input: &mut Input,
+    common: &Record,
+    encoder: &RecordEncoder,
+) -> anyhow::Result<Option<InputRecord>> {
+    let Some(InputRecord { partition, record }) = input.next(common)? else {
+        return Ok(None);
+    };
+    let record = encoder.encode(record)?;
+    Ok(Some(InputRecord { partition, record }))
+}
+
+/// Requests the topic's metadata, which may create the topic. Tells the user if the producer is
+/// going to wait for the topic.
 fn look_up_topic(client: &mut Client<Thread>, topic: &str) -> anyhow::Result<()> {
     match block_on(client.try_topic_to_write(topic)) {
         Err(error) if error.code() == Some(super::TOPIC_UNKNOWN) => notice!(
@@ -382,12 +429,19 @@ impl DeliverySummary {
     }
 
     fn row(&self, topic: &str) -> Row {
-        let only = self.last.as_ref().filter(|_| self.records == 1);
-        let offset = only.map(|it| it.base_offset).filter(|offset| *offset >= 0);
+        // The partition and offset are shown only for a single record.
+        let only = if self.records == 1 {
+            self.last.as_ref()
+        } else {
+            None
+        };
+        let offset = only
+            .map(|batch| batch.base_offset)
+            .filter(|offset| *offset >= 0);
         vec![
             topic.into(),
             self.records.into(),
-            only.map(|it| it.partition).into(),
+            only.map(|batch| batch.partition).into(),
             offset.into(),
         ]
     }

@@ -53,6 +53,7 @@ impl QueryStatus {
         result.ok()
     }
 
+    /// Returns the query's error, or a message if its result is stale.
     fn problem(&self, now: Duration) -> Option<String> {
         let silence = now.saturating_sub(self.since);
         let stale = || format!("no response for {} s", silence.as_secs());
@@ -183,6 +184,7 @@ impl App {
         }
     }
 
+    /// Switches to a tab. A different view starts with a fresh query status.
     fn select(&mut self, tab: usize, now: Duration) {
         if TABS[tab].1 != self.view() {
             self.rows_status = QueryStatus {

@@ -44,6 +44,7 @@ pub(super) fn render(frame: &mut Frame<'_>, area: Rect, app: &App, now: Duration
     if area.width < TWO_CHARTS_WIDTH_MIN {
         return throughput.render(frame, area, app, now);
     }
+
     let latency = TimeChart {
         title: format!("{} latency ({WINDOW_SECONDS} s)", one_line(&app.api)),
         series: [
@@ -53,6 +54,7 @@ pub(super) fn render(frame: &mut Frame<'_>, area: Rect, app: &App, now: Duration
         format: latency,
         unit_ratio: 1000,
     };
+
     let [left, right] = Layout::horizontal([Constraint::Fill(1); 2]).areas(area);
     throughput.render(frame, left, app, now);
     latency.render(frame, right, app, now);
@@ -60,18 +62,21 @@ pub(super) fn render(frame: &mut Frame<'_>, area: Rect, app: &App, now: Duration
 
 impl TimeChart {
     fn render(&self, frame: &mut Frame<'_>, area: Rect, app: &App, now: Duration) {
+        // Compute the lines, and scale the vertical axis to the highest point.
         let lines = self
             .series
             .map(|(_, color, value)| (color, segments(app, now, value)));
         let points = lines.iter().flat_map(|(_, segments)| segments).flatten();
         let highest = points.map(|(_, value)| *value as u64).max().unwrap_or(0);
         let top = axis_top(highest, self.unit_ratio);
+
         let datasets = lines.iter().flat_map(|(color, segments)| {
             segments.iter().map(move |points| {
                 let line = Dataset::default().graph_type(GraphType::Line);
                 line.marker(Marker::Braille).style(*color).data(points)
             })
         });
+
         let seconds = HISTORY.as_secs();
         let times = Axis::default()
             .bounds([-HISTORY.as_secs_f64(), 0.0])
@@ -86,6 +91,7 @@ impl TimeChart {
             .labels([0, top / 2, top].map(self.format))
             .labels_alignment(Alignment::Right)
             .style(Style::new().dim());
+
         let legend = self
             .series
             .map(|(name, color, _)| format!(" ━ {name} ").fg(color));
@@ -108,7 +114,8 @@ fn segments(app: &App, now: Duration, value: fn(&Totals) -> Option<u64>) -> Vec<
     segments.map(<[_]>::to_vec).collect()
 }
 
-/// Returns the smallest round number that is at least `highest`.
+/// Returns the smallest round number that is at least `highest`. A round number is a step such as 2
+/// or 40, times a power of `unit_ratio`.
 fn axis_top(highest: u64, unit_ratio: u64) -> u64 {
     let units = std::iter::successors(Some(1_u64), |unit| unit.checked_mul(unit_ratio));
     let steps = [1, 2, 4, 10, 20, 40, 100, 200, 400];

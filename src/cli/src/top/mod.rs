@@ -77,11 +77,14 @@ impl Top {
         if self.output.is_help() {
             return self.output.print(view.columns(), Vec::new());
         }
+
         let source = Source::new(
             self.node_args.clone(),
             self.target.clone(),
             self.api.clone(),
         );
+
+        // Repeated output uses the full-screen UI if it can.
         if !self.once {
             self.output.check_repeatable()?;
             source.keep_discovering();
@@ -89,7 +92,8 @@ impl Top {
                 return session::run(&source, self.by);
             }
         }
-        // The groups have no latencies, and need no admin API.
+
+        // Print plain tables. The view of groups has no latencies, and needs no admin API.
         if view != View::Group {
             unoptimized::warn_of_nodes(&*source.nodes()?);
         }

@@ -1,4 +1,7 @@
-//! The age of a group's oldest unconsumed record. Finding it takes a fetch, which is too much for every refresh.
+//! The age of a group's oldest unconsumed record.
+//!
+//! Finding that record's timestamp takes a fetch, which is too expensive for every refresh.
+//! [`RecordAges`] therefore caches the timestamp for each partition.
 
 use std::collections::BTreeMap;
 
@@ -8,9 +11,11 @@ use crate::groups::age_seconds;
 
 /// The minimum interval between fetches from a partition whose committed offset keeps moving.
 const MOVING_INTERVAL_MS: i64 = 30_000;
-/// The interval for one whose offset stays. Retention may still remove its record.
+/// The interval for a partition whose committed offset stays the same. Retention may still remove
+/// its record.
 const UNMOVED_INTERVAL_MS: i64 = 600_000;
 
+/// The cached timestamp of the record at one partition's committed offset.
 #[derive(Debug)]
 struct Lookup {
     offset: i64,
@@ -33,6 +38,7 @@ impl RecordAges {
         now_ms: i64,
         fetch: impl FnOnce(&Committed) -> anyhow::Result<BTreeMap<Position, i64>>,
     ) -> anyhow::Result<Option<f64>> {
+        // Evict the timestamps that are due to be fetched again.
         self.0.retain(|partition, known| {
             let is_unmoved = lagging.get(partition) == Some(&known.offset);
             if is_unmoved {
@@ -45,6 +51,8 @@ impl RecordAges {
             };
             now_ms < known.fetched_ms + interval_ms
         });
+
+        // Fetch the timestamps of the lagging partitions that have no cached entry.
         let mut due = lagging.clone();
         due.retain(|partition, _| !self.0.contains_key(partition));
         if !due.is_empty() {
@@ -59,9 +67,11 @@ impl RecordAges {
                 self.0.insert(partition, lookup);
             }
         }
+
+        // Measure each age at the time when its offset was last confirmed.
         let known = lagging.keys().filter_map(|partition| self.0.get(partition));
         Ok(known
-            .filter_map(|it| age_seconds(it.timestamp_ms?, it.confirmed_ms))
+            .filter_map(|lookup| age_seconds(lookup.timestamp_ms?, lookup.confirmed_ms))
             .reduce(f64::max))
     }
 }

@@ -52,6 +52,8 @@ pub(super) fn render(frame: &mut Frame<'_>, app: &mut App, now: Duration) {
         let text = format!("Window too small: needs {WIDTH_MIN}x{HEIGHT_MIN}. Press q to quit.");
         return frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), area);
     }
+
+    // The status line shows the current problem, or else the totals.
     let problem = app.problem(now);
     let status = match &problem {
         Some(problem) => {
@@ -62,6 +64,8 @@ pub(super) fn render(frame: &mut Frame<'_>, app: &mut App, now: Duration) {
         }
         None => totals(app, now),
     };
+
+    // Divide the screen. The status may wrap, as far as the height of the window allows.
     let status_lines = status.width().div_ceil(usize::from(area.width));
     let status_lines =
         (status_lines as u16).clamp(1, PROBLEM_LINES_MAX.min(area.height - HEIGHT_MIN + 1));
@@ -73,6 +77,7 @@ pub(super) fn render(frame: &mut Frame<'_>, app: &mut App, now: Duration) {
         Constraint::Length(1),
     ])
     .areas(area);
+
     let mut title = vec![
         "tailwater top".bold(),
         format!("  {}", one_line(&app.address)).into(),
@@ -89,11 +94,14 @@ pub(super) fn render(frame: &mut Frame<'_>, app: &mut App, now: Duration) {
         Paragraph::new(status).wrap(Wrap { trim: true }),
         status_area,
     );
+
+    // Dim the body while its data is out of date.
     render_tabs(frame, tabs_area, app.tab);
     render_body(frame, body, app, now);
     if problem.is_some() {
         frame.buffer_mut().set_style(body, Style::new().dim());
     }
+
     let hints = KEY_HINTS
         .iter()
         .flat_map(|(key, action)| [key.cyan().bold(), format!(" {action}  ").dim()]);
@@ -120,11 +128,13 @@ fn totals(app: &App, now: Duration) -> Line<'static> {
         ("records".to_owned(), format!("{}/s", totals.records_per_s)),
         (one_line(&app.api), format!("{}/s", totals.requests_per_s)),
     ];
+
     let p99 = match totals.brokers {
         0 | 1 => "p99".to_owned(),
         count => format!("highest p99 of {count} brokers"),
     };
     fields.extend(totals.p99_us.map(|micros| (p99, latency(micros))));
+
     let missing: String = app
         .missing()
         .join("; ")
@@ -143,6 +153,7 @@ fn totals(app: &App, now: Duration) -> Line<'static> {
 }
 
 fn render_tabs(frame: &mut Frame<'_>, area: Rect, selected: usize) {
+    // If the titles do not fit, show only the numbers of the tabs that are not selected.
     let titled = |tab: usize| format!(" {} {} ", tab + 1, TABS[tab].0);
     let all_width: usize = (0..TABS.len()).map(|tab| titled(tab).len()).sum();
     let titles = (0..TABS.len()).map(|tab| {
@@ -167,6 +178,8 @@ fn render_body(frame: &mut Frame<'_>, area: Rect, app: &mut App, now: Duration) 
         let title = TABS[app.tab].0;
         return app.table().render(frame, area, title);
     }
+
+    // The overview has charts above a short table, unless the window is too low for both.
     let rows = app
         .table()
         .row_count()
@@ -200,8 +213,11 @@ fn render_help(frame: &mut Frame<'_>, columns: &[Column]) {
             meaning.trim_end_matches(", in microseconds"),
         )
     }));
+
     let block =
         panel(" Help ".to_owned()).title_bottom(Line::from(" any key closes ").right_aligned());
+
+    // Center the panel, and size it for the wrapped lines plus its border and padding.
     let width = lines.iter().map(Line::width).max().unwrap_or(0) as u16 + 4;
     let area = frame
         .area()
@@ -212,6 +228,7 @@ fn render_help(frame: &mut Frame<'_>, columns: &[Column]) {
         .map(|line| line.width().div_ceil(inner_width).max(1))
         .sum();
     let area = area.centered_vertically(Constraint::Length(height as u16 + 2));
+
     frame.render_widget(Clear, area);
     frame.render_widget(
         Paragraph::new(lines)

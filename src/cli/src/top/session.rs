@@ -90,11 +90,13 @@ pub(super) fn run(source: &Source, view: Option<View>) -> anyhow::Result<()> {
     shown.context("cannot use the terminal; `top --once` prints a plain table")
 }
 
+/// Runs the event loop: draws the screen, and applies key presses and query results to `app`.
 fn show(source: &Source, mut app: App, interrupt: &Interrupt) -> io::Result<()> {
     let mut screen = Screen::enter()?;
     let (sender, events) = sync_channel(EVENTS_MAX);
     let current_view = Arc::new(Mutex::new(app.view()));
     spawn_threads(source, &sender, &current_view)?;
+
     let began = Instant::now();
     let mut next_draw = began;
     while !app.should_quit && !interrupt.is_raised() {
@@ -110,6 +112,9 @@ fn show(source: &Source, mut app: App, interrupt: &Interrupt) -> io::Result<()> 
             })?;
             next_draw = Instant::now() + REFRESH_INTERVAL;
         }
+
+        // Wait for an event, then also take the queued events, so that one redraw covers all of
+        // them.
         let first = events.recv_timeout(POLL_INTERVAL).ok();
         for event in first.into_iter().chain(events.try_iter().take(EVENTS_MAX)) {
             match event {
@@ -120,13 +125,16 @@ fn show(source: &Source, mut app: App, interrupt: &Interrupt) -> io::Result<()> 
                     }
                 }
             }
+            // Redraw at once.
             next_draw = began;
         }
+
         *current_view.lock().unwrap_or_else(PoisonError::into_inner) = app.view();
     }
     Ok(())
 }
 
+/// Starts the threads that read the keyboard and poll the brokers.
 fn spawn_threads(
     source: &Source,
     events: &SyncSender<Event>,
@@ -134,19 +142,24 @@ fn spawn_threads(
 ) -> io::Result<()> {
     let keys = events.clone();
     spawn(move || while keys.send(Event::Terminal(event::read())).is_ok() {})?;
+
     let sampled = source.clone();
     spawn_poller(events.clone(), move || {
         Some(Update::Sample(
             sampled.sample().map_err(|error| format!("{error:#}")),
         ))
     })?;
-    // The other views are part of each sample. These are queried only while they are shown.
+
+    // The topics and partitions are part of each sample. Query the other views only while they are shown.
     for view in [View::Shard, View::Stage, View::Client, View::Group] {
         let source = source.clone();
         let current_view = Arc::clone(current_view);
         spawn_poller(events.clone(), move || {
             let is_shown = *current_view.lock().unwrap_or_else(PoisonError::into_inner) == view;
-            let rows = is_shown.then(|| source.rows(view))?;
+            if !is_shown {
+                return None;
+            }
+            let rows = source.rows(view);
             Some(Update::Rows(
                 view,
                 rows.map_err(|error| format!("{error:#}")),
@@ -164,12 +177,14 @@ fn spawn_poller(
     spawn(move || {
         loop {
             let began = Instant::now();
-            let pause = match query().map(|update| events.send(Event::Update(update)).is_ok()) {
-                None => POLL_INTERVAL,
-                Some(true) => REFRESH_INTERVAL.saturating_sub(began.elapsed()),
-                Some(false) => return,
+            let Some(update) = query() else {
+                std::thread::sleep(POLL_INTERVAL);
+                continue;
             };
-            std::thread::sleep(pause);
+            if events.send(Event::Update(update)).is_err() {
+                return;
+            }
+            std::thread::sleep(REFRESH_INTERVAL.saturating_sub(began.elapsed()));
         }
     })
 }

@@ -75,7 +75,7 @@ impl DataTable {
         let next = self.sort_column.unwrap_or(count).cast_signed() + step;
         let next = next.rem_euclid(count.cast_signed() + 1).cast_unsigned();
         self.sort_column = (next < count).then_some(next);
-        // Numbers start with the largest, and names with the first.
+        // Numbers start in descending order, and names in ascending order.
         self.is_reversed = next > 0 && next < count && self.is_numeric(next);
         self.offset = 0;
         self.sort();
@@ -110,8 +110,11 @@ impl DataTable {
     pub(super) fn render(&mut self, frame: &mut Frame<'_>, area: Rect, title: &str) {
         let mut block = panel(format!(" {title} "));
         let inner = block.inner(area);
+
+        // The page size may have changed, so clamp the scroll position again.
         self.page_rows = usize::from(inner.height.saturating_sub(1)).max(1);
         self.scroll(0);
+
         let Some(rows) = self.rows.as_ref().filter(|rows| !rows.is_empty()) else {
             let text = if self.rows.is_some() {
                 "Nothing to show yet"
@@ -120,6 +123,8 @@ impl DataTable {
             };
             return frame.render_widget(Paragraph::new(text.dim()).block(block), area);
         };
+
+        // Format only the visible rows.
         let visible = self.order.iter().skip(self.offset).take(self.page_rows);
         let visible: Vec<&Vec<Value>> = visible.map(|index| &rows[*index]).collect();
         let first = self.offset + 1;
@@ -129,9 +134,11 @@ impl DataTable {
         let cells: Vec<_> = (0..self.columns.len())
             .map(|column| self.cells(column, &visible))
             .collect();
+
+        // Select the columns that fit.
         let widths = cells.iter().map(|cells| {
             let widest = cells.iter().map(Line::width).max().unwrap_or(0);
-            // One long name must leave room for the numbers.
+            // Limit the width, so that one long name leaves room for the numbers.
             widest.min(usize::from(inner.width / 2)) as u16
         });
         let widths: Vec<u16> = widths.collect();
@@ -139,6 +146,7 @@ impl DataTable {
         if shown.len() < widths.len() {
             block = block.title_bottom(Line::from(" more columns: < > ").right_aligned());
         }
+
         let row = |line: usize| Row::new(shown.iter().map(|column| cells[*column][line].clone()));
         let table = Table::new(
             (1..=visible.len()).map(row),
@@ -153,11 +161,13 @@ impl DataTable {
     /// Returns the heading of a column, followed by its values in `rows`.
     fn cells(&self, column: usize, rows: &[&Vec<Value>]) -> Vec<Line<'static>> {
         let Column(name, _) = self.columns[column];
-        let heading = match (self.sort_column == Some(column), self.is_reversed) {
-            (false, _) => Line::from(heading(name)),
-            (true, false) => Line::from(heading(name) + "▲").cyan(),
-            (true, true) => Line::from(heading(name) + "▼").cyan(),
+        let heading = if self.sort_column == Some(column) {
+            let arrow = if self.is_reversed { "▼" } else { "▲" };
+            Line::from(heading(name) + arrow).cyan()
+        } else {
+            Line::from(heading(name))
         };
+
         let values = rows.iter().map(|row| Line::from(cell(name, &row[column])));
         let cells = std::iter::once(heading).chain(values);
         if rows.iter().any(|row| row[column].is_string()) {
@@ -168,7 +178,8 @@ impl DataTable {
     }
 }
 
-/// Selects the columns that fit in `available`: the first one, and adjacent ones that include the sort column.
+/// Selects the columns that fit in `available`: the first column, and a run of adjacent columns
+/// that includes the sort column.
 fn fitting_columns(widths: &[u16], available: u16, sort_column: Option<usize>) -> Vec<usize> {
     let starting_at = |start: usize| {
         let mut used = 0;
@@ -179,6 +190,8 @@ fn fitting_columns(widths: &[u16], available: u16, sort_column: Option<usize>) -
         let columns = std::iter::once(0).chain(start..widths.len());
         columns.take_while(fits).collect::<Vec<_>>()
     };
+
+    // Move the run to the right until it includes the sort column.
     let mut choices = (1..widths.len()).map(starting_at);
     let choice = choices.find(|shown| shown.contains(&sort_column.unwrap_or(0)));
     choice.unwrap_or_else(|| vec![0])
@@ -214,6 +227,8 @@ fn cell(name: &str, value: &Value) -> String {
 
 /// Orders missing values before numbers, and numbers before names. `orders-2` comes before `orders-10`.
 fn compare(a: &Value, b: &Value) -> Ordering {
+    /// Returns the sort key of a name: its text without trailing digits, then its length, then the
+    /// whole name.
     fn name(value: &Value) -> Option<(&str, usize, &str)> {
         let name = value.as_str()?;
         Some((

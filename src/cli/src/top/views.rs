@@ -1,4 +1,7 @@
 //! The tables of `top`, and the queries that fill them.
+//!
+//! [`Source::rows`] returns the rows of one [`View`]. The view of groups uses the Kafka protocol.
+//! All other views query every node's admin API and merge the responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -42,6 +45,11 @@ impl View {
 
 /// The time window for latencies, in seconds.
 pub(super) const WINDOW_SECONDS: u64 = 10;
+
+/// The indexes into [`ApiLatency::percentiles`].
+const P50: usize = 0;
+const P99: usize = 1;
+const P999: usize = 2;
 
 /// The interval at which brokers that have joined, left or returned are noticed.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
@@ -145,7 +153,7 @@ const GROUPS: [Column; 5] = [
     Column("lag", "total lag, in offsets"),
     Column(
         "lag_seconds",
-        "age of the oldest unconsumed record, in seconds; up to 30 s old",
+        "age of the oldest unconsumed record, in seconds; refreshed at least every 30 s while the group consumes",
     ),
     Column("partitions", "number of partitions with committed offsets"),
 ];
@@ -181,6 +189,7 @@ pub(super) struct Sample {
 /// The recent requests of one API.
 struct ApiLatency {
     requests_per_s: u64,
+    /// The objects for p50, p99 and p99.9, at the indexes [`P50`], [`P99`] and [`P999`].
     percentiles: Vec<Value>,
     is_unoptimized: bool,
 }
@@ -276,12 +285,20 @@ impl Source {
             .query(|node| Ok((replicas(node)?, self.latency(node, None)?)))?;
         let (replicas, latencies): (Vec<_>, Vec<_>) = all.found.into_iter().unzip();
         let partitions = merge_replicas(replicas);
-        let rate = |name| sum(partitions.iter().map(|one| &one["per_second"][name]));
+
+        let rate = |name| {
+            sum(partitions
+                .iter()
+                .map(|partition| &partition["per_second"][name]))
+        };
         let latency_us = |index: usize| {
-            let each = latencies.iter().filter_map(|it| it.percentiles.get(index));
+            let each = latencies
+                .iter()
+                .filter_map(|latency| latency.percentiles.get(index));
             each.filter_map(|at| us(&at["upper_bound_ns"]).as_u64())
                 .max()
         };
+
         Ok(Sample {
             totals: Totals {
                 brokers: latencies.len(),
@@ -290,11 +307,11 @@ impl Source {
                 bytes_out_per_s: rate("bytes_out"),
                 requests_per_s: latencies
                     .iter()
-                    .map(|it| it.requests_per_s)
+                    .map(|latency| latency.requests_per_s)
                     .fold(0, u64::saturating_add),
-                p50_us: latency_us(0),
-                p99_us: latency_us(1),
-                is_unoptimized: latencies.iter().any(|it| it.is_unoptimized),
+                p50_us: latency_us(P50),
+                p99_us: latency_us(P99),
+                is_unoptimized: latencies.iter().any(|latency| latency.is_unoptimized),
             },
             topics: topic_rows(&partitions),
             partitions: partition_rows(&partitions),
@@ -312,13 +329,14 @@ impl Source {
             path += &format!("&shard={shard}");
         }
         let response = node.api.json(&path)?;
-        let of = &response["apis"][0];
+
+        let api = &response["apis"][0];
         let seconds = response["since"]["seconds"]
             .as_u64()
             .unwrap_or(WINDOW_SECONDS)
             .max(1);
-        let requests = of["requests"].as_u64().unwrap_or(0);
-        let percentiles = of["percentiles"].as_array().cloned().unwrap_or_default();
+        let requests = api["requests"].as_u64().unwrap_or(0);
+        let percentiles = api["percentiles"].as_array().cloned().unwrap_or_default();
         Ok(ApiLatency {
             requests_per_s: requests / seconds,
             percentiles,
@@ -326,12 +344,14 @@ impl Source {
         })
     }
 
+    /// Returns one row of [`SHARDS`] for each shard of a node.
     fn shards(&self, node: &Node) -> anyhow::Result<Rows> {
         let (_, metrics) = node.api.get("/metrics")?;
         let busy = shard_values(&metrics, "tailwater_shard_utilization_ratio");
         let stalls = shard_values(&metrics, "tailwater_reactor_stalls_total");
         let budget = node.api.json("/v1/shards")?["error_budget_remaining"].as_f64();
         let budget = budget.map(|left| (left * 100.0).round() as i64);
+
         let row = |(shard, (busy, stalls)): (usize, (f64, f64))| {
             let latency = self.latency(node, Some(shard))?;
             let rate = latency.requests_per_s;
@@ -340,15 +360,15 @@ impl Source {
                 at.get(index)
                     .map_or(Value::Null, |at| us(&at["upper_bound_ns"]))
             };
-            let tail = at.get(1).and_then(|at| longest(&at["stages"]));
+            let tail = at.get(P99).and_then(|at| longest(&at["stages"]));
             Ok(vec![
                 json!(node.id()),
                 json!(shard),
                 json!((busy * 100.0).round() as u64),
                 json!(rate),
-                below(0),
-                below(1),
-                below(2),
+                below(P50),
+                below(P99),
+                below(P999),
                 json!(tail.map(|(stage, _)| stage)),
                 json!(stalls as u64),
                 json!(budget),
@@ -357,6 +377,7 @@ impl Source {
         busy.into_iter().zip(stalls).enumerate().map(row).collect()
     }
 
+    /// Returns one row of [`STAGES`] for each stage that a node's recent requests have passed.
     fn stages(&self, node: &Node) -> anyhow::Result<Rows> {
         let at = self.latency(node, None)?.percentiles;
         let stages = tailwater_shards_api::Stage::ALL
@@ -367,20 +388,24 @@ impl Source {
                 at.get(index)
                     .map_or(Value::Null, |at| us(&at["stages"][stage]))
             };
-            vec![json!(stage), json!(node.id()), of(0), of(1), of(2)]
+            vec![json!(stage), json!(node.id()), of(P50), of(P99), of(P999)]
         });
         Ok(rows
             .filter(|row| row.iter().skip(2).any(|us| !us.is_null()))
             .collect())
     }
 
+    /// Returns one row of [`GROUPS`] for each group, highest lag first.
     fn groups(&self) -> anyhow::Result<Rows> {
         let mut client = self.target.connect()?;
         let mut rows = Rows::new();
         let groups = block_on(client.list_groups())?;
+
+        // Forget the cached timestamps of deleted groups.
         let mut ages_by_group = lock(&self.ages_by_group);
         let ids: BTreeSet<_> = groups.iter().map(|group| &group.group).collect();
         ages_by_group.retain(|id, _| ids.contains(id));
+
         for group in groups {
             let lag = block_on(client.lag(&group.group))?;
             let ages = ages_by_group.entry(group.group.clone()).or_default();
@@ -420,34 +445,45 @@ impl ClientActivity {
     }
 }
 
+/// One client ID's share of the activity of all nodes.
+#[derive(Default)]
+struct ClientTotals<'a> {
+    /// The client's slow requests.
+    slow: Vec<&'a Value>,
+    /// The request rate of each of the client's connections.
+    rates: Vec<&'a Value>,
+}
+
 /// Adds up the activity by client ID, slowest first.
 fn client_rows(nodes: &[ClientActivity]) -> Rows {
-    let mut clients: BTreeMap<&str, (Vec<&Value>, Vec<&Value>)> = BTreeMap::new();
+    let mut clients: BTreeMap<&str, ClientTotals<'_>> = BTreeMap::new();
     for request in nodes.iter().flat_map(|node| &node.slowest) {
-        let (slow, _) = clients
-            .entry(request["client"].as_str().unwrap_or_default())
-            .or_default();
-        slow.push(request);
+        let client = request["client"].as_str().unwrap_or_default();
+        clients.entry(client).or_default().slow.push(request);
     }
     for connection in nodes.iter().flat_map(|node| &node.connections) {
-        let (_, rates) = clients
-            .entry(connection["client"].as_str().unwrap_or_default())
-            .or_default();
-        rates.push(&connection["per_second"]["requests"]);
+        let client = connection["client"].as_str().unwrap_or_default();
+        let rate = &connection["per_second"]["requests"];
+        clients.entry(client).or_default().rates.push(rate);
     }
-    let rows = clients.into_iter().map(|(client, (slow, rates))| {
-        let worst = slow.iter().max_by_key(|it| it["duration_ns"].as_u64());
-        let worst = worst.copied().unwrap_or(&Value::Null);
-        let stage = longest(&worst["stages"]).map(|(stage, _)| stage);
-        vec![
-            json!(client),
-            json!(slow.len()),
-            us(&worst["duration_ns"]),
-            json!(stage),
-            worst["partition"].clone(),
-            json!(sum(rates.into_iter())),
-        ]
-    });
+
+    let rows = clients
+        .into_iter()
+        .map(|(client, ClientTotals { slow, rates })| {
+            let worst = slow
+                .iter()
+                .max_by_key(|request| request["duration_ns"].as_u64());
+            let worst = worst.copied().unwrap_or(&Value::Null);
+            let stage = longest(&worst["stages"]).map(|(stage, _)| stage);
+            vec![
+                json!(client),
+                json!(slow.len()),
+                us(&worst["duration_ns"]),
+                json!(stage),
+                worst["partition"].clone(),
+                json!(sum(rates.into_iter())),
+            ]
+        });
     let mut rows: Rows = rows.collect();
     rows.sort_by_key(|row| std::cmp::Reverse(row[2].as_u64()));
     rows
@@ -458,8 +494,10 @@ fn replicas(node: &Node) -> anyhow::Result<Vec<Value>> {
     node.list("/v1/partitions", "partitions")
 }
 
-/// Merges the nodes' replicas into one entry for each partition. Every replica appends the same records, so only the
-/// leader's count, or a follower's if the leader is missing. Reads and slow requests add up.
+/// Merges the nodes' replicas into one entry for each partition.
+///
+/// Every replica appends the same records, so only the leader's writes count, or a follower's if
+/// the leader is missing. Reads and slow requests are summed over the replicas.
 pub(super) fn merge_replicas(nodes: Vec<Vec<Value>>) -> Vec<Value> {
     let mut partitions: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for replica in nodes.into_iter().flatten() {
@@ -468,16 +506,23 @@ pub(super) fn merge_replicas(nodes: Vec<Vec<Value>>) -> Vec<Value> {
             .or_default()
             .push(replica);
     }
+
     let merge = |replicas: Vec<Value>| {
-        let leader = replicas.iter().find(|it| it["leader"] == it["broker"]);
+        let leader = replicas
+            .iter()
+            .find(|replica| replica["leader"] == replica["broker"]);
         let mut merged = leader.unwrap_or(&replicas[0]).clone();
         if let Some(rate) = merged.pointer_mut("/per_second/bytes_out") {
-            *rate = sum(replicas.iter().map(|it| &it["per_second"]["bytes_out"])).into();
+            *rate = sum(replicas
+                .iter()
+                .map(|replica| &replica["per_second"]["bytes_out"]))
+            .into();
         }
-        merged["slow_requests"] = sum(replicas.iter().map(|it| &it["slow_requests"])).into();
+        merged["slow_requests"] =
+            sum(replicas.iter().map(|replica| &replica["slow_requests"])).into();
         merged["max_duration_ns"] = replicas
             .iter()
-            .filter_map(|it| it["max_duration_ns"].as_u64())
+            .filter_map(|replica| replica["max_duration_ns"].as_u64())
             .max()
             .into();
         merged
@@ -493,20 +538,22 @@ fn sum<'a>(numbers: impl Iterator<Item = &'a Value>) -> u64 {
 
 /// Converts the partitions of `/v1/partitions` to rows, busiest first.
 fn partition_rows(partitions: &[Value]) -> Rows {
-    let rows = partitions.iter().map(|one| {
-        let rates = &one["per_second"];
+    let rows = partitions.iter().map(|partition| {
+        let rates = &partition["per_second"];
         vec![
-            one["partition"].clone(),
-            one["broker"].clone(),
-            one["shard"].clone(),
+            partition["partition"].clone(),
+            partition["broker"].clone(),
+            partition["shard"].clone(),
             rates["records"].clone(),
             rates["bytes_in"].clone(),
             rates["bytes_out"].clone(),
-            one["size_bytes"].clone(),
-            one["slow_requests"].clone(),
-            us(&one["max_duration_ns"]),
+            partition["size_bytes"].clone(),
+            partition["slow_requests"].clone(),
+            us(&partition["max_duration_ns"]),
         ]
     });
+
+    // Sort by `records_per_s`, and then by `max_us`.
     let mut rows: Rows = rows.collect();
     rows.sort_by_key(|row| std::cmp::Reverse((row[3].as_i64(), row[8].as_u64())));
     rows
@@ -520,9 +567,14 @@ pub(super) fn topic_rows(partitions: &[Value]) -> Rows {
         let topic = name.rsplit_once('-').map_or(name, |(topic, _)| topic);
         by_topic.entry(topic).or_default().push(partition);
     }
+
     let rows = by_topic.into_iter().map(|(topic, partitions)| {
-        let total = |name| sum(partitions.iter().map(|one| &one[name]));
-        let rate = |name| sum(partitions.iter().map(|one| &one["per_second"][name]));
+        let total = |name| sum(partitions.iter().map(|partition| &partition[name]));
+        let rate = |name| {
+            sum(partitions
+                .iter()
+                .map(|partition| &partition["per_second"][name]))
+        };
         vec![
             json!(topic),
             json!(partitions.len()),

@@ -3,8 +3,8 @@
 
 pub mod host;
 
-/// Transforms one record, and may write any number of records. After an error or a panic those are discarded, and the job's
-/// `--on-error` policy applies.
+/// Transforms one record, and may write any number of records. After an error or a panic, the
+/// written records are discarded, and the job's `--on-error` policy applies.
 fn transform(mut record: host::Record) -> Result<(), Box<dyn std::error::Error>> {
     // Set it with --env SOURCE=NAME.
     if let Some(source) = host::variable("SOURCE") {
