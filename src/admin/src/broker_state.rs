@@ -69,7 +69,7 @@ pub struct BrokerViews {
 
 impl std::fmt::Debug for BrokerViews {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Lists").finish_non_exhaustive()
+        f.debug_struct("BrokerViews").finish_non_exhaustive()
     }
 }
 
