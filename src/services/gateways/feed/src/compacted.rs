@@ -1,4 +1,8 @@
 //! Finding the offsets that compaction has removed.
+//!
+//! A consumer sees missing offsets for transaction markers, aborted records and compacted records
+//! alike. Only the batch headers tell them apart: compaction removes whole batches, or leaves a
+//! batch with fewer records than offsets.
 
 use std::ops::Range;
 
@@ -14,10 +18,11 @@ const LENGTH: Range<usize> = 8..12;
 const LAST_OFFSET_DELTA: Range<usize> = 23..27;
 const RECORD_COUNT: Range<usize> = 57..61;
 const FETCH_BYTES: i32 = 1 << 20;
+/// The last version of Fetch that has topic names.
+const FETCH_VERSION: i16 = 12;
 
-/// Returns the ranges of `offsets` from which compaction has removed records, or `None` if the caller must retry.
-///
-/// Only the batch headers distinguish them from transaction markers and aborted records, so this fetches them again.
+/// Returns the ranges of `offsets` from which compaction has removed records, or `None` if the
+/// caller must retry. This fetches the batches again, to read their headers.
 pub async fn find_compacted(
     client: &mut Client<Tokio>,
     topic: &str,
@@ -41,6 +46,7 @@ pub(crate) async fn scan_batches(
 ) -> Option<Vec<Range<i64>>> {
     let leader = topic.partition(partition)?.leader?;
     let start = offsets.start;
+
     let wanted = FetchPartition::default()
         .with_partition(partition)
         .with_fetch_offset(start)
@@ -50,25 +56,36 @@ pub(crate) async fn scan_batches(
         .with_partitions(vec![wanted]);
     let request = FetchRequest::default().with_topics(vec![wanted]);
     let mut response = client
-        .custom_request(Some(leader), 12, &request)
+        .custom_request(Some(leader), FETCH_VERSION, &request)
         .await
         .ok()?;
     let records = response.responses.pop()?.partitions.pop()?.records?;
-    let mut batches = &records[..];
+
+    let compacted = scan_headers(&records, offsets)?;
+    (offsets.start > start).then_some(compacted)
+}
+
+/// Returns the compacted ranges among the fetched `batches`, and advances the start of `offsets`
+/// past those batches. Returns `None` if an offset overflows.
+fn scan_headers(mut batches: &[u8], offsets: &mut Range<i64>) -> Option<Vec<Range<i64>>> {
     let mut compacted = Vec::new();
     while offsets.start < offsets.end && batches.len() >= RECORD_COUNT.end {
         let field = |at: Range<usize>| (&batches[at]).get_u32();
         let base = (&batches[..LENGTH.start]).get_i64();
         let span = i64::from(field(LAST_OFFSET_DELTA)) + 1;
         let end = base.checked_add(span)?;
+
+        // The offsets before the batch have lost their records. So have some of the batch's own
+        // offsets, unless it has a record for each.
         let is_complete = i64::from(field(RECORD_COUNT)) == span;
-        compacted.extend(
-            Some(offsets.start..if is_complete { base } else { end }).filter(|it| !it.is_empty()),
-        );
+        let removed_end = if is_complete { base } else { end };
+        if offsets.start < removed_end {
+            compacted.push(offsets.start..removed_end);
+        }
+
         offsets.start = offsets.start.max(end);
-        batches = batches
-            .get(LENGTH.end + field(LENGTH) as usize..)
-            .unwrap_or_default();
+        let batch_bytes = LENGTH.end + field(LENGTH) as usize;
+        batches = batches.get(batch_bytes..).unwrap_or_default();
     }
-    (offsets.start > start).then_some(compacted)
+    Some(compacted)
 }

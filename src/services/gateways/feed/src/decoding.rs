@@ -6,11 +6,13 @@ use futures_util::future::BoxFuture;
 use tailwater_client::{DecodePermits, DecodeQueue, Fetched, Record, Undecodable};
 use tailwater_service::Budget;
 
-/// The batches that are being decoded. A principal has one at a time, so waiting principals take turns.
+/// The limit on batches that are being decoded. A principal decodes one batch at a time, so waiting
+/// principals take turns.
 static THREADS: LazyLock<Budget> = LazyLock::new(|| Budget::with_share(3, 1));
-/// The batches whose records no other limit counts yet.
+/// The limit on decoded batches whose records no other limit counts yet.
 static RECORDS: LazyLock<Budget> = LazyLock::new(|| Budget::with_share(16, 2));
 
+/// The queue of the principal with this name.
 struct PrincipalQueue(String);
 
 impl DecodeQueue for PrincipalQueue {
@@ -45,8 +47,9 @@ pub fn log_undecodable(fetched: &Fetched) {
     }
 }
 
-/// Returns the error text for a stream that ends at an undecodable record. It includes the `position` after the record
-/// if that fits in `bytes_max`, because a truncated position would be a wrong one.
+/// Returns the error text for a stream that ends at an undecodable record. The text includes the
+/// `position` after the record only if that fits in `bytes_max`, because a truncated position would
+/// be wrong.
 #[must_use]
 pub fn resume_message(record: &Undecodable, position: &str, bytes_max: usize) -> String {
     let message = format!("{record}; resume at position {position}");
@@ -61,7 +64,10 @@ pub fn resume_message(record: &Undecodable, position: &str, bytes_max: usize) ->
 }
 
 pub(crate) fn offset_of(entry: &Result<Record, Undecodable>) -> i64 {
-    entry.as_ref().map_or_else(|it| it.offset, |it| it.offset)
+    match entry {
+        Ok(record) => record.offset,
+        Err(undecodable) => undecodable.offset,
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,8 @@
 //! The fetch that the subscribers of one topic share.
+//!
+//! [`Feed::run`] watches the topic's metadata and keeps one *fetcher* task running for each leader.
+//! The fetchers render new records into chunks, and append those to the ring. A subscriber that is
+//! behind the ring makes a *fallback fetch* instead, whose chunk only that subscriber reads.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -20,10 +24,12 @@ const METADATA_INTERVAL: Duration = Duration::from_secs(1);
 const MISSING_LOOKUPS_MAX: u32 = 3;
 const FETCH_WAIT: Duration = Duration::from_millis(500);
 const FETCH_BYTES: usize = 512 << 10;
-/// The most fetchers of a feed. Each leader has its own up to this number, so that an idle one delays no other.
+/// The most fetchers of a feed. Up to this number, each leader has its own fetcher, so that a long
+/// poll at an idle leader delays no other leader.
 const FETCHERS_MAX: i32 = 16;
 const FALLBACK_BYTES: usize = 256 << 10;
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(20);
+/// The most concurrent fallback fetches of one feed.
 const FEED_FALLBACKS_MAX: usize = 8;
 /// The approximate memory for a chunk, without its records.
 const CHUNK_BYTES: usize = 256;
@@ -75,9 +81,12 @@ impl Feed {
         self.changes.send_replace(Some(error));
     }
 
+    /// Waits until the feed has no subscribers, and removes it. Meanwhile releases unneeded memory.
     async fn until_unused(&self) {
         while !self.feeds.remove_if_unused(self) {
             sleep(METADATA_INTERVAL).await;
+
+            // The ring's share of the memory shrinks when other feeds start.
             lock(&self.ring).trim(self.feeds.ring_bytes_max());
             lock(&self.idle_consumers).pop();
         }
@@ -94,7 +103,8 @@ impl Feed {
                     missing_lookups = 0;
                     let current = partitions_by_fetcher(&topic);
                     if current != assignment {
-                        // Waits for the old fetchers, so that each partition has only one.
+                        // Wait for the old fetchers to stop, so that each partition has only one
+                        // fetcher.
                         fetchers.shutdown().await;
                         for partitions in current.values() {
                             fetchers.spawn(Arc::clone(self).run_fetcher(partitions.clone()));
@@ -111,6 +121,8 @@ impl Feed {
                 }
                 Err(error) => return error,
             }
+
+            // A fetcher ends only with a permanent error, or a panic.
             tokio::select! {
                 Some(ended) = fetchers.join_next() => {
                     return ended.unwrap_or(FeedError::FetchFailed);
@@ -133,10 +145,11 @@ impl Feed {
         Ok(consumer)
     }
 
+    /// Fetches some partitions, with retries, and returns the first permanent error.
     async fn run_fetcher(self: Arc<Self>, partitions: Vec<i32>) -> FeedError {
         loop {
             let Err(error) = Box::pin(self.fetch_shared(&partitions)).await;
-            // Whether the topic is gone is decided in `follow_metadata`.
+            // Retry an unknown topic too. `follow_metadata` decides whether the topic is gone.
             if !error.is_transient() && !error.is_unknown_topic() {
                 return error;
             }
@@ -145,6 +158,7 @@ impl Feed {
         }
     }
 
+    /// Connects, and appends the new records of some partitions to the ring until a fetch fails.
     async fn fetch_shared(
         &self,
         partitions: &[i32],
@@ -152,6 +166,9 @@ impl Feed {
         let topic = &self.key.topic;
         let mut consumer = self.connect().await?;
         consumer.poll_bytes_max = FETCH_BYTES;
+
+        // Continue each partition at the end of the ring. A new partition starts at the end of the
+        // log.
         let latest = |index: &i32| (Arc::clone(topic), *index, OffsetQuery::Latest);
         let query: Vec<_> = partitions.iter().map(latest).collect();
         let ends = consumer.client().offsets_or_end(&query).await?;
@@ -162,11 +179,16 @@ impl Feed {
             consumer.assign(topic, *partition, end);
         }
         self.changes.send_modify(|_| {});
+
         loop {
             for fetched in self.poll(&mut consumer, FETCH_WAIT).await? {
                 let partition = fetched.partition;
                 let chunk = self.render(fetched, &self.feeds.shared_memory).await?;
+
+                // Continue after the chunk, which may end before the fetched records do.
                 consumer.assign(topic, partition, chunk.next_offset);
+
+                // Keep the new chunk even if it exceeds the ring's size alone.
                 let bytes_max = self.feeds.ring_bytes_max().max(chunk.bytes);
                 let mut ring = lock(&self.ring);
                 ring.push(chunk);
@@ -177,8 +199,8 @@ impl Feed {
         }
     }
 
-    /// Starts a fallback fetch in a task, so that it releases its permits even if the subscriber's connection stalls.
-    /// Dropping the set aborts it.
+    /// Starts a fallback fetch in a task, so that it releases its permits even if the subscriber's
+    /// connection stalls. Dropping the returned set aborts the fetch.
     pub(crate) fn spawn_fallback(
         self: &Arc<Self>,
         partition: usize,
@@ -187,19 +209,21 @@ impl Feed {
         JoinSet::from_iter([Arc::clone(self).fetch_fallback(partition, offset)])
     }
 
-    /// Fetches for one subscriber. It holds a connection only for this call, so a slow subscriber blocks no other.
+    /// Fetches for one subscriber. A consumer is borrowed only for this call, so a slow subscriber
+    /// blocks no other subscriber.
     async fn fetch_fallback(
         self: Arc<Self>,
         partition: usize,
         offset: i64,
     ) -> Result<Option<Chunk>, FeedError> {
-        let _of_feed = self.fallbacks.acquire().await;
-        let _of_instance = self
+        let _feed_permit = self.fallbacks.acquire().await;
+        let _instance_permit = self
             .feeds
             .fallbacks
             .acquire(&self.caller.principal(), 1)
             .await;
         self.feeds.fallback_fetches.inc();
+
         let fetch = async {
             let idle = lock(&self.idle_consumers).pop();
             let mut consumer = match idle {
@@ -209,20 +233,28 @@ impl Feed {
             consumer.poll_bytes_max = FALLBACK_BYTES;
             consumer.clear();
             consumer.assign(&self.key.topic, partition as i32, offset);
+
             let chunk = match self.poll(&mut consumer, Duration::ZERO).await?.pop() {
-                Some(it) => self.render(it, &self.feeds.fallback_memory).await.map(Some),
+                Some(fetched) => self
+                    .render(fetched, &self.feeds.fallback_memory)
+                    .await
+                    .map(Some),
                 None => Ok(None),
             };
-            // The consumer's permit has counted the records until now.
+
+            // Release the buffers only now. The consumer's permit had to count the records until the chunk
+            // had its own.
             consumer.release_buffers();
             lock(&self.idle_consumers).push(consumer);
             chunk
         };
+
         let fetched = timeout(FALLBACK_TIMEOUT, Box::pin(fetch)).await;
         fetched.map_err(|_| FeedError::FetchTimedOut)?
     }
 
-    /// Polls, and then checks the topic's ID: fetches go by name, so they could be from a recreated topic.
+    /// Polls, and then checks the topic's ID. Fetches name the topic, so the records or the error
+    /// could come from a recreated topic.
     async fn poll(
         &self,
         consumer: &mut Consumer<Tokio>,
@@ -245,8 +277,11 @@ impl Feed {
         let partition = fetched.partition;
         log_undecodable(&fetched);
         let mut page = self.renderer.render_fetched(fetched).await?;
+
         page.bytes.shrink_to_fit();
         let bytes = CHUNK_BYTES + page.bytes.len() + page.records.len() * size_of::<(i64, Bytes)>();
+
+        // The buffer keeps the permit until the last record that shares it is dropped.
         let buffer = with_permit(
             page.bytes,
             memory.acquire(&self.caller.principal(), bytes).await,
@@ -263,6 +298,8 @@ impl Feed {
     }
 }
 
+/// Groups a topic's partitions by their fetcher. The partitions without a leader have the key
+/// `None`.
 fn partitions_by_fetcher(topic: &Topic) -> HashMap<Option<i32>, Vec<i32>> {
     let mut fetchers = HashMap::<_, Vec<_>>::new();
     for (index, partition) in (0..).zip(&topic.partitions) {

@@ -15,16 +15,19 @@ const FEEDS_MAX: usize = 256;
 const USER_FEEDS_MAX: usize = 64;
 const FALLBACKS_MAX: usize = 64;
 const RING_BYTES_MAX: usize = 4 << 20;
-/// The memory for the chunks of feeds, and again for those of fallback fetches. Fetches wait while it is used up. Rings
-/// take at most a quarter, and the rest is for evicted chunks that are still being sent.
+/// The memory for the chunks of feeds. The chunks of fallback fetches have the same amount again.
+/// Fetches wait while it is used up. Rings take at most a quarter, and the rest is for evicted
+/// chunks that are still being sent.
 const CHUNKS_BYTES_MAX: usize = 256 << 20;
 
 /// The feeds of one instance of a gateway, and the limits that they share.
 pub struct Feeds {
     running: Mutex<HashMap<FeedKey, Arc<Feed>>>,
+    /// The limit on running feeds, by principal.
     quota: Quota<String>,
     shared_fetches: Gauge,
     pub(crate) fallback_fetches: Counter,
+    /// The limit on concurrent fallback fetches.
     pub(crate) fallbacks: Budget,
     pub(crate) shared_memory: Budget,
     pub(crate) fallback_memory: Budget,
@@ -58,10 +61,13 @@ impl Feeds {
             topic_id,
             format_id: subscription.renderer.format_id(),
         };
+
         let mut feeds = lock(&self.running);
         if let Some(feed) = feeds.get(&key) {
             return Ok((Arc::clone(feed), feed.changes.subscribe()));
         }
+
+        // Start a feed. Its task keeps the permit and the gauge until it ends.
         let permit = self.quota.try_acquire(caller.principal());
         let permit = permit.ok_or(FeedError::TooManyFeeds)?;
         let gauge = GaugeGuard::new(&self.shared_fetches);
@@ -76,6 +82,7 @@ impl Feeds {
         Ok((feed, changes))
     }
 
+    /// Returns the current size limit of each ring, which falls as more feeds run.
     pub(crate) fn ring_bytes_max(&self) -> usize {
         RING_BYTES_MAX.min(CHUNKS_BYTES_MAX / 4 / lock(&self.running).len().max(1))
     }
@@ -84,7 +91,8 @@ impl Feeds {
         lock(&self.running).remove(key);
     }
 
-    /// Removes a feed without subscribers. They join under the same lock, so none is left with a removed feed.
+    /// Removes a feed if it has no subscribers, and returns whether it did. Subscribers join under
+    /// the same lock, so no subscriber is left with a removed feed.
     pub(crate) fn remove_if_unused(&self, feed: &Feed) -> bool {
         let mut feeds = lock(&self.running);
         feed.changes.receiver_count() == 0 && feeds.remove(&feed.key).is_some()

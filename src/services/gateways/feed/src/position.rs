@@ -5,8 +5,10 @@ use std::str::FromStr;
 
 use crate::FeedError;
 
-/// The most partitions of a streamed topic. Every event carries an offset for each.
+/// The most partitions of a streamed topic. Every event carries an offset for each partition.
 pub(crate) const PARTITIONS_MAX: usize = 1024;
+/// The length of a topic ID in hexadecimal.
+const TOPIC_ID_DIGITS: usize = 32;
 
 /// A topic's ID and the next offset in each partition. As text: the ID in hexadecimal, then `.OFFSET` for each.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,7 +39,10 @@ impl Position {
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.topic_id)?;
-        self.offsets.iter().try_for_each(|it| write!(f, ".{it}"))
+        for offset in &self.offsets {
+            write!(f, ".{offset}")?;
+        }
+        Ok(())
     }
 }
 
@@ -45,16 +50,22 @@ impl FromStr for Position {
     type Err = FeedError;
 
     fn from_str(text: &str) -> Result<Self, FeedError> {
-        let parse = || {
-            let (id, offsets) = text.split_once('.')?;
-            let offsets = offsets.split('.').take(PARTITIONS_MAX + 1);
-            let offsets: Vec<i64> = offsets.map(|it| it.parse().ok()).collect::<Option<_>>()?;
-            let is_valid =
-                id.len() == 32 && offsets.len() <= PARTITIONS_MAX && !text.contains(['+', '-']);
-            let topic_id = u128::from_str_radix(id, 16).ok().filter(|_| is_valid)?;
-            Some(Self { topic_id, offsets })
+        let Some((id, offsets)) = text.split_once('.') else {
+            return Err(FeedError::InvalidPosition);
         };
-        parse().ok_or(FeedError::InvalidPosition)
+
+        // Reject signs here, because the parsers for integers would accept them.
+        if id.len() != TOPIC_ID_DIGITS || text.contains(['+', '-']) {
+            return Err(FeedError::InvalidPosition);
+        }
+        let topic_id = u128::from_str_radix(id, 16).map_err(|_| FeedError::InvalidPosition)?;
+
+        // Parse at most one offset too many, however long the text is.
+        let offsets = offsets.split('.').take(PARTITIONS_MAX + 1).map(str::parse);
+        match offsets.collect::<Result<Vec<i64>, _>>() {
+            Ok(offsets) if offsets.len() <= PARTITIONS_MAX => Ok(Self { topic_id, offsets }),
+            _ => Err(FeedError::InvalidPosition),
+        }
     }
 }
 

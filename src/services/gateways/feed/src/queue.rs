@@ -1,8 +1,10 @@
 //! Consuming a share group for clients that prefetch messages and may never look at them.
 //!
-//! Each acquisition counts as a delivery, so gateways ask the broker to waive the delivery limit. It still applies with a
-//! dead-letter topic, which keeps the records, and on Apache Kafka, where each last delivery is reported.
-//! Asking for the waiver also makes Tailwater deliver only committed records.
+//! Each acquisition counts as a delivery, so such clients could use up a record's deliveries
+//! unread. A [`QueueMember`] therefore asks the broker to waive the delivery limit. The limit still
+//! applies in two cases: with a dead-letter topic, which keeps the records, and on Apache Kafka,
+//! where the member logs each last delivery. Asking for the waiver also makes Tailwater deliver
+//! only committed records.
 
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -15,7 +17,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::queue_gaps::ConfirmedGaps;
 use crate::{GapDetector, decode_queue};
 
-/// The lowest valid `share.delivery.count.limit`, which is assumed if the real one cannot be read.
+/// The lowest valid `share.delivery.count.limit`, which is assumed if the real limit cannot be
+/// read.
 const DELIVERY_LIMIT_MIN: i16 = 2;
 const LIMIT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 const LIMIT_AGE_MAX: Duration = Duration::from_secs(5);
@@ -57,7 +60,8 @@ impl QueueMetrics {
     }
 }
 
-/// Returns the group's delivery limit, or else the lowest of the brokers', if the caller may read them.
+/// Returns the group's delivery limit, or else the lowest limit of the brokers. Returns `None` if
+/// the caller cannot read the limits.
 async fn read_delivery_limit(caller: &Caller, group: &str) -> Option<i16> {
     let mut client = caller.client().await.ok()?;
     let resource = ConfigResource::Group(group.to_owned());
@@ -65,6 +69,7 @@ async fn read_delivery_limit(caller: &Caller, group: &str) -> Option<i16> {
     if let Some(limit) = configs.get("share.delivery.count.limit") {
         return limit.value.as_deref()?.parse().ok();
     }
+
     let mut limits = Vec::new();
     for broker in client.describe(Some(&[])).await.ok()?.brokers.into_keys() {
         let resource = ConfigResource::Broker(broker);
@@ -75,6 +80,48 @@ async fn read_delivery_limit(caller: &Caller, group: &str) -> Option<i16> {
     limits.into_iter().min()
 }
 
+/// The result of a lookup of the delivery limit.
+#[derive(Clone, Copy)]
+struct KnownLimit {
+    deliveries: i16,
+    looked_up_at: Instant,
+}
+
+/// The limit on prefetching for a member that starts with redeliveries. See
+/// [`QueueMember::prefetch_max`].
+#[derive(Default)]
+struct SlowStart {
+    /// The number of records that all polls have returned.
+    returned: usize,
+    /// The time of the first delivery, for as long as all records have been redeliveries under a limit.
+    started_at: Option<Instant>,
+}
+
+impl SlowStart {
+    /// Notes a poll that has returned `count` records. `is_at_risk` says whether all of them are
+    /// redeliveries that count against a delivery limit.
+    fn handle_records(&mut self, count: usize, is_at_risk: bool, now: impl FnOnce() -> Instant) {
+        if !is_at_risk {
+            self.started_at = None;
+        } else if self.returned == 0 {
+            self.started_at = Some(now());
+        }
+        self.returned += count;
+    }
+
+    fn prefetch_max(&self, unsettled: usize, now: impl FnOnce() -> Instant) -> usize {
+        let Some(started_at) = self.started_at else {
+            // The first record shows whether the member starts with redeliveries.
+            return if self.returned == 0 { 1 } else { usize::MAX };
+        };
+
+        let settled = self.returned.saturating_sub(unsettled).max(1);
+        let elapsed_s = now().duration_since(started_at).as_secs();
+        let factor = 2_usize.saturating_pow(elapsed_s as u32);
+        settled.saturating_mul(factor).saturating_sub(unsettled)
+    }
+}
+
 /// A member of a share group that reads all partitions of one topic.
 pub struct QueueMember {
     /// The consumer, for acknowledgements. Fetch with [`Self::poll`].
@@ -82,15 +129,11 @@ pub struct QueueMember {
     /// The check for deleted records, which the gateway must run. A partition waits until its notice is confirmed.
     pub gaps: Arc<GapDetector>,
     caller: Caller,
-    /// The delivery limit, and the time of its lookup.
-    limit: Option<(i16, Instant)>,
+    limit: Option<KnownLimit>,
     group: Arc<str>,
     topic: Arc<str>,
     metrics: QueueMetrics,
-    /// The number of records that all polls have returned.
-    returned: usize,
-    /// The time of the first delivery, for as long as all records have been redeliveries under a limit.
-    slow_start: Option<Instant>,
+    slow_start: SlowStart,
 }
 
 impl QueueMember {
@@ -111,6 +154,7 @@ impl QueueMember {
         consumer.poll_bytes_max = POLL_BYTES;
         consumer.waives_delivery_limit = true;
         consumer.stops_at_gaps = true;
+
         Self {
             consumer,
             gaps: Arc::new(GapDetector::new(
@@ -125,26 +169,19 @@ impl QueueMember {
             group: group.into(),
             topic: Arc::clone(&topic.name),
             metrics: metrics.clone(),
-            returned: 0,
-            slow_start: None,
+            slow_start: SlowStart::default(),
         }
     }
 
-    /// Returns how many records to prefetch at most, while `unsettled` ones are held.
+    /// Returns how many records to prefetch at most, while `unsettled` records are held.
     ///
-    /// Short-lived clients would take the same records to a delivery limit without reading them. So a member that starts
-    /// with redeliveries gets one. That grows with each settlement, and doubles each second for clients that settle in batches.
+    /// Short-lived clients would take the same records to a delivery limit without reading them. A
+    /// member that starts with redeliveries may therefore hold only one record at first. The
+    /// allowance grows with each settlement, and doubles each second for clients that settle in
+    /// batches.
     #[must_use]
     pub fn prefetch_max(&self, unsettled: usize) -> usize {
-        match self.slow_start {
-            None if self.returned == 0 => 1,
-            None => usize::MAX,
-            Some(start) => {
-                let settled = self.returned.saturating_sub(unsettled).max(1);
-                let factor = 2_usize.saturating_pow(start.elapsed().as_secs() as u32);
-                settled.saturating_mul(factor).saturating_sub(unsettled)
-            }
-        }
+        self.slow_start.prefetch_max(unsettled, Instant::now)
     }
 
     /// Calls [`ShareConsumer::poll_once`], and logs and counts the records at risk. If it returns any records, the caller
@@ -160,46 +197,61 @@ impl QueueMember {
         let result = self.consumer.poll_once(records_max, wait).await;
         self.log_undecodable();
         self.warn_if_gaps_are_skipped();
+
         let awaits_notice = self.gaps.handle_poll(&mut self.consumer);
         if awaits_notice && self.consumer.report().acquired.is_empty() {
-            // The leader has responded without waiting.
+            // The leader has responded at once because of the gap, so wait here instead of
+            // spinning.
             sleep(wait).await;
         }
+
         self.refresh_limit().await;
         self.log_last_deliveries();
+
         let records = result.as_deref().unwrap_or_default();
-        let is_waived = self.consumer.report().is_limit_waived == Some(true);
         if records.is_empty() {
             self.consumer.release_buffers();
-        } else if is_waived || records.iter().any(|it| it.delivery_count <= 1) {
-            self.slow_start = None;
-        } else if self.returned == 0 {
-            self.slow_start = Some(Instant::now());
+        } else {
+            let is_waived = self.consumer.report().is_limit_waived == Some(true);
+            let is_at_risk = !is_waived && records.iter().all(|record| record.delivery_count > 1);
+            self.slow_start
+                .handle_records(records.len(), is_at_risk, Instant::now);
         }
-        self.returned += records.len();
         result
     }
 
     /// Returns the delivery count at which the broker may skip an unacknowledged record of the last poll, if there is one.
     #[must_use]
     pub fn delivery_limit(&self) -> Option<i16> {
-        let may_skip = self.consumer.report().is_limit_waived.is_none();
-        may_skip.then(|| self.limit.map_or(DELIVERY_LIMIT_MIN, |(limit, _)| limit))
+        // Tailwater has either waived the limit, or keeps the records in a dead-letter topic.
+        if self.consumer.report().is_limit_waived.is_some() {
+            return None;
+        }
+        Some(
+            self.limit
+                .map_or(DELIVERY_LIMIT_MIN, |limit| limit.deliveries),
+        )
     }
 
     /// Looks up the delivery limit if the last poll may have reached it.
     async fn refresh_limit(&mut self) {
         let mut acquired = self.consumer.report().acquired.iter();
-        if self.delivery_limit().is_some()
-            && acquired.any(|(_, range)| range.delivery_count >= DELIVERY_LIMIT_MIN)
-            && self
+        let may_be_reached = self.delivery_limit().is_some()
+            && acquired.any(|(_, range)| range.delivery_count >= DELIVERY_LIMIT_MIN);
+        if !may_be_reached
+            || self
                 .limit
-                .is_none_or(|(_, at)| at.elapsed() > LIMIT_AGE_MAX)
+                .is_some_and(|limit| limit.looked_up_at.elapsed() <= LIMIT_AGE_MAX)
         {
-            let lookup = Box::pin(read_delivery_limit(&self.caller, &self.group));
-            let limit = timeout(LIMIT_LOOKUP_TIMEOUT, lookup).await.ok().flatten();
-            self.limit = Some((limit.unwrap_or(DELIVERY_LIMIT_MIN), Instant::now()));
+            return;
         }
+
+        let lookup = Box::pin(read_delivery_limit(&self.caller, &self.group));
+        let found = timeout(LIMIT_LOOKUP_TIMEOUT, lookup).await.ok().flatten();
+        self.limit = Some(KnownLimit {
+            deliveries: found.unwrap_or(DELIVERY_LIMIT_MIN),
+            looked_up_at: Instant::now(),
+        });
     }
 
     fn warn_if_gaps_are_skipped(&self) {
@@ -229,20 +281,23 @@ impl QueueMember {
         }
     }
 
-    /// Reports before the outcome is known, because the gateway may be killed meanwhile.
+    /// Logs and counts the records that are on their last delivery. This happens before their
+    /// outcome is known, because the gateway may be killed meanwhile.
     fn log_last_deliveries(&self) {
         static UNSUPPORTED: Once = Once::new();
         let report = self.consumer.report();
-        let Some(limit) = self
-            .delivery_limit()
-            .filter(|_| !report.acquired.is_empty())
-        else {
+        let Some(limit) = self.delivery_limit() else {
             return;
         };
+        if report.acquired.is_empty() {
+            return;
+        }
+
         UNSUPPORTED.call_once(|| {
             tracing::warn!("the broker skips messages at share.delivery.count.limit, even if clients have only prefetched them");
             tracing::warn!("the broker delivers records of aborted transactions to AMQP queues; set share.isolation.level=read_committed on their groups");
         });
+
         for (partition, range) in &report.acquired {
             if range.delivery_count >= limit {
                 let count = range

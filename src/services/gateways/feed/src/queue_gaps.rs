@@ -1,15 +1,20 @@
 //! Reporting records that were deleted before a share group had received them.
 //!
-//! **Invariant:** on Tailwater, a member passes a gap only after the gateway has confirmed a [`GapNotice`] that covers it.
-//! A failure can therefore repeat a notice, but not lose it.
+//! A *gap* is a range of such offsets. It is *partial* if only some of its records are gone, as
+//! after compaction. A [`GapDetector`] collects gaps into a [`GapNotice`], and the gateway confirms
+//! the notice once a client is sure to be told.
 //!
-//! A periodic check serves the members that do not fetch, and brokers that skip gaps without a trace, as Apache Kafka
-//! does. It compares the log start offset with the group's progress at the previous check, plus the member's own
-//! deliveries since. Records that another member has received since then cannot be told from lost ones, and are reported too.
+//! **Invariant:** on Tailwater, a member passes a gap only after the gateway has confirmed a notice
+//! that covers it. A failure can therefore repeat a notice, but not lose it.
+//!
+//! A periodic check serves the members that do not fetch, and brokers that skip gaps without a
+//! trace, as Apache Kafka does. It compares the log start offset with the group's progress at the
+//! previous check, plus the member's own deliveries since. Records that another member has received
+//! since then cannot be told from lost records, and are reported too.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -27,36 +32,56 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// A confirmed gap may be forgotten, and reported again, after this many others.
 const GENERATION_GAPS_MAX: usize = 16_384;
 
-/// A group, a topic ID, a partition, and whether the gap is partial.
-type GapKey = (Arc<str>, u128, i32, bool);
-
-fn key_of(group: &Arc<str>, gap: &ShareGap) -> GapKey {
-    (
-        Arc::clone(group),
-        gap.topic_id.as_u128(),
-        gap.partition,
-        gap.is_partial,
-    )
+/// What a confirmed gap is remembered by. A later gap with the same key replaces it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct GapKey {
+    group: Arc<str>,
+    topic_id: u128,
+    partition: i32,
+    is_partial: bool,
 }
 
-/// The gaps that a gateway has confirmed, in two generations, newer first. A notice disconnects a member, so only its
-/// successor can pass the gap.
+impl GapKey {
+    fn new(group: &Arc<str>, gap: &ShareGap) -> Self {
+        Self {
+            group: Arc::clone(group),
+            topic_id: gap.topic_id.as_u128(),
+            partition: gap.partition,
+            is_partial: gap.is_partial,
+        }
+    }
+}
+
+/// A bounded map of gaps. When `newer` is full, it replaces `older`.
+#[derive(Default)]
+struct Generations {
+    newer: BTreeMap<GapKey, ShareGap>,
+    older: BTreeMap<GapKey, ShareGap>,
+}
+
+/// The gaps that a gateway has confirmed. All members share them, because a notice disconnects a
+/// member, and only its successor can pass the gap.
 #[derive(Clone, Default)]
-pub(crate) struct ConfirmedGaps(Arc<Mutex<[BTreeMap<GapKey, ShareGap>; 2]>>);
+pub(crate) struct ConfirmedGaps(Arc<Mutex<Generations>>);
 
 impl ConfirmedGaps {
+    /// Returns the confirmed gap that includes `gap`, if there is one.
     fn covering(&self, group: &Arc<str>, gap: &ShareGap) -> Option<ShareGap> {
-        let key = key_of(group, gap);
-        let found = lock(&self.0).iter().find_map(|it| it.get(&key).copied());
-        found.filter(|it| it.covers(gap))
+        let key = GapKey::new(group, gap);
+        let generations = lock(&self.0);
+        let confirmed = generations
+            .newer
+            .get(&key)
+            .or_else(|| generations.older.get(&key))?;
+        confirmed.covers(gap).then_some(*confirmed)
     }
 
     fn insert(&self, group: &Arc<str>, gap: ShareGap) {
-        let [newer, older] = &mut *lock(&self.0);
-        if newer.len() >= GENERATION_GAPS_MAX {
-            *older = std::mem::take(newer);
+        let generations = &mut *lock(&self.0);
+        if generations.newer.len() >= GENERATION_GAPS_MAX {
+            generations.older = std::mem::take(&mut generations.newer);
         }
-        newer.insert(key_of(group, &gap), gap);
+        generations.newer.insert(GapKey::new(group, &gap), gap);
     }
 }
 
@@ -80,7 +105,7 @@ impl GapNotice {
     #[must_use]
     pub fn is_confirmed(&self) -> bool {
         let mut gaps = self.gaps.iter();
-        gaps.all(|it| self.confirmed.covering(&self.group, it).is_some())
+        gaps.all(|gap| self.confirmed.covering(&self.group, gap).is_some())
     }
 }
 
@@ -108,6 +133,7 @@ pub struct GapDetector {
     confirmed: ConfirmedGaps,
     client: AsyncMutex<Option<Client<Tokio>>>,
     state: Mutex<DetectorState>,
+    /// Notified when a poll has found a gap.
     has_found: Notify,
 }
 
@@ -123,6 +149,16 @@ struct DetectorState {
     found: BTreeMap<(i32, bool), ShareGap>,
 }
 
+/// The state of a group and of the log in one partition, as a check has found it.
+struct Observation {
+    /// The group's start offset.
+    group_start: i64,
+    /// The start offset plus the number of records that the group has received beyond it.
+    reached: i64,
+    /// The offsets in the log, unless the partition has no leader.
+    log: Option<Range<i64>>,
+}
+
 impl DetectorState {
     fn add_gap(&mut self, topic: &Topic, partition: i32, offsets: Range<i64>, is_partial: bool) {
         let gap = ShareGap {
@@ -133,6 +169,46 @@ impl DetectorState {
             is_partial,
         };
         self.found.insert((partition, is_partial), gap);
+    }
+
+    /// Advances a partition's next offset over records that the member has acquired. An acquisition
+    /// further on proves nothing about the records before it.
+    fn handle_acquired(&mut self, partition: i32, offsets: &RangeInclusive<i64>) {
+        if let Some(next) = self.next_offsets.get_mut(&partition)
+            && offsets.contains(next)
+        {
+            *next = offsets.end().saturating_add(1);
+        }
+    }
+
+    /// Adds a gap if the log now starts after a partition's next offset. Returns the offsets that must
+    /// be examined for compaction, if any.
+    fn handle_observation(
+        &mut self,
+        topic: &Topic,
+        partition: i32,
+        observed: Observation,
+    ) -> Option<Range<i64>> {
+        let Observation {
+            group_start,
+            reached,
+            log,
+        } = observed;
+        let next = *self.next_offsets.entry(partition).or_insert(reached);
+        let log = log?;
+        if next < log.start {
+            self.add_gap(topic, partition, group_start.min(next)..log.start, false);
+        }
+        let next = next.max(reached).max(log.start);
+        self.next_offsets.insert(partition, next);
+
+        // Examine the part of the first backlog that the group has passed since, and is still in the log.
+        let backlog = self
+            .backlogs
+            .entry(partition)
+            .or_insert(group_start..log.end);
+        let passed = backlog.start.max(log.start)..backlog.end.min(next);
+        self.may_skip_gaps.then_some(passed)
     }
 }
 
@@ -156,25 +232,26 @@ impl GapDetector {
         }
     }
 
-    /// Notes the last poll's deliveries and gaps, and passes the confirmed gaps. Returns whether there are others.
+    /// Notes the last poll's deliveries and gaps, and passes the confirmed gaps. Returns whether an
+    /// unconfirmed gap blocks a partition.
     pub(crate) fn handle_poll(&self, consumer: &mut ShareConsumer<Tokio>) -> bool {
-        let (mut state, report) = (lock(&self.state), consumer.report());
+        let mut state = lock(&self.state);
+        let report = consumer.report();
         state.may_skip_gaps = report.may_skip_gaps;
         for (partition, range) in &report.acquired {
-            if let Some(next) = state.next_offsets.get_mut(partition)
-                && (range.first_offset..=range.last_offset).contains(next)
-            {
-                *next = range.last_offset.saturating_add(1);
-            }
+            state.handle_acquired(*partition, &(range.first_offset..=range.last_offset));
         }
+
         let gaps = report.gaps.clone();
         let mut is_blocked = false;
         for gap in gaps {
+            // Keep the periodic check from reporting the same gap.
             if !gap.is_partial
                 && let Some(next) = state.next_offsets.get_mut(&gap.partition)
             {
                 *next = gap.last_offset.saturating_add(1).max(*next);
             }
+
             if let Some(confirmed) = self.confirmed.covering(&self.group, &gap) {
                 consumer.pass_gap(confirmed);
             } else {
@@ -188,7 +265,7 @@ impl GapDetector {
 
     /// Compares the group with the log, and returns the new gaps. A failed check is only logged.
     ///
-    /// The first call must precede the member's first fetch, and one must follow its last.
+    /// Call this once before the member's first fetch, and once after its last fetch.
     pub async fn check(&self) -> Option<GapNotice> {
         let error = match timeout(CHECK_TIMEOUT, Box::pin(self.find_gaps())).await {
             Ok(Ok(())) => return self.take_notice(),
@@ -216,9 +293,11 @@ impl GapDetector {
         }
     }
 
+    /// Takes the gaps that have been found and are not confirmed yet, and logs and counts them.
     fn take_notice(&self) -> Option<GapNotice> {
         let found = std::mem::take(&mut lock(&self.state).found).into_values();
         let is_new = |gap: &ShareGap| self.confirmed.covering(&self.group, gap).is_none();
+
         let notice = GapNotice {
             group: Arc::clone(&self.group),
             topic: Arc::clone(&self.topic),
@@ -228,6 +307,7 @@ impl GapDetector {
         if notice.gaps.is_empty() {
             return None;
         }
+
         self.notices.inc();
         tracing::warn!(
             group = &*self.group,
@@ -237,52 +317,42 @@ impl GapDetector {
         Some(notice)
     }
 
+    /// Makes one periodic check, and adds the gaps that it finds to the state.
     async fn find_gaps(&self) -> Result<(), FeedError> {
-        // Not a pooled client: a leader that hangs would delay the caller's other requests.
+        // Use a client of its own. With a pooled client, a leader that hangs would delay the
+        // caller's other requests. The client is put back only after a complete check.
         let mut client = self.client.lock().await;
         let mut connected = match client.take() {
             Some(connected) => connected,
             None => self.caller.connect().await?,
         };
         let topic = describe(&mut connected, &self.topic).await?;
-        // In this order, the bounds include every deletion that has moved the group's offsets.
+
+        // Read the group first. The bounds then include every deletion that has moved the group's offsets.
         let offsets = connected.share_offsets(&self.group).await?;
         let bounds = connected.bounds(&topic).await?;
-        let mut passed = Vec::new();
+
+        let mut unexamined = Vec::new();
         for ((name, partition), progress) in offsets {
             if name != self.topic || progress.start_offset < 0 {
                 continue;
             }
-            let delivered = (progress.status.as_ref())
-                .map_or(0, |it| it.finished + it.in_flight + it.pending_dead_letters);
-            let reached = progress.start_offset + delivered;
-            let state = &mut *lock(&self.state);
-            let next = *state.next_offsets.entry(partition).or_insert(reached);
-            let Some(&(log_start, log_end)) = bounds.get(&partition) else {
-                continue;
+            let delivered = match &progress.status {
+                Some(status) => status.finished + status.in_flight + status.pending_dead_letters,
+                None => 0,
             };
-            if next < log_start {
-                state.add_gap(
-                    &topic,
-                    partition,
-                    progress.start_offset.min(next)..log_start,
-                    false,
-                );
-            }
-            let next = reached.max(log_start).max(next);
-            state.next_offsets.insert(partition, next);
-            let backlog = state
-                .backlogs
-                .entry(partition)
-                .or_insert(progress.start_offset..log_end);
-            if state.may_skip_gaps {
-                passed.push((
-                    partition,
-                    backlog.start.max(log_start)..backlog.end.min(next),
-                ));
+            let observed = Observation {
+                group_start: progress.start_offset,
+                reached: progress.start_offset + delivered,
+                log: bounds.get(&partition).map(|&(start, end)| start..end),
+            };
+            if let Some(passed) = lock(&self.state).handle_observation(&topic, partition, observed)
+            {
+                unexamined.push((partition, passed));
             }
         }
-        for (partition, offsets) in passed {
+
+        for (partition, offsets) in unexamined {
             self.scan_backlog(&mut connected, &topic, partition, offsets)
                 .await;
         }
@@ -303,6 +373,8 @@ impl GapDetector {
         {
             let mut state = lock(&self.state);
             let end = state.backlogs[&partition].end;
+
+            // Report the rest of the backlog as one partial gap, and examine it no further.
             if let Some(first) = compacted.first() {
                 state.add_gap(topic, partition, first.start..end, true);
                 offsets.start = end;

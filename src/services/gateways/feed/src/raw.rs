@@ -1,4 +1,11 @@
 //! The format of gateways that encode a record differently for each subscriber.
+//!
+//! ```text
+//!   decoded:      0  partition  offset  timestamp  key  value  (header key, header value)*
+//!   undecodable:  1  partition  offset  timestamp  reason
+//! ```
+//!
+//! A key or value is a length of four bytes, or -1 for null, followed by its contents.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures_util::future::BoxFuture;
@@ -38,6 +45,7 @@ impl RawFormat {
                 reason,
             });
         }
+
         let mut record = Record {
             offset,
             timestamp,
@@ -62,7 +70,7 @@ fn get_field(bytes: &mut Bytes) -> Option<Bytes> {
 }
 
 fn put_field(out: &mut Vec<u8>, field: Option<&[u8]>) {
-    out.put_i32(field.map_or(-1, |it| it.len() as i32));
+    out.put_i32(field.map_or(-1, |bytes| bytes.len() as i32));
     out.put_slice(field.unwrap_or_default());
 }
 
@@ -98,6 +106,7 @@ impl Render for RawFormat {
             records: Vec::new(),
             next_offset: fetched.next_offset,
         };
+
         let partition = fetched.partition;
         for entry in fetched.into_entries() {
             let start = page.bytes.len();

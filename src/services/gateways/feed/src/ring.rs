@@ -1,4 +1,12 @@
 //! The most recent rendered records of a topic.
+//!
+//! Each partition has a run of consecutive chunks, and [`Ring::look_up`] says where a subscriber's
+//! offset is relative to that run:
+//!
+//! ```text
+//!     Behind  |  Found  |  Found  | Pending | Ahead
+//!             start               end
+//! ```
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -38,13 +46,16 @@ struct PartitionRing {
 
 impl PartitionRing {
     fn end(&self) -> i64 {
-        self.chunks.back().map_or(self.start, |it| it.next_offset)
+        self.chunks
+            .back()
+            .map_or(self.start, |chunk| chunk.next_offset)
     }
 }
 
 /// The chunks of all partitions, which are evicted in their order of arrival.
 #[derive(Default)]
 pub(crate) struct Ring {
+    /// The partitions by index, or `None` for a partition that has not been started.
     partitions: Vec<Option<PartitionRing>>,
     /// The partition of each chunk, oldest first.
     arrivals: VecDeque<usize>,
@@ -77,6 +88,7 @@ impl Ring {
         let ring = self.partitions[chunk.partition].as_mut();
         let ring = ring.expect("the partition has been started");
         assert!(chunk.next_offset > ring.end(), "a chunk must advance");
+
         self.bytes += chunk.bytes;
         self.arrivals.push_back(chunk.partition);
         ring.chunks.push_back(Arc::new(chunk));
@@ -98,14 +110,17 @@ impl Ring {
         let Some(Some(ring)) = self.partitions.get(partition) else {
             return Lookup::Pending;
         };
-        match offset {
-            _ if offset == ring.end() => Lookup::Pending,
-            _ if offset > ring.end() => Lookup::Ahead,
-            _ if offset < ring.start => Lookup::Behind,
-            _ => {
-                let index = ring.chunks.partition_point(|it| it.next_offset <= offset);
-                Lookup::Found(Arc::clone(&ring.chunks[index]))
-            }
+        if offset == ring.end() {
+            Lookup::Pending
+        } else if offset > ring.end() {
+            Lookup::Ahead
+        } else if offset < ring.start {
+            Lookup::Behind
+        } else {
+            let index = ring
+                .chunks
+                .partition_point(|chunk| chunk.next_offset <= offset);
+            Lookup::Found(Arc::clone(&ring.chunks[index]))
         }
     }
 }

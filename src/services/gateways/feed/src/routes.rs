@@ -1,6 +1,8 @@
-//! The mapping of MQTT topics and Redis channels, both called names here, to Kafka topics.
+//! The mapping of MQTT topics and Redis channels, both called *names* here, to Kafka topics.
 //!
-//! Names and filters have the syntax of MQTT 5, section 4.7.
+//! Names and filters have the syntax of MQTT 5, section 4.7. The first route whose filter matches a
+//! name applies. With the routes `a/+/alarm=alarms,a/#=rest`, the name `a/1/alarm` is stored in
+//! `alarms`, and a subscriber to `a/1/#` must read both topics.
 
 use std::sync::Arc;
 
@@ -8,6 +10,7 @@ use tailwater_service::is_legal_topic_name;
 
 const ROUTES_MAX: usize = 64;
 
+/// Returns whether a text has the length and the characters that names and filters allow.
 fn is_valid_text(text: &str) -> bool {
     (1..=usize::from(u16::MAX)).contains(&text.len()) && !text.contains('\0')
 }
@@ -21,15 +24,18 @@ pub fn is_valid_name(name: &str) -> bool {
 /// Returns whether `filter` is an MQTT topic filter: `+` is a whole level, and `#` the whole last one.
 #[must_use]
 pub fn is_valid_filter(filter: &str) -> bool {
+    if filter == "#" {
+        return true;
+    }
     let mut levels = filter.strip_suffix("/#").unwrap_or(filter).split('/');
-    filter == "#" || is_valid_text(filter) && levels.all(|it| it == "+" || !it.contains(['+', '#']))
+    is_valid_text(filter) && levels.all(|level| level == "+" || !level.contains(['+', '#']))
 }
 
 /// Returns whether a valid filter matches a name. A wildcard does not match a `$` at the start.
 #[must_use]
 pub fn matches(filter: &str, name: &str) -> bool {
-    !(name.starts_with('$') && filter.starts_with(['+', '#']))
-        && matches_levels(filter, name, |_| true)
+    let is_hidden = name.starts_with('$') && filter.starts_with(['+', '#']);
+    !is_hidden && matches_levels(filter, name, |_| true)
 }
 
 /// Compares level by level. `+` matches the levels for which `is_single` holds.
@@ -68,16 +74,17 @@ fn overlaps(left: &str, right: &str) -> bool {
 struct Route {
     filter: String,
     topic: Arc<str>,
-    /// A name that this route takes, for the records whose key is not one.
+    /// A name that is routed here. It is used for the records whose key is not such a name.
     default_name: String,
 }
 
-/// The value of `--services-routes`. The first route whose filter matches a name applies, also to one that begins with `$`.
+/// The value of `--services-routes`. The first route whose filter matches a name applies. Unlike in
+/// a subscription, a wildcard also matches a `$` at the start.
 #[derive(Debug, Clone)]
 pub struct Routes(Vec<Route>);
 
 impl Routes {
-    /// Parses `FILTER=TOPIC,...`.
+    /// A route is invalid, or hidden by an earlier route. The error is a message for the user.
     ///
     /// # Errors
     /// A route is invalid, or hidden by an earlier one. The error is a message for the user.
@@ -90,6 +97,7 @@ impl Routes {
                 .ok_or_else(|| {
                     format!("`{route}` is not FILTER=TOPIC, such as sensors/#=sensors")
                 })?;
+
             if filter.contains('*') {
                 return Err(format!(
                     "`*` in `{route}` is not a wildcard: use + for one level between slashes, or # for all further levels, such as news/#=news"
@@ -101,6 +109,9 @@ impl Routes {
             if routes.0.len() == ROUTES_MAX {
                 return Err(format!("expected at most {ROUTES_MAX} routes"));
             }
+
+            // Derive a default name by filling in the wildcards. If earlier routes take both
+            // candidates, this route counts as hidden.
             let names = [
                 filter.trim_end_matches("/#").replace(['+', '#'], topic),
                 filter.replace(['+', '#'], "_"),
@@ -111,6 +122,7 @@ impl Routes {
                 .ok_or_else(|| {
                     format!("an earlier route hides `{route}`: put the more specific route first")
                 })?;
+
             routes.0.push(Route {
                 filter: filter.to_owned(),
                 topic: topic.into(),
@@ -126,7 +138,7 @@ impl Routes {
         let route = self
             .0
             .iter()
-            .find(|it| matches_levels(&it.filter, name, |_| true))?;
+            .find(|route| matches_levels(&route.filter, name, |_| true))?;
         Some(&route.topic)
     }
 
@@ -139,27 +151,31 @@ impl Routes {
     /// Returns the distinct topics that can have messages for names that begin with `prefix`.
     #[must_use]
     pub fn topics_with_prefix(&self, prefix: &str) -> Vec<Arc<str>> {
+        // Split `a/b/c` into the complete levels `a/b/` and the beginning `c` of the next level.
         let prefix = prefix.split(['+', '#']).next().unwrap_or_default();
         let (levels, partial) = prefix.split_at(prefix.rfind('/').map_or(0, |at| at + 1));
         let depth = levels.matches('/').count();
-        self.topics_among(&format!("{levels}#"), |filter| {
-            match filter.split('/').nth(depth) {
-                Some(level) => matches!(level, "+" | "#") || level.starts_with(partial),
-                None => filter.ends_with('#'),
-            }
-        })
+
+        // Among the routes below those levels, keep the routes whose next level can begin that way.
+        let allows_partial = |filter: &str| match filter.split('/').nth(depth) {
+            Some(level) => matches!(level, "+" | "#") || level.starts_with(partial),
+            None => filter.ends_with('#'),
+        };
+        self.topics_among(&format!("{levels}#"), allows_partial)
     }
 
+    /// Like [`Self::topics_of`], but considers only the routes whose filter `is_candidate`.
     fn topics_among(&self, filter: &str, is_candidate: impl Fn(&str) -> bool) -> Vec<Arc<str>> {
         let mut topics = Vec::new();
-        for route in self
-            .0
-            .iter()
-            .filter(|it| overlaps(&it.filter, filter) && is_candidate(&it.filter))
-        {
+        for route in &self.0 {
+            if !overlaps(&route.filter, filter) || !is_candidate(&route.filter) {
+                continue;
+            }
             if !topics.contains(&route.topic) {
                 topics.push(Arc::clone(&route.topic));
             }
+
+            // No later route gets a name of the filter if this route takes them all.
             if covers(&route.filter, filter) {
                 break;
             }
@@ -179,14 +195,14 @@ impl Routes {
     /// A Redis channel need not be [a valid MQTT name](is_valid_name). For such a key, MQTT must pass `None`.
     #[must_use]
     pub fn name_of<'a>(&'a self, topic: &'a str, key: Option<&'a [u8]>) -> &'a str {
-        let is_routed_here = |name: &&str| self.topic_of(name).is_some_and(|it| **it == *topic);
-        let name = key
-            .and_then(|it| str::from_utf8(it).ok())
-            .filter(is_routed_here);
-        name.unwrap_or_else(|| {
-            let route = self.0.iter().find(|it| *it.topic == *topic);
-            route.map_or(topic, |it| it.default_name.as_str())
-        })
+        if let Some(name) = key.and_then(|key| str::from_utf8(key).ok())
+            && self.topic_of(name).is_some_and(|routed| **routed == *topic)
+        {
+            return name;
+        }
+
+        let first_route = self.0.iter().find(|route| *route.topic == *topic);
+        first_route.map_or(topic, |route| route.default_name.as_str())
     }
 }
 
@@ -200,15 +216,15 @@ mod tests {
 
     #[test]
     fn filter_needs_only_the_topics_that_can_match() {
-        let topics =
-            ["a/1/alarm", "a/1/#", "a", "+", "b/#"].map(|it| routes().topics_of(it).join(","));
+        let topics = ["a/1/alarm", "a/1/#", "a", "+", "b/#"]
+            .map(|filter| routes().topics_of(filter).join(","));
         assert_eq!(topics, ["alarms", "alarms,a", "a", "a,rest", "rest"]);
     }
 
     #[test]
     fn prefix_needs_only_the_topics_that_can_match() {
         let topics = ["", "a/1/al", "a/1/b", "a/#/", "ab"]
-            .map(|it| routes().topics_with_prefix(it).join(","));
+            .map(|prefix| routes().topics_with_prefix(prefix).join(","));
         assert_eq!(
             topics,
             ["alarms,a,rest", "alarms,a", "a", "alarms,a", "rest"]

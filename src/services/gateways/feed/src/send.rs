@@ -10,7 +10,7 @@ use tailwater_client::{
 };
 use tailwater_service::{Caller, Quota, ServiceError};
 
-/// The most records that are resent in a batch each. Each takes a round trip.
+/// The most records that are resent in a separate batch each. Each batch takes a round trip.
 const SEPARATE_RECORDS_MAX: usize = 16;
 
 /// A record to write.
@@ -43,10 +43,12 @@ pub async fn send_records(
     let mut outcomes = send_all(&shared, topic, records.iter().collect()).await;
     if outcomes
         .iter()
-        .any(|it| it.as_ref().is_err_and(Error::is_fatal))
+        .any(|outcome| outcome.as_ref().is_err_and(Error::is_fatal))
     {
         caller.discard_producer(&shared).await;
     }
+
+    // Resend the records that may have failed only because the producer is shared.
     let indexes = indexes_to_resend(records, &outcomes);
     if !indexes.is_empty()
         && let Some(_permit) = own_clients.try_acquire(caller.principal())
@@ -61,6 +63,7 @@ pub async fn send_records(
     Ok(outcomes)
 }
 
+/// Queues all records, and then waits for their outcomes.
 async fn send_all(
     producer: &BackgroundProducer,
     topic: &Arc<str>,
@@ -69,15 +72,21 @@ async fn send_all(
     let mut deliveries: Vec<Result<Delivery, Error>> = Vec::with_capacity(records.len());
     for Outgoing { partition, record } in records {
         let delivery = match deliveries.last() {
-            // Only a usage error is about one record. Any other would repeat, each time after a timeout.
+            // Fail the remaining records without sending them. Only a usage error is about one
+            // record, and any other error would repeat, each time after a timeout.
             Some(Err(error)) if !matches!(error, Error::Usage(_)) => Err(error.clone()),
             _ => producer.send(topic, *partition, record.clone()).await,
         };
         deliveries.push(delivery);
     }
+
     let mut outcomes = Vec::with_capacity(deliveries.len());
     for delivery in deliveries {
-        outcomes.push(async { delivery?.await }.await);
+        let outcome = match delivery {
+            Ok(delivery) => delivery.await,
+            Err(error) => Err(error),
+        };
+        outcomes.push(outcome);
     }
     outcomes
 }
@@ -95,31 +104,42 @@ fn may_succeed_alone(error: &Error) -> bool {
     }
 }
 
-/// Selects the failed records to resend, except those that would then follow a later one of their key or partition.
+/// Selects the failed records to resend. Leaves out a record that would then be written after a
+/// later record of the same key or partition.
 fn indexes_to_resend(records: &[Outgoing], outcomes: &[Result<impl Sized, Error>]) -> Vec<usize> {
-    let mut keys = HashSet::new();
-    let mut partitions = HashSet::new();
+    // Go backwards, and collect the keys and partitions of the records that may have been written.
+    let mut later_keys = HashSet::new();
+    let mut later_partitions = HashSet::new();
     let mut indexes = Vec::new();
-    let first_failed = outcomes.iter().take_while(|it| it.is_ok()).count();
+    let first_failed = outcomes
+        .iter()
+        .take_while(|outcome| outcome.is_ok())
+        .count();
     for index in (first_failed..records.len()).rev() {
         let key = records[index].record.key.as_deref();
         let partition = records[index].partition;
-        if outcomes[index].as_ref().is_err_and(may_succeed_alone) {
-            let is_overtaken = key.is_some_and(|it| keys.contains(it))
-                || partition.is_some_and(|it| partitions.contains(&it));
-            indexes.extend((!is_overtaken).then_some(index));
-        } else {
-            keys.extend(key);
-            partitions.extend(partition);
+        if !outcomes[index].as_ref().is_err_and(may_succeed_alone) {
+            later_keys.extend(key);
+            later_partitions.extend(partition);
+            continue;
+        }
+
+        let is_overtaken = key.is_some_and(|key| later_keys.contains(key))
+            || partition.is_some_and(|partition| later_partitions.contains(&partition));
+        if !is_overtaken {
+            indexes.push(index);
         }
     }
+
     indexes.reverse();
     indexes
 }
 
+/// Starts a producer for resending this number of records.
 async fn start_producer(caller: &Caller, records: usize) -> Option<BackgroundProducer> {
     let mut config = ProducerConfig::default();
     if records <= SEPARATE_RECORDS_MAX {
+        // With a batch for each record, an invalid record fails alone.
         config.batch_bytes_max = 1;
     }
     let pipeline = PipelineConfig {

@@ -1,4 +1,8 @@
 //! One subscriber's progress through a topic.
+//!
+//! The [`Cursor`] decides, without I/O, which partition to read next and whether its records are in
+//! the feed's ring. [`Subscriber::next`] acts on that: it takes events from the ring, makes a
+//! fallback fetch, or waits for the feed.
 
 use std::sync::Arc;
 
@@ -26,6 +30,7 @@ pub struct Event {
 /// The source of a subscriber's next records.
 enum Source {
     Ring(Arc<Chunk>),
+    /// A fallback fetch of this partition.
     Fallback(usize),
     /// No records: an unlocated partition has got its offset.
     Located,
@@ -36,7 +41,7 @@ struct Cursor {
     position: Position,
     /// For each partition, whether a broker has confirmed that the offset is in range.
     is_confirmed: Vec<bool>,
-    /// The partition to look at first, so that a busy one does not starve the others.
+    /// The partition to look at first, so that a busy partition does not starve the others.
     next_partition: usize,
     /// See [`Subscriber::unlocated`].
     unlocated: Vec<usize>,
@@ -52,7 +57,9 @@ impl Cursor {
         }
     }
 
+    /// Returns the source of the next records, or `None` if the subscriber has read everything.
     fn next_source(&mut self, ring: &Ring) -> Option<Source> {
+        // An unlocated partition begins where the feed is once it has started that partition.
         for (index, partition) in self.unlocated.iter().enumerate() {
             if let Some(end) = ring.end(*partition) {
                 self.position.offsets[*partition] = end;
@@ -60,15 +67,18 @@ impl Cursor {
                 return Some(Source::Located);
             }
         }
-        // An added partition is read from its very beginning.
+
+        // Extend the position to added partitions, which are read from their very beginning.
         let count = ring.partition_count().max(self.position.offsets.len());
         self.position.offsets.resize(count, 0);
         self.is_confirmed.resize(count, true);
+
         for partition in (0..count).map(|step| (self.next_partition + step) % count) {
             let source = match ring.look_up(partition, self.position.offsets[partition]) {
                 Lookup::Found(chunk) => Source::Ring(chunk),
                 Lookup::Behind => Source::Fallback(partition),
-                // Another instance may be ahead of this one, or the log may have been truncated.
+                // Ask a broker whether the offset is valid. Another instance may be ahead of this
+                // instance, or the log may have been truncated.
                 Lookup::Ahead if !self.is_confirmed[partition] => Source::Fallback(partition),
                 Lookup::Ahead | Lookup::Pending => continue,
             };
@@ -78,19 +88,24 @@ impl Cursor {
         None
     }
 
-    /// Takes at least one event from a chunk that covers the position.
+    /// Takes up to about [`BATCH_BYTES`] of events from a chunk that covers the position. If the
+    /// chunk has no further record, the only event is the new position.
     fn advance(&mut self, chunk: &Chunk) -> Vec<Event> {
         let offset = self.position.offsets[chunk.partition];
         let first = chunk.records.partition_point(|(at, _)| *at < offset);
+
         let mut events = Vec::new();
         let mut bytes = 0;
         for index in first.. {
+            // The position after a record is the following record's offset, which skips any offsets
+            // without records in between.
             let following = chunk.records.get(index + 1).map(|(at, _)| *at);
             self.position.offsets[chunk.partition] = following.unwrap_or(chunk.next_offset);
             let event = Event {
                 position: self.position.to_string(),
                 record: chunk.records.get(index).map(|(_, bytes)| bytes.clone()),
             };
+
             bytes += event.position.len() + event.record.as_ref().map_or(0, Bytes::len);
             events.push(event);
             if following.is_none() || bytes >= BATCH_BYTES {
@@ -130,8 +145,11 @@ impl Subscriber {
         self
     }
 
-    /// Returns the partitions that have been unavailable since [`Subscription::subscribe_available`]. Their offset is 0.
-    /// When one returns, [`Self::next`] moves to its end and yields no events. The caller must fetch what it needs before that.
+    /// Returns the partitions that have been unavailable since
+    /// [`Subscription::subscribe_available`]. Their offset is 0.
+    ///
+    /// When such a partition returns, [`Self::next`] moves to its end and yields no events. The
+    /// caller must fetch any earlier records that it needs itself.
     #[must_use]
     pub fn unlocated(&self) -> &[usize] {
         &self.cursor.unlocated
@@ -158,7 +176,8 @@ impl Subscriber {
         loop {
             let failure = self.changes.borrow_and_update().clone();
             match failure {
-                // The feed's offset need not be this subscriber's, so join a new feed and check.
+                // The feed has ended, but its offset need not be this subscriber's. Join a new
+                // feed, and have a broker confirm the position.
                 Some(error) if error.is_out_of_range() || error.is_transient() => {
                     sleep(RETRY_PAUSE).await;
                     *self = Self::new(subscription, self.position().clone(), false)?
@@ -168,15 +187,21 @@ impl Subscriber {
                 Some(error) => return Err(error),
                 None => {}
             }
+
+            // Finish the chunk of a fallback fetch first.
             if let Some(chunk) = self.current.take() {
                 let events = self.cursor.advance(&chunk);
                 let offset = self.position().offsets[chunk.partition];
-                self.current = (offset < chunk.next_offset).then_some(chunk);
+                if offset < chunk.next_offset {
+                    self.current = Some(chunk);
+                }
                 return Ok(events);
             }
+
             let source = self.cursor.next_source(&lock(&self.feed.ring));
             match source {
-                // Not kept: stalled subscribers would fill the memory with evicted chunks, and so stop the feed.
+                // Do not keep the chunk in `current`. Stalled subscribers would fill the memory
+                // with evicted chunks, and so stop the feed.
                 Some(Source::Ring(chunk)) => return Ok(self.cursor.advance(&chunk)),
                 Some(Source::Fallback(partition)) => self.fall_back(partition).await?,
                 Some(Source::Located) => return Ok(Vec::new()),
@@ -185,11 +210,14 @@ impl Subscriber {
         }
     }
 
+    /// Makes a fallback fetch, and keeps its chunk in [`Self::current`]. Pauses if the fetch makes
+    /// no progress, and fails only with a permanent error.
     async fn fall_back(&mut self, partition: usize) -> Result<(), FeedError> {
         let offset = self.position().offsets[partition];
         let mut task = self.feed.spawn_fallback(partition, offset);
         match task.join_next().await.and_then(Result::ok) {
             Some(Ok(chunk)) => {
+                // The broker has accepted the offset, even if it has no records there yet.
                 let was_confirmed =
                     std::mem::replace(&mut self.cursor.is_confirmed[partition], true);
                 self.current = chunk.map(Arc::new);

@@ -10,8 +10,9 @@ use tokio::time::{Instant, sleep};
 use crate::FeedError;
 use crate::position::PARTITIONS_MAX;
 
-/// The time that a broker gets to learn of a new topic, and the interval at which it is asked.
+/// The time that a broker gets to learn of a new topic.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval at which the broker is asked meanwhile.
 const PROPAGATION_POLL: Duration = Duration::from_millis(20);
 
 /// Returns a topic's current metadata.
@@ -20,10 +21,12 @@ const PROPAGATION_POLL: Duration = Duration::from_millis(20);
 /// Fails if no broker responds, and without retrying if the topic is unknown or the user is not authorized.
 pub async fn describe(client: &mut Client<Tokio>, name: &str) -> Result<Arc<Topic>, FeedError> {
     let topic = client.describe(Some(&[name])).await?.topics.remove(name);
+
+    // A topic without an error and without partitions counts as unknown.
     let topic = topic.filter(|topic| topic.error != 0 || !topic.partitions.is_empty());
     let topic = topic.ok_or_else(|| FeedError::UnknownTopic(name.into()))?;
     Error::check(topic.error, None, || format!("topic {name}"))
-        .map_err(|it| it.on_topic(Operation::Describe, name))?;
+        .map_err(|error| error.on_topic(Operation::Describe, name))?;
     Ok(topic)
 }
 
@@ -59,6 +62,8 @@ pub async fn create_topic(
         }
         _ => {}
     }
+
+    // Wait until the broker's metadata has the topic.
     let deadline = Instant::now() + PROPAGATION_TIMEOUT;
     loop {
         match describe(client, name).await {

@@ -5,15 +5,26 @@ use std::ops::RangeInclusive;
 
 use super::error::ApiError;
 
+const GROUP_ID_CHARS_MAX: usize = 1024;
+/// Kafka's limit.
+const TOPIC_NAME_BYTES_MAX: usize = 249;
+
 /// Checks the length of a group's ID.
 pub fn check_group_id(group: &str) -> Result<(), ApiError> {
-    check_range("the group ID's length", group.chars().count(), 1..=1024)
+    check_range(
+        "the group ID's length",
+        group.chars().count(),
+        1..=GROUP_ID_CHARS_MAX,
+    )
 }
 
 /// Checks that Kafka allows this name.
 pub fn check_topic_name(name: &str) -> Result<(), ApiError> {
     let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    if matches!(name, "" | "." | "..") || name.len() > 249 || !name.bytes().all(is_legal) {
+    if matches!(name, "" | "." | "..")
+        || name.len() > TOPIC_NAME_BYTES_MAX
+        || !name.bytes().all(is_legal)
+    {
         return Err(ApiError::bad_request(
             "a topic name has 1 to 249 ASCII letters, digits, '.', '_' or '-', and is not '.' or '..'",
         ));

@@ -111,11 +111,14 @@ impl From<ServiceError> for ApiError {
 impl From<Error> for ApiError {
     fn from(error: Error) -> Self {
         use ErrorCode as Kafka;
+
+        // A record that has timed out may have been written, whatever its last attempt's error was.
+        let is_unavailable = error.is_fenced()
+            || error.is_connection_failure()
+            || matches!(error, Error::DeliveryTimedOut { .. });
         let code = match error.error_code() {
             _ if error.is_unauthorized() => DENIED,
-            _ if error.is_fenced() || error.is_connection_failure() => UNAVAILABLE,
-            // The record may have been written, whatever the last attempt's error was.
-            _ if matches!(error, Error::DeliveryTimedOut { .. }) => UNAVAILABLE,
+            _ if is_unavailable => UNAVAILABLE,
             Some(Kafka::UnknownTopicOrPartition | Kafka::UnknownTopicId) => UNKNOWN_TOPIC,
             Some(Kafka::GroupIdNotFound) => UNKNOWN_GROUP,
             Some(Kafka::OffsetOutOfRange) => OUT_OF_RANGE,

@@ -13,6 +13,9 @@ use super::check::{check_group_id, check_range, check_topic_name};
 use super::error::ApiError;
 use super::metadata::{self, check_partition};
 
+/// The most offsets that one request commits.
+const OFFSETS_MAX: usize = 10_000;
+
 /// A group in a list.
 #[derive(Serialize, ToSchema)]
 pub struct GroupSummary {
@@ -98,10 +101,10 @@ pub struct NewOffset {
 pub async fn list(caller: &Caller) -> Result<Vec<GroupSummary>, ApiError> {
     let mut client = caller.client().await?;
     let listed = Box::pin(client.list_groups()).await?;
-    let groups = listed.into_iter().map(|it| GroupSummary {
-        group: it.group,
-        state: it.state,
-        kind: it.kind,
+    let groups = listed.into_iter().map(|listed| GroupSummary {
+        group: listed.group,
+        state: listed.state,
+        kind: listed.kind,
     });
     Ok(groups.collect())
 }
@@ -113,8 +116,11 @@ pub async fn describe(caller: &Caller, group: &str) -> Result<GroupDescription, 
     let audit = Audit::group(caller, "Describe", group);
     let found = audit.access(Box::pin(client.describe_group(group)).await)?;
     let lags = audit.access(Box::pin(client.lag(group)).await)?;
-    let lag = lags.values().map(|it| it.offsets());
-    let lag = lag.fold(0, i64::saturating_add);
+
+    let total_lag = lags
+        .values()
+        .map(|lag| lag.offsets())
+        .fold(0, i64::saturating_add);
     let offsets = lags.iter().map(|((topic, partition), lag)| PartitionLag {
         topic: topic.to_string(),
         partition: *partition,
@@ -122,6 +128,7 @@ pub async fn describe(caller: &Caller, group: &str) -> Result<GroupDescription, 
         end_offset: lag.end,
         lag: lag.offsets(),
     });
+
     let members = found.members.into_iter().map(|member| {
         let assigned = member.assigned.into_iter();
         let assignment = assigned.map(|(topic, partition)| AssignedPartition {
@@ -135,24 +142,26 @@ pub async fn describe(caller: &Caller, group: &str) -> Result<GroupDescription, 
             assignment: assignment.collect(),
         }
     });
+
     Ok(GroupDescription {
         group: found.group,
         state: found.state,
         assignor: found.assignor,
         members: members.collect(),
         offsets: offsets.collect(),
-        lag,
+        lag: total_lag,
     })
 }
 
-/// Commits offsets for a group without members. Looks up each topic first.
+/// Commits offsets for a group without members. Fails if a topic or a partition does not exist.
 pub async fn set_offsets(
     caller: &Caller,
     group: &str,
     offsets: Vec<NewOffset>,
 ) -> Result<(), ApiError> {
     check_group_id(group)?;
-    check_range("the number of offsets", offsets.len(), 1..=10_000)?;
+    check_range("the number of offsets", offsets.len(), 1..=OFFSETS_MAX)?;
+
     let mut committed = Committed::new();
     for new in offsets {
         check_topic_name(&new.topic)?;
@@ -160,6 +169,9 @@ pub async fn set_offsets(
         check_range("offset", new.offset, 0..=i64::MAX)?;
         committed.insert((new.topic.into(), new.partition), new.offset);
     }
+
+    // Check the highest partition of each topic. The keys are sorted, so that is the entry that
+    // remains in the map.
     let mut client = caller.client().await?;
     let highest: BTreeMap<_, _> = committed.keys().cloned().collect();
     for (topic, partition) in &highest {
@@ -167,6 +179,7 @@ pub async fn set_offsets(
         let found = Audit::topic(caller, "Describe", topic).access(found)?;
         check_partition(topic, *partition, found.partitions.len())?;
     }
+
     let result = Box::pin(client.commit(group, &committed)).await;
     let details = json!({"partitions": committed.len()});
     Audit::group(caller, "AlterOffsets", group).change(result, details)

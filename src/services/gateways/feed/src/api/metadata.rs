@@ -15,8 +15,11 @@ use super::error::{ApiError, UNKNOWN_PARTITION, UNKNOWN_TOPIC};
 /// The time for which a producer trusts that a topic exists.
 const CACHE_TTL: Duration = Duration::from_secs(2);
 const CACHED_TOPICS_MAX: usize = 1024;
-/// Time allowed for a new topic to appear. Kafka responds alike whether it is creating the topic or never will.
+/// The time allowed for a new topic to appear. Kafka's response is the same whether it is creating
+/// the topic or never will.
 const CREATION_WAIT: Duration = Duration::from_secs(2);
+const CREATION_POLL: Duration = Duration::from_millis(50);
+const METADATA_VERSION: i16 = 12;
 
 /// Returns a topic's current metadata.
 pub async fn describe(client: &mut Client<Tokio>, name: &str) -> Result<Arc<Topic>, ApiError> {
@@ -32,7 +35,7 @@ pub async fn describe_new(client: &mut Client<Tokio>, name: &str) -> Result<Arc<
                 if (error.error_code == UNKNOWN_TOPIC || error.is_transient())
                     && Instant::now() < deadline =>
             {
-                sleep(Duration::from_millis(50)).await;
+                sleep(CREATION_POLL).await;
             }
             result => return result,
         }
@@ -49,9 +52,15 @@ pub(super) fn check_partition(topic: &str, partition: i32, count: usize) -> Resu
     }
 }
 
-/// The partition counts of the topics that a login has recently written to, each with its expiry.
+/// The topics that a login has recently written to.
 #[derive(Default)]
-struct WritableTopics(Mutex<HashMap<Arc<str>, (usize, Instant)>>);
+struct WritableTopics(Mutex<HashMap<Arc<str>, CachedTopic>>);
+
+#[derive(Clone, Copy)]
+struct CachedTopic {
+    partition_count: usize,
+    expires_at: Instant,
+}
 
 /// Checks that a topic and a partition exist, and lets the broker create the topic as for a native producer.
 pub async fn prepare_write(
@@ -59,20 +68,27 @@ pub async fn prepare_write(
     topic: &Arc<str>,
     partition: i32,
 ) -> Result<(), ApiError> {
+    // Trust the cache only if it has the partition, because partitions may have been added since.
     let cache = caller.state(WritableTopics::default);
     let cached = lock(&cache.0).get(topic).copied();
-    if cached.is_some_and(|(count, expiry)| {
-        Instant::now() < expiry && check_partition(topic, partition, count).is_ok()
-    }) {
+    if let Some(cached) = cached
+        && Instant::now() < cached.expires_at
+        && check_partition(topic, partition, cached.partition_count).is_ok()
+    {
         return Ok(());
     }
+
     let found = Box::pin(describe_or_create(caller, topic)).await?;
     let count = found.partitions.len();
     let mut topics = lock(&cache.0);
     if topics.len() >= CACHED_TOPICS_MAX {
         topics.clear();
     }
-    topics.insert(Arc::clone(topic), (count, Instant::now() + CACHE_TTL));
+    let cached = CachedTopic {
+        partition_count: count,
+        expires_at: Instant::now() + CACHE_TTL,
+    };
+    topics.insert(Arc::clone(topic), cached);
     check_partition(topic, partition, count)
 }
 
@@ -87,11 +103,16 @@ async fn describe_or_create(caller: &Caller, name: &str) -> Result<Arc<Topic>, A
         Err(error) if error.error_code == UNKNOWN_TOPIC => {}
         result => return result,
     }
+
+    // Ask for the topic as a producer does, so that the broker's own setting decides whether it is
+    // created.
     let topic = MetadataRequestTopic::default().with_name(Some(topic_name(name)));
     let request = MetadataRequest::default()
         .with_topics(Some(vec![topic]))
         .with_allow_auto_topic_creation(true);
-    let response = client.custom_request(None, 12, &request).await?;
+    let response = client
+        .custom_request(None, METADATA_VERSION, &request)
+        .await?;
     for topic in response.topics {
         match Error::check(topic.error_code, None, || format!("creating topic {name}")) {
             Err(error) if error.is_unauthorized() => {
@@ -102,5 +123,6 @@ async fn describe_or_create(caller: &Caller, name: &str) -> Result<Arc<Topic>, A
             _ => {}
         }
     }
+
     describe_new(&mut client, name).await
 }

@@ -15,6 +15,10 @@ use crate::decode_queue;
 
 /// The most fetches for one read. More are needed only to skip aborted transactions.
 const FETCHES_MAX: usize = 64;
+const FETCH_BYTES: usize = 1 << 20;
+const LIMIT_DEFAULT: usize = 100;
+const LIMIT_MAX: usize = 1000;
+const WAIT_MS_MAX: u64 = 20_000;
 
 /// The records to read.
 #[derive(Debug)]
@@ -41,28 +45,39 @@ pub async fn read(
     check_range("partition", range.partition, 0..=i32::MAX)?;
     check_range("offset", range.offset, 0..=i64::MAX)?;
     check_range("timestamp", range.timestamp, 0..=i64::MAX)?;
-    check_range("limit", range.limit, 1..=1000)?;
-    check_range("wait_ms", range.wait_ms, 0..=20_000)?;
+    check_range("limit", range.limit, 1..=LIMIT_MAX)?;
+    check_range("wait_ms", range.wait_ms, 0..=WAIT_MS_MAX)?;
+
     let fetched = Box::pin(fetch(caller, topic, range)).await;
     let mut fetched = Audit::topic(caller, "Read", topic).access(fetched)?;
-    let mut offsets = Vec::from_iter(fetched.records.iter().map(|it| it.offset));
-    offsets.extend(fetched.undecodable.iter().map(|it| it.offset));
+
+    // Cut the result off after `limit` records, of which the undecodable records count too.
+    let mut offsets = Vec::from_iter(fetched.records.iter().map(|record| record.offset));
+    offsets.extend(fetched.undecodable.iter().map(|record| record.offset));
     offsets.sort_unstable();
-    if let Some(&first_excluded) = offsets.get(range.limit.unwrap_or(100)) {
+    if let Some(&first_excluded) = offsets.get(range.limit.unwrap_or(LIMIT_DEFAULT)) {
         fetched.next_offset = first_excluded;
-        fetched.records.retain(|it| it.offset < first_excluded);
-        fetched.undecodable.retain(|it| it.offset < first_excluded);
+        fetched
+            .records
+            .retain(|record| record.offset < first_excluded);
+        fetched
+            .undecodable
+            .retain(|record| record.offset < first_excluded);
     }
     Ok(fetched)
 }
 
+/// Returns the first fetch that has records, or an empty result with the offset at which to
+/// continue.
 async fn fetch(caller: &Caller, topic: &Arc<str>, range: &ReadRange) -> Result<Fetched, ApiError> {
     let partition = range.partition;
     let mut client = caller.connect().await?;
     let count = describe(&mut client, topic).await?.partitions.len();
     check_partition(topic, partition, count)?;
+
+    // Find the first offset. Look up the end before the time: the end applies if no record is at or
+    // after the time, and a record that is written between the two lookups must not be skipped.
     let query = |at| [(Arc::clone(topic), partition, at)];
-    // The end comes first: if no record is at or after the time, one that is written meanwhile must not be skipped.
     let mut end = client.offsets_or_end(&query(OffsetQuery::Latest)).await?[0];
     let mut next = match range.offset {
         Some(offset) => offset,
@@ -72,10 +87,13 @@ async fn fetch(caller: &Caller, topic: &Arc<str>, range: &ReadRange) -> Result<F
             client.offsets(&at).await?[0].unwrap_or(end)
         }
     };
+
     let mut consumer = Consumer::<Tokio>::new(client);
-    consumer.poll_bytes_max = 1 << 20;
+    consumer.poll_bytes_max = FETCH_BYTES;
     consumer.limit_decoding(decode_queue(&caller.principal()));
     consumer.assign(topic, partition, next);
+
+    // Fetch until there is a record, or the wait is over. A fetch can advance without records.
     let deadline = Instant::now() + Duration::from_millis(range.wait_ms.unwrap_or(0));
     for _ in 0..FETCHES_MAX {
         let wait = deadline.saturating_duration_since(Instant::now());
@@ -89,6 +107,7 @@ async fn fetch(caller: &Caller, topic: &Arc<str>, range: &ReadRange) -> Result<F
             break;
         }
     }
+
     Ok(Fetched {
         topic: Arc::clone(topic),
         partition,

@@ -1,4 +1,7 @@
 //! Rendering of records as single lines of JSON.
+//!
+//! [`Renderer::render`] converts a fetch to a page of [`RenderedRecord`]s. Each key and value gets
+//! the first encoding that fits its bytes, and the record states which one that is.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -28,6 +31,10 @@ const INLINE_BYTES_MAX: usize = 64 << 10;
 const JSON_DEPTH_MAX: usize = 64;
 /// The number of unknown schema IDs after which a page ends. Each costs a request to the registry.
 const UNKNOWN_SCHEMAS_MAX: usize = 16;
+/// The first byte of a key or value that begins with a schema ID.
+const SCHEMA_MAGIC: u8 = 0;
+/// The length of that byte and the ID.
+const SCHEMA_PREFIX_BYTES: usize = 5;
 
 /// The requested format of keys or values. `auto` tries the registry, JSON, text and Base64; `text` tries the last two.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, ToSchema)]
@@ -101,6 +108,22 @@ pub struct RenderedHeader {
     pub encoding: Encoding,
 }
 
+/// The part of a record that can have a schema.
+#[derive(Clone, Copy, PartialEq)]
+enum Part {
+    Key,
+    Value,
+}
+
+impl Part {
+    fn of(self, record: &Record) -> Option<&[u8]> {
+        match self {
+            Self::Key => record.key.as_deref(),
+            Self::Value => record.value.as_deref(),
+        }
+    }
+}
+
 /// A rendered key or value.
 struct Field {
     json: Box<RawValue>,
@@ -117,6 +140,8 @@ impl Field {
         }
     }
 
+    /// Renders a text as JSON. Returns `None` if it is not valid JSON, or is too deep and has no
+    /// schema.
     fn json(text: &str, schema_id: Option<i32>) -> Option<Self> {
         serde_json::from_str::<&RawValue>(text).ok()?;
         let (encoding, depth_max) = match schema_id {
@@ -135,15 +160,22 @@ impl Field {
         let Some(bytes) = bytes else {
             return Self::new(None, Encoding::None);
         };
-        let is_binary = |c: char| c.is_control() && !matches!(c, '\t' | '\n' | '\r');
-        let field = match (requested, str::from_utf8(bytes)) {
-            (RequestedEncoding::Text, Ok(text)) => Some(Self::new(Some(text), Encoding::Text)),
-            (RequestedEncoding::Auto, Ok(text)) => Self::json(text, None).or_else(|| {
-                (!text.contains(is_binary)).then(|| Self::new(Some(text), Encoding::Text))
-            }),
-            _ => None,
-        };
-        field.unwrap_or_else(|| Self::new(Some(&BASE64_STANDARD.encode(bytes)), Encoding::Base64))
+        let is_binary =
+            |character: char| character.is_control() && !matches!(character, '\t' | '\n' | '\r');
+        match (requested, str::from_utf8(bytes)) {
+            (RequestedEncoding::Text, Ok(text)) => return Self::new(Some(text), Encoding::Text),
+            (RequestedEncoding::Auto, Ok(text)) => {
+                if let Some(json) = Self::json(text, None) {
+                    return json;
+                }
+                if !text.contains(is_binary) {
+                    return Self::new(Some(text), Encoding::Text);
+                }
+            }
+            _ => {}
+        }
+
+        Self::new(Some(&BASE64_STANDARD.encode(bytes)), Encoding::Base64)
     }
 }
 
@@ -153,19 +185,21 @@ fn compact(json: &str, depth_max: usize) -> Option<String> {
     let mut depth = 0;
     let mut in_string = false;
     let mut is_escaped = false;
-    for c in json.chars() {
-        match c {
+    for character in json.chars() {
+        match character {
+            // Keep everything inside a string.
             _ if is_escaped => is_escaped = false,
             '\\' => is_escaped = true,
             '"' => in_string = !in_string,
             _ if in_string => {}
+            // Outside of strings, track the depth and drop white space.
             '[' | '{' if depth == depth_max => return None,
             '[' | '{' => depth += 1,
             ']' | '}' => depth -= 1,
             ' ' | '\t' | '\n' | '\r' => continue,
             _ => {}
         }
-        compacted.push(c);
+        compacted.push(character);
     }
     Some(compacted)
 }
@@ -211,16 +245,18 @@ impl Renderer {
     pub async fn render(&self, fetched: Fetched) -> Result<Page, ApiError> {
         let partition = fetched.partition;
         let next_offset = fetched.next_offset;
-        let has_schema = |record| [true, false].map(|is_key| self.schema_id(record, is_key));
-        let may_block = fetched
-            .records
-            .iter()
-            .flat_map(has_schema)
-            .any(|id| id.is_some());
+
+        // Render a small page here, unless it needs the registry, whose calls block.
+        let has_schema = |record| {
+            self.schema_id(record, Part::Key).is_some()
+                || self.schema_id(record, Part::Value).is_some()
+        };
+        let may_block = fetched.records.iter().any(has_schema);
         let bytes: usize = fetched.records.iter().map(record_bytes).sum();
         if !may_block && bytes <= INLINE_BYTES_MAX && fetched.undecodable.is_empty() {
             return self.page(partition, fetched.into_entries(), next_offset);
         }
+
         let renderer = self.clone();
         let pool = if may_block {
             WorkerPool::Calls
@@ -231,6 +267,7 @@ impl Renderer {
         pool.run(&self.principal, render).await?
     }
 
+    /// Renders entries until the page is full. `next_offset` is the offset after all entries.
     fn page(
         &self,
         partition: i32,
@@ -248,6 +285,7 @@ impl Renderer {
                 page.next_offset = offset_of(&entry);
                 break;
             }
+
             if !page.records.is_empty() {
                 page.bytes.push(b',');
             }
@@ -269,8 +307,8 @@ impl Renderer {
         let omitted = || Field::new(None, Encoding::Omitted);
         let (key, value, headers) = match entry {
             Ok(record) if record_bytes(record) <= RECORD_BYTES_MAX => (
-                self.field(record, true, unknown)?,
-                self.field(record, false, unknown)?,
+                self.field(record, Part::Key, unknown)?,
+                self.field(record, Part::Value, unknown)?,
                 record.headers.iter().map(render_header).collect(),
             ),
             _ => (omitted(), omitted(), Vec::new()),
@@ -278,9 +316,10 @@ impl Renderer {
         Ok(RenderedRecord {
             partition,
             offset: offset_of(entry),
-            timestamp: entry
-                .as_ref()
-                .map_or_else(|it| it.timestamp, |it| it.timestamp),
+            timestamp: match entry {
+                Ok(record) => record.timestamp,
+                Err(undecodable) => undecodable.timestamp,
+            },
             key: key.json,
             key_encoding: key.encoding,
             key_schema_id: key.schema_id,
@@ -291,57 +330,65 @@ impl Renderer {
         })
     }
 
-    fn select<'a>(
-        &self,
-        record: &'a Record,
-        is_key: bool,
-    ) -> (Option<&'a [u8]>, RequestedEncoding) {
-        if is_key {
-            (record.key.as_deref(), self.keys)
-        } else {
-            (record.value.as_deref(), self.values)
+    fn requested_encoding(&self, part: Part) -> RequestedEncoding {
+        match part {
+            Part::Key => self.keys,
+            Part::Value => self.values,
         }
     }
 
-    /// Returns the bytes that may name the schema of a key or value which is to be decoded.
-    fn schema_id<'a>(&self, record: &'a Record, is_key: bool) -> Option<&'a [u8]> {
-        self.registry.as_ref()?;
-        let (Some(bytes), RequestedEncoding::Auto) = self.select(record, is_key) else {
+    /// Returns the bytes that may name the schema of a key or value, from a header or from its prefix.
+    /// Returns `None` if the part is not to be decoded with a schema.
+    fn schema_id<'a>(&self, record: &'a Record, part: Part) -> Option<&'a [u8]> {
+        if self.registry.is_none() || self.requested_encoding(part) != RequestedEncoding::Auto {
             return None;
-        };
-        id_header(record, is_key).or(bytes.get(..5).filter(|prefix| prefix[0] == 0))
+        }
+        let bytes = part.of(record)?;
+        let prefix = bytes
+            .get(..SCHEMA_PREFIX_BYTES)
+            .filter(|prefix| prefix[0] == SCHEMA_MAGIC);
+        id_header(record, part).or(prefix)
     }
 
+    /// Renders a key or value with its schema if that is possible, and otherwise without.
     fn field(
         &self,
         record: &Record,
-        is_key: bool,
+        part: Part,
         unknown: &mut UnknownSchemas,
     ) -> Result<Field, ApiError> {
-        let (bytes, requested) = self.select(record, is_key);
-        if let (Some(registry), Some(bytes)) = (&self.registry, bytes)
-            && let Some(id) = self.schema_id(record, is_key)
+        let bytes = part.of(record);
+        if let Some(registry) = &self.registry
+            && let Some(bytes) = bytes
+            && let Some(id) = self.schema_id(record, part)
             && !unknown.contains(id)
         {
-            match registry.decode(bytes, id_header(record, is_key)) {
+            match registry.decode(bytes, id_header(record, part)) {
                 Ok(Some(decoded)) => {
                     if let Some(field) = Field::json(&decoded.json, Some(decoded.id)) {
                         return Ok(field);
                     }
                 }
+                // The bytes only looked as if they had a schema, or do not match it.
                 Ok(None) | Err(RegistryError::Schema(_)) => {}
-                Err(error) => match ApiError::from(error) {
-                    error if error.is_transient() => return Err(error),
-                    _ => _ = unknown.insert(id.to_vec()),
-                },
+                // Fail during an outage. After a rejection, do not ask for this ID again in this page.
+                Err(error) => {
+                    let error = ApiError::from(error);
+                    if error.is_transient() {
+                        return Err(error);
+                    }
+                    unknown.insert(id.to_vec());
+                }
             }
         }
-        Ok(Field::plain(bytes, requested))
+
+        Ok(Field::plain(bytes, self.requested_encoding(part)))
     }
 }
 
-fn id_header(record: &Record, is_key: bool) -> Option<&[u8]> {
-    let name = schema_id_header(is_key).as_bytes();
+/// Returns the value of the last header that names the schema of a key or value.
+fn id_header(record: &Record, part: Part) -> Option<&[u8]> {
+    let name = schema_id_header(part == Part::Key).as_bytes();
     let header = record.headers.iter().rfind(|header| header.key == name)?;
     header.value.as_deref()
 }

@@ -1,4 +1,7 @@
 //! Admitting live streams, and ending them at shutdown or when their credentials are revoked.
+//!
+//! [`Streams::admit`] counts a request against the limits, and [`AdmittedStream::open`] turns it
+//! into a stream of events.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +24,8 @@ use crate::{
 
 const SUBSCRIBERS_MAX: usize = 10_000;
 const USER_SUBSCRIBERS_MAX: usize = 8_000;
-/// The time for which a request waits for the brokers before its response starts, after which errors are events.
+/// The time for which a request waits for the brokers before its response starts. After that,
+/// errors are items of the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the first starting point that is given, or else the topic's end. `timestamp` is in Unix milliseconds.
@@ -50,7 +54,9 @@ pub struct Streams {
 impl Streams {
     /// Creates an empty set, and registers its metrics.
     pub fn new(context: &ServiceContext) -> Arc<Self> {
-        let (open, shared, fallbacks): (Gauge, Gauge, Counter) = Default::default();
+        let open = Gauge::default();
+        let shared = Gauge::default();
+        let fallbacks = Counter::default();
         context.register_metric("subscribers", "Open live streams", open.clone());
         context.register_metric(
             "shared_fetches",
@@ -62,6 +68,7 @@ impl Streams {
             "Fetches for a single subscriber",
             fallbacks.clone(),
         );
+
         Arc::new(Self {
             feeds: Feeds::new(shared, fallbacks),
             subscribers: Quota::new(SUBSCRIBERS_MAX, USER_SUBSCRIBERS_MAX),
@@ -101,7 +108,11 @@ impl Streams {
 
     /// Completes once [`Streams::stop`] has been called.
     pub async fn stopped(&self) {
-        _ = self.is_stopping.subscribe().wait_for(|it| *it).await;
+        _ = self
+            .is_stopping
+            .subscribe()
+            .wait_for(|is_stopping| *is_stopping)
+            .await;
     }
 }
 
@@ -135,6 +146,7 @@ impl AdmittedStream {
                 return Ok(Box::pin(stream::iter([Err(error.into())])));
             }
             Ok(Err(error)) if !error.is_transient() => return self.audit().access(Err(error)),
+            // The brokers are unavailable, so the stream itself will keep trying.
             _ => None,
         };
         Ok(self.into_events(subscriber))
@@ -144,63 +156,93 @@ impl AdmittedStream {
         Audit::topic(&self.subscription.caller, "Read", &self.subscription.topic)
     }
 
-    /// Returns the subscriber, after waiting for the brokers if there is none yet, and its first event.
-    async fn begin(
-        &self,
-        subscriber: Option<Subscriber>,
-    ) -> Result<(Subscriber, Event), FeedError> {
-        let subscriber = match subscriber {
+    /// Subscribes as soon as the brokers are available.
+    async fn subscribe_when_available(&self) -> Result<Subscriber, FeedError> {
+        loop {
+            sleep(RETRY_PAUSE).await;
+            match self.subscription.locate().await {
+                Err(error) if error.is_transient() => {}
+                position => return self.subscription.subscribe(position?),
+            }
+        }
+    }
+
+    /// Returns the next events. The first call subscribes if necessary, and returns only the starting
+    /// position.
+    async fn next_events(&self, progress: &mut Progress) -> Result<Vec<Event>, FeedError> {
+        let subscriber = match &mut progress.subscriber {
             Some(subscriber) => subscriber,
-            None => loop {
-                sleep(RETRY_PAUSE).await;
-                match self.subscription.locate().await {
-                    Err(error) if error.is_transient() => {}
-                    position => break self.subscription.subscribe(position?)?,
-                }
-            },
+            none => none.insert(self.subscribe_when_available().await?),
         };
-        let event = Event {
+        if progress.has_begun {
+            return subscriber.next(&self.subscription).await;
+        }
+
+        progress.has_begun = true;
+        Ok(vec![Event {
             position: subscriber.position().to_string(),
             record: None,
-        };
-        Ok((subscriber, event))
+        }])
     }
 
     fn into_events(self, subscriber: Option<Subscriber>) -> Events {
+        // Watch for an interruption in a task. Verifying the credentials holds a lock of the login, and a
+        // stalled stream is not polled.
         let caller = self.subscription.caller.clone();
         let mut is_stopping = self.streams.is_stopping.subscribe();
-        // Completes with the stream's last item, if it has one. It is a task because it holds a lock of the login
-        // while it verifies the credentials, and a stalled stream is not polled.
         let interrupted = JoinSet::from_iter([async move {
             tokio::select! {
                 () = caller.revoked() => Some(ApiError::revoked()),
-                _ = is_stopping.wait_for(|it| *it) => None,
+                _ = is_stopping.wait_for(|is_stopping| *is_stopping) => None,
             }
         }]);
-        let state = Some((self, subscriber, false, interrupted));
-        let events = stream::unfold(state, |state| async move {
-            let (this, subscriber, has_begun, mut interrupted) = state?;
-            let next = async {
-                match subscriber {
-                    Some(mut it) if has_begun => {
-                        it.next(&this.subscription).await.map(|events| (it, events))
-                    }
-                    it => this.begin(it).await.map(|(it, event)| (it, vec![event])),
-                }
-            };
-            let next = tokio::select! {
-                biased;
-                error = interrupted.join_next() => Err(error?.ok()??),
-                next = next => this.audit().access(next),
-            };
-            Some(match next {
-                Ok((subscriber, events)) => (
-                    Ok(events),
-                    Some((this, Some(subscriber), true, interrupted)),
-                ),
-                Err(error) => (Err(error), None),
-            })
+
+        // An error leaves no state, which ends the stream and releases its permit.
+        let progress = Progress {
+            subscriber,
+            has_begun: false,
+        };
+        let running = RunningStream {
+            admitted: self,
+            progress,
+            interrupted,
+        };
+        let events = stream::unfold(Some(running), |running| async move {
+            let mut running = running?;
+            let item = running.next().await?;
+            let remaining = item.is_ok().then_some(running);
+            Some((item, remaining))
         });
         Box::pin(events.fuse())
+    }
+}
+
+/// The state of a stream between its items.
+struct Progress {
+    /// `None` until the brokers have been available.
+    subscriber: Option<Subscriber>,
+    /// Whether the starting position has been sent.
+    has_begun: bool,
+}
+
+/// A stream that has been opened.
+struct RunningStream {
+    admitted: AdmittedStream,
+    progress: Progress,
+    /// The task that ends at shutdown, or with an error when the credentials are revoked.
+    interrupted: JoinSet<Option<ApiError>>,
+}
+
+impl RunningStream {
+    /// Returns the next item, or `None` at shutdown.
+    async fn next(&mut self) -> Option<Result<Vec<Event>, ApiError>> {
+        tokio::select! {
+            biased;
+            joined = self.interrupted.join_next() => match joined {
+                Some(Ok(Some(error))) => Some(Err(error)),
+                _ => None,
+            },
+            events = self.admitted.next_events(&mut self.progress) => Some(self.admitted.audit().access(events)),
+        }
     }
 }

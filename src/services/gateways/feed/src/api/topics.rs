@@ -91,6 +91,7 @@ pub struct TopicChange {
     pub configs: BTreeMap<String, Option<String>>,
 }
 
+/// Checks the lengths of one of `count` configs.
 fn check_config(count: usize, name: &str, value: Option<&str>) -> Result<(), ApiError> {
     check_range("the number of configs", count, 0..=CONFIGS_MAX)?;
     let longest = name.len().max(value.map_or(0, str::len));
@@ -115,26 +116,34 @@ pub async fn describe(caller: &Caller, name: &str) -> Result<TopicDescription, A
     let mut client = caller.client().await?;
     let topic = metadata::describe(&mut client, name).await;
     let topic = Audit::topic(caller, "Describe", name).access(topic)?;
+
     let bounds = Box::pin(client.bounds(&topic)).await?;
+    let partitions = topic.partitions.iter().map(|partition| {
+        let offsets = bounds.get(&partition.index);
+        PartitionDescription {
+            partition: partition.index,
+            leader: partition.leader,
+            replicas: partition.replicas.clone(),
+            isr: partition.isr.clone(),
+            start_offset: offsets.map(|(start, _)| *start),
+            end_offset: offsets.map(|(_, end)| *end),
+        }
+    });
+
+    // Reading the configs needs a further permission, without which they are left out.
     let configs = match Box::pin(client.configs(name)).await {
-        Err(error) if error.is_unauthorized() => None,
-        entries => {
-            let entries = entries?.into_iter();
+        Ok(entries) => {
+            let entries = entries.into_iter();
             Some(
                 entries
-                    .filter_map(|it| Some((it.name, it.value?)))
+                    .filter_map(|entry| Some((entry.name, entry.value?)))
                     .collect(),
             )
         }
+        Err(error) if error.is_unauthorized() => None,
+        Err(error) => return Err(error.into()),
     };
-    let partitions = topic.partitions.iter().map(|it| PartitionDescription {
-        partition: it.index,
-        leader: it.leader,
-        replicas: it.replicas.clone(),
-        isr: it.isr.clone(),
-        start_offset: bounds.get(&it.index).map(|bounds| bounds.0),
-        end_offset: bounds.get(&it.index).map(|bounds| bounds.1),
-    });
+
     Ok(TopicDescription {
         name: name.to_string(),
         id: topic.id.to_string(),
@@ -152,6 +161,7 @@ pub async fn create(caller: &Caller, input: TopicCreation) -> Result<(), ApiErro
     for (name, value) in &input.configs {
         check_config(input.configs.len(), name, Some(value))?;
     }
+
     let keys: Vec<_> = input.configs.keys().collect();
     let details = json!({"partitions": input.partitions, "configs": keys});
     let new = NewTopic {
@@ -160,10 +170,13 @@ pub async fn create(caller: &Caller, input: TopicCreation) -> Result<(), ApiErro
         replicas: input.replication_factor,
         configs: input.configs.into_iter().collect(),
     };
+
     let mut client = caller.client().await?;
     let created = Box::pin(client.create_topic(&new, false)).await;
     Audit::topic(caller, "Create", &new.name).change(created, details)?;
-    // Gives the metadata time to propagate. The topic exists even if the caller cannot see it.
+
+    // Wait for the metadata to propagate, and ignore a failure. The topic exists even if the caller
+    // cannot see it.
     _ = describe_new(&mut client, &new.name).await;
     Ok(())
 }
@@ -180,15 +193,18 @@ pub async fn alter(caller: &Caller, topic: &str, input: TopicChange) -> Result<(
             None => ConfigChange::Reset(name.clone()),
         });
     }
+
     let mut client = caller.client().await?;
     let alter = Audit::topic(caller, "Alter", topic);
     let current = alter.access(metadata::describe(&mut client, topic).await)?;
     let is_change = |count: &i32| usize::try_from(*count) != Ok(current.partitions.len());
     let count = input.partitions.filter(is_change);
-    // Validated first, so that an invalid count leaves the configuration unchanged.
+
+    // Validate the new count first, so that an invalid count leaves the configuration unchanged.
     if let Some(count) = count {
         alter.access(Box::pin(client.add_partitions(topic, count, true)).await)?;
     }
+
     if !changes.is_empty() {
         let altered = Box::pin(client.alter_configs(topic, &changes, false)).await;
         let details = json!({"configs": input.configs.keys().collect::<Vec<_>>()});

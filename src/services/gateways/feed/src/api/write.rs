@@ -40,7 +40,7 @@ pub async fn prepare(
     records: &[Outgoing],
 ) -> Result<(), ApiError> {
     check_topic_name(topic)?;
-    let highest = records.iter().filter_map(|it| it.partition).max();
+    let highest = records.iter().filter_map(|record| record.partition).max();
     prepare_write(caller, topic, highest.unwrap_or(0)).await
 }
 
@@ -56,7 +56,8 @@ pub async fn send(
 ) -> Result<Vec<Result<RecordMetadata, ApiError>>, ApiError> {
     let outcomes = send_records(own_clients, caller, topic, records).await?;
     let results: Vec<_> = outcomes.into_iter().map(to_result).collect();
-    // A denial concerns the whole request.
+
+    // A denial concerns the whole request, and not single records.
     if let Some(Err(error)) = results.first()
         && error.status() == StatusCode::FORBIDDEN
         && results.iter().all(Result::is_err)
