@@ -1,6 +1,9 @@
 //! What a device may do: its Kafka ACLs, its prefix and its rate.
 //!
-//! The ACLs are read with a short login under the device's own credentials, which is repeated while it is connected.
+//! The gateway moves records under its own user, so it must apply a device's ACLs itself.
+//! [`AccessTable::authenticate`] returns a [`Device`] for a connection. All devices with the same
+//! credentials share one [`Access`], whose task periodically logs in with those credentials and
+//! reads their permissions again.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -18,24 +21,28 @@ use crate::gateway::Environment;
 use crate::session::{Filter, Session};
 use crate::user_limits::{RateClock, UserLimits};
 
-/// The time between two checks of the same credentials is the longer of these, which limits the load on the broker.
+/// The shortest time between two checks of the same credentials.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(5);
+/// The time between two checks grows by this much with each login, which limits the load on the
+/// broker.
 const CHECK_INTERVAL_PER_LOGIN: Duration = Duration::from_millis(10);
 const CONCURRENT_CHECKS_MAX: usize = 32;
 /// The time for which permissions stay valid while their checks fail.
 const FAILURE_GRACE: Duration = Duration::from_mins(1);
-/// The time's worth of packets that a client may send at once.
+/// A client may send at once the packets that its rate allows in this time.
 const BURST: Duration = Duration::from_secs(1);
 /// The bytes that count as one packet against the rate limit.
 pub(crate) const RATE_UNIT_BYTES: usize = 1024;
 
 const REVOKED: MqttError = MqttError::NotAuthorized("the credentials are no longer valid");
 
+/// The topics of the routes that a login may use.
 #[derive(Debug, Default, PartialEq)]
 struct Grants {
     readable: Vec<Arc<str>>,
     writable: Vec<Arc<str>>,
-    /// The addresses at which these do not hold. A device there gets its own when it connects again.
+    /// The addresses for which these grants do not hold. A device at such an address gets its own
+    /// grants when it connects again.
     excluded_hosts: Arc<AclHosts>,
 }
 
@@ -43,7 +50,7 @@ struct Grants {
 struct Access {
     /// `None` until the first check. An error is final.
     grants: watch::Sender<Option<Result<Grants>>>,
-    /// The permitted share groups. One is dropped when no subscription refers to it.
+    /// The permitted share groups. A group is dropped when no subscription refers to it.
     groups: Mutex<HashSet<Arc<str>>>,
     limits: Arc<UserLimits>,
 }
@@ -53,6 +60,7 @@ pub(crate) struct AccessTable {
     environment: Arc<Environment>,
     by_login: Mutex<HashMap<LoginId, Arc<Access>>>,
     limits_by_principal: Mutex<HashMap<String, Arc<UserLimits>>>,
+    /// The limit on concurrent checks.
     checks: Budget,
 }
 
@@ -74,26 +82,28 @@ impl AccessTable {
         address: IpAddr,
     ) -> Result<Device> {
         let context = &self.environment.context;
-        let (user, password) = match context.requires_credentials() {
-            true if password.is_empty() => {
+        let (user, password) = if context.requires_credentials() {
+            if password.is_empty() {
                 return Err(MqttError::NotAuthorized(
                     "a user name and password are required",
                 ));
             }
-            true => (
-                user,
-                str::from_utf8(password).map_err(|_| MqttError::BadCredentials)?,
-            ),
-            false => ("", ""),
+            let password = str::from_utf8(password).map_err(|_| MqttError::BadCredentials)?;
+            (user, password)
+        } else {
+            ("", "")
         };
         let caller = Box::pin(context.authenticate(user, password, address))
             .await?
             .detach();
+
+        // Wait for the first check of these credentials.
         let access = self.join(&caller);
         let mut grants = access.grants.subscribe();
         if let Ok(Some(Err(error))) = grants.wait_for(Option::is_some).await.as_deref() {
             return Err(error.clone());
         }
+
         let device = Device {
             prefix: self.environment.config.prefixes.of(caller.owner())?,
             own_clock: (!context.requires_credentials()).then(Mutex::default),
@@ -106,6 +116,7 @@ impl AccessTable {
         Ok(device)
     }
 
+    /// Returns the permissions of a caller's login. Starts to check them if the login is new.
     fn join(self: &Arc<Self>, caller: &Caller) -> Arc<Access> {
         let start = || {
             let mut users = lock(&self.limits_by_principal);
@@ -118,6 +129,7 @@ impl AccessTable {
             tokio::spawn(Arc::clone(self).keep_current(Arc::clone(&access), caller.clone()));
             access
         };
+
         Arc::clone(
             lock(&self.by_login)
                 .entry(caller.login_id())
@@ -125,20 +137,21 @@ impl AccessTable {
         )
     }
 
-    /// Repeats the check until it fails for good, or the credentials are not in use.
+    /// Repeats the check until it fails for good, or the credentials are no longer in use.
     async fn keep_current(self: Arc<Self>, access: Arc<Access>, caller: Caller) {
         let mut failing_since = None;
         loop {
-            match Box::pin(self.read_grants(&access, &caller))
-                .await
-                .map_err(MqttError::from)
-            {
+            let checked = Box::pin(self.read_grants(&access, &caller)).await;
+            match checked.map_err(MqttError::from) {
+                // Wake the connections only if the grants have changed.
                 Ok(grants) => {
                     failing_since = None;
-                    access
-                        .grants
-                        .send_if_modified(|old| old.replace(Ok(grants)) != *old);
+                    access.grants.send_if_modified(|current| {
+                        let previous = current.replace(Ok(grants));
+                        previous != *current
+                    });
                 }
+                // Keep the previous grants during a short outage.
                 Err(MqttError::Unavailable(_))
                     if access.grants.borrow().is_some()
                         && failing_since.get_or_insert_with(Instant::now).elapsed()
@@ -149,43 +162,56 @@ impl AccessTable {
                     break;
                 }
             }
+
             let logins = lock(&self.by_login).len() as u32;
             sleep(CHECK_INTERVAL_MIN.max(CHECK_INTERVAL_PER_LOGIN * logins)).await;
+
+            // Stop when only the table and this task refer to the login. Wait until its rate has recovered,
+            // so that reconnecting does not reset the limit.
             let mut by_login = lock(&self.by_login);
-            if Arc::strong_count(&access) == 2
-                && lock(&access.limits.clock).used_until <= Instant::now()
-            {
+            let is_unused = Arc::strong_count(&access) == 2;
+            if is_unused && lock(&access.limits.clock).used_until <= Instant::now() {
                 by_login.remove(&caller.login_id());
                 break;
             }
         }
+
+        // Forget the user's limits, unless another login still refers to them.
         drop(access);
-        let (mut limits, principal) = (lock(&self.limits_by_principal), caller.principal());
-        if limits
+        let mut users = lock(&self.limits_by_principal);
+        let principal = caller.principal();
+        if users
             .get(&principal)
-            .is_some_and(|it| Arc::strong_count(it) == 1)
+            .is_some_and(|limits| Arc::strong_count(limits) == 1)
         {
-            limits.remove(&principal);
+            users.remove(&principal);
         }
     }
 
+    /// Reads a login's permissions for the topics of all routes, and revokes its forbidden groups.
     async fn read_grants(&self, access: &Access, caller: &Caller) -> Result<Grants, ServiceError> {
         let _turn = self.checks.acquire(&caller.principal(), 1).await;
         let mut client = caller.connect().await?;
+
         let topics = self.environment.routes.topics();
-        let mut grants = Grants::default();
-        grants.excluded_hosts = caller.excluded_hosts();
-        let names = Vec::from_iter(topics.iter().map(|it| &**it));
+        let mut grants = Grants {
+            excluded_hosts: caller.excluded_hosts(),
+            ..Grants::default()
+        };
+        let names = Vec::from_iter(topics.iter().map(|topic| &**topic));
         let operations = client.topic_operations(&names).await?;
         for topic in &topics {
-            let if_allowed = |operation| {
-                operations[&**topic]
-                    .contains(&operation)
-                    .then(|| Arc::clone(topic))
-            };
-            grants.readable.extend(if_allowed(Operation::Read));
-            grants.writable.extend(if_allowed(Operation::Write));
+            let allowed = &operations[&**topic];
+            if allowed.contains(&Operation::Read) {
+                grants.readable.push(Arc::clone(topic));
+            }
+            if allowed.contains(&Operation::Write) {
+                grants.writable.push(Arc::clone(topic));
+            }
         }
+
+        // Check the groups that subscriptions still use. After a revocation, wake the connections
+        // so that they notice it.
         lock(&access.groups).retain(|group| Arc::strong_count(group) > 1);
         let groups = lock(&access.groups).clone();
         for group in groups {
@@ -218,7 +244,8 @@ impl Device {
         lock(self.own_clock.as_ref().unwrap_or(&self.limits().clock))
     }
 
-    /// Counts a packet against the rate limit, and returns until when the next must wait.
+    /// Counts a packet against the rate limit. Returns the time until which the next packet must
+    /// wait, if any.
     pub(crate) fn charge(&self, bytes: usize, now: Instant) -> Option<Instant> {
         let environment = &self.table.environment;
         let cost = Duration::from_secs(bytes.div_ceil(RATE_UNIT_BYTES) as u64)
@@ -232,7 +259,8 @@ impl Device {
         self.charge(bytes, Instant::now())
     }
 
-    /// Charges for messages that the broker has rejected. Beyond the burst, that pauses all writes of the user at once.
+    /// Charges for messages that the broker has rejected. If that exceeds the burst, all writes of
+    /// the user pause.
     pub(crate) fn charge_rejections(&self, cost: Duration, now: Instant) {
         let until = self.charge_time(cost, now);
         self.clock().writes_paused_until = until;
@@ -242,17 +270,19 @@ impl Device {
     pub(crate) fn writes_paused_until(&self) -> Option<Instant> {
         self.clock()
             .writes_paused_until
-            .filter(|it| *it > Instant::now())
+            .filter(|until| *until > Instant::now())
     }
 
     /// Like [`Self::charge`], but uses up the whole rate for the time `cost`.
     fn charge_time(&self, cost: Duration, now: Instant) -> Option<Instant> {
         let used_until = &mut self.clock().used_until;
         *used_until = now.max(*used_until) + cost;
-        (*used_until > now + BURST).then(|| {
-            self.table.environment.metrics.throttled_packets.inc();
-            *used_until - BURST
-        })
+        if *used_until <= now + BURST {
+            return None;
+        }
+
+        self.table.environment.metrics.throttled_packets.inc();
+        Some(*used_until - BURST)
     }
 
     /// Waits until the permissions change.
@@ -261,6 +291,7 @@ impl Device {
         _ = self.grants.changed().await;
     }
 
+    /// Reads the current grants. Fails if they are revoked, unknown, or not valid for this address.
     fn with_grants<T>(&self, read: impl FnOnce(&Grants) -> T) -> Result<T> {
         match &*self.grants.borrow() {
             Some(Ok(grants)) if grants.excluded_hosts.contains(self.caller.address()) => Err(
@@ -272,9 +303,9 @@ impl Device {
         }
     }
 
-    /// Fails if the device may use no route. It could otherwise store sessions.
+    /// Fails if the device may use no route. Such a device could otherwise still store sessions.
     fn authorize_connect(&self) -> Result<()> {
-        if self.with_grants(|it| !it.readable.is_empty() || !it.writable.is_empty())? {
+        if self.with_grants(|grants| !grants.readable.is_empty() || !grants.writable.is_empty())? {
             return Ok(());
         }
         self.caller.audit_denial("Connect", "MqttTopic", "#");
@@ -302,7 +333,8 @@ impl Device {
             .routes
             .topic_of(name)
             .ok_or(MqttError::InvalidName)?;
-        if self.with_grants(|it| it.writable.contains(topic))? {
+
+        if self.with_grants(|grants| grants.writable.contains(topic))? {
             return Ok(Arc::clone(topic));
         }
         self.caller.audit_denial("Write", "Topic", topic);
@@ -315,8 +347,9 @@ impl Device {
     pub(crate) fn authorize_read(&self, pattern: &str) -> Result<Vec<Arc<str>>> {
         self.check_prefix("Read", pattern)?;
         let topics = self.table.environment.routes.topics_of(pattern);
+
         if let Some(denied) =
-            self.with_grants(|grants| topics.iter().find(|it| !grants.readable.contains(it)))?
+            self.with_grants(|grants| topics.iter().find(|topic| !grants.readable.contains(topic)))?
         {
             self.caller.audit_denial("Read", "Topic", denied);
             return Err(MqttError::NotAuthorized(
@@ -332,10 +365,13 @@ impl Device {
         if let Some(allowed) = lock(&self.access.groups).get(&group) {
             return Ok(Arc::clone(allowed));
         }
+
+        // Ask the broker, with the device's own credentials.
         let _turn = self.table.checks.acquire(&self.caller.principal(), 1).await;
         if !self.caller.connect().await?.may_read_group(&group).await? {
             return Err(self.deny_group(&group));
         }
+
         let mut groups = lock(&self.access.groups);
         groups.insert(Arc::clone(&group));
         Ok(groups.get(&group).cloned().unwrap_or(group))
@@ -355,7 +391,12 @@ impl Device {
             session.will = None;
             return Err(error);
         }
-        for filter in session.subscriptions.iter().map(|it| &it.filter) {
+
+        for filter in session
+            .subscriptions
+            .iter()
+            .map(|subscription| &subscription.filter)
+        {
             self.authorize_read(filter.pattern())?;
             if filter.is_shared() && !lock(&self.access.groups).contains(&filter.group_id()) {
                 return Err(self.deny_group(&filter.group_id()));

@@ -1,6 +1,7 @@
 //! The HTTP endpoints that list and delete the stored sessions of all gateways.
 
 use std::sync::Arc;
+use tailwater_feed::api::error::{DENIED, UNAVAILABLE};
 
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
@@ -13,9 +14,11 @@ use tailwater_service::{Caller, error_response};
 
 use crate::error::MqttError;
 use crate::gateway::Gateway;
-use crate::store::{session_name, split_session_name};
+use crate::store::{SessionSummary, session_name, split_session_name};
 
 const LISTED_MAX: usize = 1000;
+/// The error code for a session that is not stored.
+const UNKNOWN_SESSION: i32 = 40401;
 
 #[derive(Deserialize)]
 pub(crate) struct ListParams {
@@ -30,7 +33,12 @@ pub(crate) struct DeleteParams {
 }
 
 fn unavailable(error: impl ToString) -> ErrorResponse {
-    error_response(StatusCode::SERVICE_UNAVAILABLE, 50302, &error.to_string()).into()
+    error_response(
+        StatusCode::SERVICE_UNAVAILABLE,
+        UNAVAILABLE,
+        &error.to_string(),
+    )
+    .into()
 }
 
 async fn authorize(caller: &Caller, operation: Operation) -> Result<()> {
@@ -39,7 +47,7 @@ async fn authorize(caller: &Caller, operation: Operation) -> Result<()> {
     }
     caller.audit_denial(&format!("{operation:?}"), "Cluster", "kafka-cluster");
     let message = format!("this requires the {operation:?} permission on the cluster");
-    Err(error_response(StatusCode::FORBIDDEN, 40301, &message).into())
+    Err(error_response(StatusCode::FORBIDDEN, DENIED, &message).into())
 }
 
 /// Handles `GET /sessions?search=TEXT`.
@@ -51,18 +59,27 @@ pub(crate) async fn list_sessions(
     authorize(&caller, Operation::Describe).await?;
     let instance = gateway.instance().await.map_err(unavailable)?;
     instance.store.catch_up().await.map_err(unavailable)?;
+
+    // Keep the first matches by name. Selecting them is cheaper than sorting all.
     let mut found = Vec::from_iter(instance.store.table().sessions());
-    found.retain(|(name, ..)| name.contains(&params.search));
+    found.retain(|session| session.name.contains(&params.search));
     let total = found.len();
     if total > LISTED_MAX {
         found.select_nth_unstable(LISTED_MAX);
         found.truncate(LISTED_MAX);
     }
     found.sort_unstable();
-    let sessions = found.iter().map(|(name, bytes, is_connected)| {
-        let (client_id, user) = split_session_name(name);
-        json!({"client_id": client_id, "user": user, "connected": is_connected, "bytes": bytes})
-    });
+
+    let sessions = found.iter().map(
+        |SessionSummary {
+             name,
+             bytes,
+             is_connected,
+         }| {
+            let (client_id, user) = split_session_name(name);
+            json!({"client_id": client_id, "user": user, "connected": is_connected, "bytes": bytes})
+        },
+    );
     Ok(Json(
         json!({"total": total, "sessions": Vec::from_iter(sessions)}),
     ))
@@ -75,14 +92,12 @@ pub(crate) async fn delete_session(
     Query(params): Query<DeleteParams>,
 ) -> Result<StatusCode> {
     authorize(&caller, Operation::Alter).await?;
-    if Box::pin(discard(&gateway, &caller, &params))
-        .await
-        .map_err(unavailable)?
-    {
+    let discarded = Box::pin(discard(&gateway, &caller, &params)).await;
+    if discarded.map_err(unavailable)? {
         return Ok(StatusCode::NO_CONTENT);
     }
     let message = "this user has no stored session with this client ID; see GET /sessions";
-    Err(error_response(StatusCode::NOT_FOUND, 40401, message).into())
+    Err(error_response(StatusCode::NOT_FOUND, UNKNOWN_SESSION, message).into())
 }
 
 /// Ends a stored session as a clean start would, and returns whether there was one.
@@ -97,8 +112,11 @@ async fn discard(
     if instance.store.table().session(&name)?.is_none() {
         return Ok(false);
     }
-    // This comes first, because the following writes take effect even if the request is cancelled.
+
+    // Audit first, because the following writes take effect even if the request is cancelled.
     caller.audit_change("Delete", "MqttSession", client_id, json!({"user": user}));
+
+    // End the session's connection, if it has one, and let the session expire now.
     let claim = instance.store.claim_for_deletion(&name).await?;
     let stored = instance.store.table().session(&name)?;
     if let Some(mut session) = stored {

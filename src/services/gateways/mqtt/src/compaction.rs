@@ -13,10 +13,11 @@ pub(crate) async fn check_not_compacted(client: &mut Client<Tokio>, topic: &str)
         }
         configs => configs?,
     };
+
     let policy = configs
         .get("cleanup.policy")
-        .and_then(|it| it.value.as_deref());
-    if policy.is_some_and(|it| it.contains("compact")) {
+        .and_then(|entry| entry.value.as_deref());
+    if policy.is_some_and(|policy| policy.contains("compact")) {
         Err(MqttError::Rejected(
             format!(
                 "{topic} is compacted, so messages may be lost; set its cleanup.policy to delete"

@@ -29,6 +29,7 @@ impl MqttConfig {
         };
         let routes = |text: &str| Routes::parse(text).map(|_| text.to_owned());
         let expiry = settings.parse("mqtt-session-expiry", positive)?;
+
         Ok(Self {
             routes: settings
                 .parse("services-routes", routes)?
@@ -47,27 +48,27 @@ impl MqttConfig {
     }
 }
 
-/// The value of `--mqtt-prefixes`, by user.
+/// The value of `--mqtt-prefixes`: the prefix of each user, or of `*` for all others.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Prefixes(BTreeMap<String, String>);
 
 impl Prefixes {
     fn parse(text: &str) -> Result<Self, String> {
+        // A prefix consists of whole levels, and `%u` is its only placeholder.
         let is_valid = |prefix: &str| {
             let literal = prefix.replace("%u", "u");
             prefix.is_empty()
                 || prefix.ends_with('/') && is_valid_name(&literal) && !literal.contains('%')
         };
+
         let mut rules = BTreeMap::new();
         for rule in text.split(',').map(str::trim) {
             let parts = rule.split_once('=').filter(|(_, prefix)| is_valid(prefix));
             let (user, prefix) = parts.ok_or_else(|| {
                 format!("`{rule}` is not USER=PREFIX with a final /, such as *=devices/%u/")
             })?;
-            if rules
-                .insert(user.trim().to_owned(), prefix.to_owned())
-                .is_some()
-            {
+            let previous = rules.insert(user.trim().to_owned(), prefix.to_owned());
+            if previous.is_some() {
                 return Err(format!("`{user}` has two rules"));
             }
         }

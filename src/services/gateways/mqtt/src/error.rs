@@ -43,7 +43,7 @@ pub(crate) enum MqttError {
     /// The outcome of a write is unknown.
     #[error("unavailable: {0}")]
     Unavailable(Arc<str>),
-    /// A subscription cannot start. The connection's others are not affected.
+    /// A subscription cannot start. The connection's other subscriptions are not affected.
     #[error("partition {0}-{1} has no leader; retry later")]
     NoLeader(Arc<str>, usize),
     #[error("messages may be lost: {0}")]
@@ -65,7 +65,8 @@ impl MqttError {
         Self::Unavailable(reason.to_string().into())
     }
 
-    /// Returns the reason code (MQTT 5, section 2.4), or `fallback` if the packet cannot have it.
+    /// Returns the reason code (MQTT 5, section 2.4), or `fallback` if the packet type `T` has no
+    /// such code.
     pub(crate) fn reason<T: TryFrom<u8>>(&self, fallback: T) -> T {
         let code = match self {
             Self::ConnectionLost => 0x80,
@@ -106,6 +107,8 @@ impl From<Error> for MqttError {
                     | ErrorCode::GroupAuthorizationFailed
             )
         );
+
+        // A record that has timed out may have been written, whatever its last attempt's error was.
         if is_rejection && !matches!(error, Error::DeliveryTimedOut { .. }) {
             Self::Rejected(error.to_string().into())
         } else {

@@ -1,4 +1,7 @@
 //! The state that lasts as long as the process.
+//!
+//! The [`Environment`] is the part that never changes. The [`Gateway`] adds the current
+//! [`Instance`], which it starts for the first client and replaces after a failure.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +50,8 @@ impl Environment {
         config.timeout = KAFKA_TIMEOUT;
         config.reads_uncommitted = false;
         change(&mut config);
+
+        // Race against a second attempt that starts later, with the next bootstrap server.
         let mut rotated = config.clone();
         let has_others = config.bootstrap.len() > 1;
         let fallback = async move {
@@ -61,12 +66,17 @@ impl Environment {
     }
 }
 
+/// An attempt to start an [`Instance`].
+struct Startup {
+    finished_at: Instant,
+    outcome: Result<Arc<Instance>>,
+}
+
 /// The gateway. It starts an [`Instance`] when one is needed, and replaces one that has stopped.
 pub(crate) struct Gateway {
     pub(crate) environment: Arc<Environment>,
     pub(crate) access: Arc<AccessTable>,
-    /// The end of the last start, and its outcome.
-    started: Mutex<Option<(Instant, Result<Arc<Instance>>)>>,
+    last_startup: Mutex<Option<Startup>>,
 }
 
 impl Gateway {
@@ -87,36 +97,41 @@ impl Gateway {
         Ok(Arc::new(Self {
             access: AccessTable::new(&environment),
             environment,
-            started: Mutex::default(),
+            last_startup: Mutex::default(),
         }))
     }
 
     /// Returns the running instance, or starts one. Concurrent callers share a failure.
     pub(crate) async fn instance(&self) -> Result<Arc<Instance>> {
         let called = Instant::now();
-        let mut started = self.started.lock().await;
-        match &*started {
-            Some((_, Ok(running))) if running.store.check().is_ok() => {
-                return Ok(Arc::clone(running));
+        let mut last_startup = self.last_startup.lock().await;
+        if let Some(last) = &*last_startup {
+            match &last.outcome {
+                Ok(running) if running.store.check().is_ok() => return Ok(Arc::clone(running)),
+                // Share a failure that has happened while this call waited for the lock.
+                Err(error) if last.finished_at > called || *error == MqttError::ShuttingDown => {
+                    return Err(error.clone());
+                }
+                _ => {}
             }
-            Some((at, Err(error))) if *at > called || *error == MqttError::ShuttingDown => {
-                return Err(error.clone());
-            }
-            _ => {}
         }
+
         let outcome = Box::pin(Instance::start(&self.environment)).await;
         self.report(outcome.as_ref().err());
-        started
-            .insert((Instant::now(), outcome.map_err(MqttError::unavailable)))
-            .1
-            .clone()
+        let outcome = outcome.map_err(MqttError::unavailable);
+        *last_startup = Some(Startup {
+            finished_at: Instant::now(),
+            outcome: outcome.clone(),
+        });
+        outcome
     }
 
     /// Returns whether an instance has ever been needed.
     pub(crate) async fn was_started(&self) -> bool {
-        self.started.lock().await.is_some()
+        self.last_startup.lock().await.is_some()
     }
 
+    /// Makes the gateway unready after an error, and ready without one.
     fn report(&self, error: Option<&MqttError>) {
         if let Some(error) = error {
             tracing::warn!(%error, "cannot load the MQTT state");
@@ -138,31 +153,37 @@ impl Gateway {
         });
         shutdown.await;
         supervisor.abort();
+
+        // Prevent further startups, and give the connections time to store their sessions.
         let close = async {
-            let last = self
-                .started
-                .lock()
-                .await
-                .replace((Instant::now(), Err(MqttError::ShuttingDown)));
-            if let Some((_, Ok(instance))) = last {
+            let closed = Startup {
+                finished_at: Instant::now(),
+                outcome: Err(MqttError::ShuttingDown),
+            };
+            let last = self.last_startup.lock().await.replace(closed);
+            if let Some(Startup {
+                outcome: Ok(instance),
+                ..
+            }) = last
+            {
                 instance.store.close().await;
             }
         };
         _ = timeout(SHUTDOWN_TIMEOUT, close).await;
     }
 
-    /// Returns whether the topic exists. Also reports if the gateway's user is not accepted.
+    /// Returns whether the state topic exists. Makes the gateway unready if the broker rejects its
+    /// user.
     async fn has_state_topic(&self) -> bool {
         let described = async {
             let mut client = self.environment.identity.client().await?;
             Ok::<_, MqttError>(tailwater_feed::describe(&mut client, STATE_TOPIC).await?)
         };
         let error = described.await.err();
-        self.report(
-            error
-                .as_ref()
-                .filter(|it| matches!(it, MqttError::BadCredentials | MqttError::Rejected(_))),
-        );
+        let rejection = error
+            .as_ref()
+            .filter(|error| matches!(error, MqttError::BadCredentials | MqttError::Rejected(_)));
+        self.report(rejection);
         error.is_none()
     }
 }

@@ -8,11 +8,12 @@ use crate::delivery::{Hubs, ShareWorkers};
 use crate::error::{MqttError, Result};
 use crate::gateway::Environment;
 use crate::janitor;
-use crate::session::Session;
+use crate::session::{Session, Settled};
 use crate::store::{Claim, Store, session_record, split_session_name};
 use crate::write::{Appender, AtomicWrite, Topics, Transactions};
 
-/// What the connections share. It has a random ID, and ends with its connections when it is fenced or loses the broker.
+/// The state that all connections share. An instance has a random ID, and ends together with its
+/// connections when it is fenced or loses the broker.
 pub(crate) struct Instance {
     pub(crate) environment: Arc<Environment>,
     pub(crate) appender: Arc<Appender>,
@@ -42,25 +43,25 @@ impl Instance {
         Ok(instance)
     }
 
-    /// Stores a session that has no connection, and publishes its will in the same transaction if that is due. Deletes it and
-    /// returns `None` if it has expired.
+    /// Stores a session that has no connection, and publishes its will in the same transaction if
+    /// that is due. If the session has expired, deletes it instead and returns `None`.
     pub(crate) async fn settle(
         &self,
         claim: &Arc<Claim>,
         mut session: Session,
     ) -> Result<Option<Session>> {
-        let (will, has_expired) = session.settle(now_ms());
+        let Settled { will, has_expired } = session.settle(now_ms());
+        let kept = (!has_expired).then_some(&session);
         let write = |messages| AtomicWrite {
             claim: Arc::clone(claim),
             principal: Arc::clone(&session.principal),
             messages,
-            session: Some(session_record(
-                claim.name(),
-                Some(&session).filter(|_| !has_expired),
-            )),
+            session: Some(session_record(claim.name(), kept)),
         };
+
         let has_will = will.is_some();
         match self.transactions.submit(write(Vec::from_iter(will))).await {
+            // Drop a will that the broker rejects, so that the session can still be settled.
             Err(error @ MqttError::Rejected(_)) if has_will => {
                 let (client_id, user) = split_session_name(claim.name());
                 tracing::warn!(client_id, user, %error, "cannot publish an MQTT will");

@@ -1,4 +1,8 @@
-//! The work that no connection does. Every instance attempts all of it, and claims keep it from being done twice.
+//! The work that no connection does.
+//!
+//! [`run`] sends heartbeats, fences the instances that have stopped sending theirs, publishes
+//! delayed wills, and deletes expired sessions, shares and retained messages. Every instance
+//! attempts all of this, and claims keep it from being done twice.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -19,6 +23,7 @@ use crate::write::RetainedCleaner;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// The most sessions and shares that are processed at once.
 const CONCURRENT_MAX: usize = 512;
 
 /// Runs until the instance stops.
@@ -32,15 +37,18 @@ pub(crate) async fn run(instance: Arc<Instance>) {
     }
 }
 
+/// Writes heartbeats while any instance has a claim.
 async fn send_heartbeats(instance: &Instance) {
     let store = &instance.store;
     loop {
-        if store.table().has_claims()
+        let has_claims = store.table().has_claims();
+        if has_claims
             && store
                 .append(StateKey::Heartbeat.with(&store.id))
                 .await
                 .is_ok()
         {
+            // The topic is writable, so retry the releases that have failed.
             store.repeat_releases();
         }
         sleep(HEARTBEAT_INTERVAL).await;
@@ -65,21 +73,22 @@ async fn fence_silent_instances(instance: &Instance) {
 /// Ends another instance's transactions for good, and then releases its claims. Returns their number.
 async fn fence(instance: &Instance, id: InstanceId) -> Result<usize> {
     let store = &instance.store;
-    // Once this has been read, the other instance commits nothing more: see `write::producer`.
+    // Once the fence has been read, the other instance commits nothing more: see `write::producer`.
     store.apply(StateKey::Fence.with(&id)).await?;
+
     let claims = store.table().claims_of(id, |_| true);
-    try_join_all(Vec::from_iter(
-        claims.iter().map(|key| store.append(key.tombstone())),
-    ))
-    .await?;
+    let releases = Vec::from_iter(claims.iter().map(|key| store.append(key.tombstone())));
+    try_join_all(releases).await?;
     store.catch_up().await?;
     Ok(claims.len())
 }
 
+/// Processes the unclaimed sessions and shares as they become due.
 async fn process_due(instance: &Instance) {
     let mut running = FuturesUnordered::new();
     let mut names = HashSet::new();
     loop {
+        // Start the work that is due and not running yet.
         for name in instance.store.table().due(now_ms()) {
             if names.len() == CONCURRENT_MAX {
                 break;
@@ -88,6 +97,7 @@ async fn process_due(instance: &Instance) {
                 running.push(attempt(instance, Arc::clone(name)));
             }
         }
+
         tokio::select! {
             Some(name) = running.next() => {
                 names.remove(&name);
@@ -97,6 +107,7 @@ async fn process_due(instance: &Instance) {
     }
 }
 
+/// Processes an entry, pauses after a failure, and returns the entry's name.
 async fn attempt(instance: &Instance, name: Arc<str>) -> Arc<str> {
     if let Err(error) = Box::pin(process(instance, &name)).await {
         tracing::debug!(name = &*name, %error, "cannot clean up MQTT state");
@@ -105,9 +116,15 @@ async fn attempt(instance: &Instance, name: Arc<str>) -> Arc<str> {
     name
 }
 
+/// Settles a session, or deletes a share.
 async fn process(instance: &Instance, name: &Arc<str>) -> Result<()> {
-    // The wills for an unavailable partition must not take the turns of all others.
-    let will = instance.store.table().session(name)?.and_then(|it| it.will);
+    // Postpone a will whose partition is unavailable. Such wills could otherwise fill all
+    // `CONCURRENT_MAX` places.
+    let will = instance
+        .store
+        .table()
+        .session(name)?
+        .and_then(|session| session.will);
     if let Some(will) = will
         && instance.transactions.would_wait(&will.message).await
     {
@@ -115,7 +132,10 @@ async fn process(instance: &Instance, name: &Arc<str>) -> Result<()> {
         instance.store.table().postpone(name, due_ms);
         return Ok(());
     }
+
     let claim = instance.store.claim(name, None).await?;
+
+    // Read the entry again under the claim, because another instance may have processed it.
     let session = instance.store.table().session(name)?;
     match session {
         Some(session) if session.is_due(now_ms()) => {

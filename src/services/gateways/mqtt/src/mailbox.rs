@@ -11,10 +11,11 @@ use crate::error::{MqttError, Result};
 
 /// A connection's notifications.
 pub(crate) struct Mailbox {
-    /// Notified after every change, also to the connection's backlogs.
+    /// Notified after every change to the mailbox or to the connection's backlogs.
     pub(crate) changed: Notify,
     /// The unsent messages of shared subscriptions. Each has a permit of `credit`.
     pub(crate) leases: Mutex<VecDeque<Lease>>,
+    /// The number of further leases that the connection may take.
     pub(crate) credit: Arc<Semaphore>,
     /// The records that a shared subscription has lost, until the connection has noted that in its session.
     pub(crate) gap: Mutex<Option<Arc<GapNotice>>>,
@@ -40,6 +41,9 @@ impl Mailbox {
 
     /// Fails if the connection must end.
     pub(crate) fn check(&self) -> Result<()> {
-        self.closed.get().cloned().map_or(Ok(()), Err)
+        match self.closed.get() {
+            Some(reason) => Err(reason.clone()),
+            None => Ok(()),
+        }
     }
 }

@@ -1,4 +1,8 @@
 //! Application messages, and their mapping to records.
+//!
+//! A message's topic name is the record's key, and its payload is the value. Its QoS, flags and
+//! properties are headers. Any Kafka producer can write to a route's topic, so
+//! [`Message::from_record`] accepts every record.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -29,12 +33,16 @@ const FIELD_BYTES_MAX: usize = u16::MAX as usize;
 const MESSAGE_BYTES: usize = 320;
 const PROPERTY_BYTES: usize = 96;
 
-/// Returns whether every client accepts this string (MQTT 5, section 1.5.4). One that a client rejects would be resent forever.
+/// Returns whether every client accepts this string (MQTT 5, section 1.5.4). A message that a
+/// client rejects would be resent forever.
 pub(crate) fn is_valid_string(text: &str) -> bool {
-    let is_disallowed = |it: char| {
-        it.is_control() || matches!(it, '\u{fdd0}'..='\u{fdef}') || u32::from(it) & 0xfffe == 0xfffe
-    };
+    let is_disallowed = |character: char| character.is_control() || is_noncharacter(character);
     text.len() <= FIELD_BYTES_MAX && !text.contains(is_disallowed)
+}
+
+/// Returns whether this is a Unicode noncharacter: U+FDD0 to U+FDEF, or the last two of a plane.
+fn is_noncharacter(character: char) -> bool {
+    matches!(character, '\u{fdd0}'..='\u{fdef}') || u32::from(character) & 0xfffe == 0xfffe
 }
 
 fn as_string(bytes: &[u8]) -> Option<&str> {
@@ -80,9 +88,10 @@ impl Message {
             client_id: Arc::clone(client_id),
             signature: None,
             timestamp_ms: now_ms,
+            // The codec represents an interval of 0, which means no expiry, as the maximum.
             expiry_s: properties
                 .message_expiry_interval
-                .filter(|it| *it != NonZeroU32::MAX),
+                .filter(|seconds| *seconds != NonZeroU32::MAX),
             is_utf8: properties.is_utf8_payload,
             content_type: properties.content_type.as_deref().map(str::to_owned),
             response_topic: properties.response_topic.as_deref().map(str::to_owned),
@@ -126,15 +135,12 @@ impl Message {
         context.update(self.name.as_bytes());
         context.update(&[0]);
         context.update(&self.payload);
-        u64::from_be_bytes(
-            *context
-                .sign()
-                .as_ref()
-                .first_chunk()
-                .expect("SHA-256 has 32 bytes"),
-        )
+
+        let tag = context.sign();
+        u64::from_be_bytes(*tag.as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
     }
 
+    /// Returns the rest of the lifetime `expiry_s`, or `None` if that is over.
     fn remaining_s(&self, expiry_s: NonZeroU32, now_ms: u64) -> Option<NonZeroU32> {
         let age_s = u32::try_from(now_ms.saturating_sub(self.timestamp_ms) / 1000).ok()?;
         NonZeroU32::new(expiry_s.get().saturating_sub(age_s))
@@ -144,7 +150,7 @@ impl Message {
     pub(crate) fn expires_ms(&self) -> u64 {
         let lifetime_ms = self
             .expiry_s
-            .map_or(u64::MAX, |it| 1000 * u64::from(it.get()));
+            .map_or(u64::MAX, |seconds| 1000 * u64::from(seconds.get()));
         self.timestamp_ms.saturating_add(lifetime_ms)
     }
 
@@ -154,65 +160,65 @@ impl Message {
 
     /// Returns the approximate memory, which exceeds the size of the record.
     pub(crate) fn bytes(&self) -> usize {
-        let texts = self
-            .content_type
-            .iter()
-            .chain(&self.response_topic)
-            .chain([&self.name]);
-        let data = self.correlation_data.iter().chain([&self.payload]);
-        let pairs = self
-            .user_properties
-            .iter()
-            .map(|(name, value)| PROPERTY_BYTES + name.len() + value.len());
-        let contents: usize = texts
-            .map(String::len)
-            .chain(data.map(Bytes::len))
-            .chain(pairs)
-            .sum();
-        MESSAGE_BYTES + self.client_id.len() + contents
+        let mut bytes = MESSAGE_BYTES + self.client_id.len() + self.name.len() + self.payload.len();
+        bytes += self.content_type.as_ref().map_or(0, String::len);
+        bytes += self.response_topic.as_ref().map_or(0, String::len);
+        bytes += self.correlation_data.as_ref().map_or(0, Bytes::len);
+        for (name, value) in &self.user_properties {
+            bytes += PROPERTY_BYTES + name.len() + value.len();
+        }
+        bytes
     }
 
+    /// Converts the message to a record, whose headers begin with the user properties.
     pub(crate) fn to_record(&self) -> Record {
         let text = |text: &str| Bytes::copy_from_slice(text.as_bytes());
         let flag = |is_set: bool| is_set.then(|| Bytes::from("1"));
-        let own = [
+        let qos = ["0", "1", "2"].get(usize::from(self.qos)).copied();
+
+        // The gateway's own headers, of which those without a value are left out.
+        let own_fields = [
             (CONTENT_TYPE, self.content_type.as_deref().map(text)),
             (CORRELATION_ID, self.correlation_data.clone()),
             (REPLY_TO, self.response_topic.as_deref().map(text)),
-            (
-                QOS,
-                ["0", "1", "2"]
-                    .get(usize::from(self.qos))
-                    .map(|it| Bytes::from(*it)),
-            ),
+            (QOS, qos.map(Bytes::from)),
             (CLIENT_ID, Some(text(&self.client_id))),
-            (SIGNATURE, self.signature.map(|it| it.to_string().into())),
+            (
+                SIGNATURE,
+                self.signature.map(|signature| signature.to_string().into()),
+            ),
             (RETAIN, flag(self.retain)),
-            (EXPIRY, self.expiry_s.map(|it| it.to_string().into())),
+            (
+                EXPIRY,
+                self.expiry_s.map(|seconds| seconds.to_string().into()),
+            ),
             (PAYLOAD_FORMAT, flag(self.is_utf8)),
         ];
-        let own = own.into_iter().filter(|(_, value)| value.is_some());
-        let user = self.user_properties.iter().map(|(name, value)| {
+        let own_headers = own_fields
+            .into_iter()
+            .filter(|(_, value)| value.is_some())
+            .map(|(key, value)| Header {
+                key: key.into(),
+                value,
+            });
+
+        // Escape the user properties that would be mistaken for the gateway's own headers.
+        let user_headers = self.user_properties.iter().map(|(name, value)| {
             let is_reserved = name.starts_with(OWN_PREFIX)
                 || [CONTENT_TYPE, CORRELATION_ID, REPLY_TO].contains(&name.as_str());
+            let prefix = if is_reserved { ESCAPE } else { "" };
             Header {
-                key: [if is_reserved { ESCAPE } else { "" }, name]
-                    .concat()
-                    .into(),
+                key: [prefix, name].concat().into(),
                 value: Some(text(value)),
             }
         });
+
         Record {
             offset: 0,
             timestamp: self.timestamp_ms.cast_signed(),
             key: Some(text(&self.name)),
             value: Some(self.payload.clone()),
-            headers: user
-                .chain(own.map(|(key, value)| Header {
-                    key: key.into(),
-                    value,
-                }))
-                .collect(),
+            headers: user_headers.chain(own_headers).collect(),
         }
     }
 
@@ -226,10 +232,12 @@ impl Message {
             topic: Arc::clone(topic),
             name: routes.name_of(topic, key).to_owned(),
             payload: Bytes::copy_from_slice(record.value.as_deref().unwrap_or_default()),
+            // Without a QoS header, the subscription's QoS applies.
             qos: 2,
             timestamp_ms: u64::try_from(record.timestamp).unwrap_or(u64::MAX),
             ..Self::default()
         };
+
         for header in &record.headers {
             if let Some(key) = as_string(&header.key) {
                 message.apply_header(key, header.value.as_deref().unwrap_or_default());
@@ -238,11 +246,13 @@ impl Message {
         message
     }
 
+    /// Sets the field that a header stands for, or adds the header as a user property.
     fn apply_header(&mut self, key: &str, value: &[u8]) {
         match (key, as_string(value)) {
             (CORRELATION_ID, _) if value.len() <= FIELD_BYTES_MAX => {
                 self.correlation_data = Some(Bytes::copy_from_slice(value))
             }
+            // Only the correlation data may be binary.
             (_, None) => {}
             (CONTENT_TYPE, Some(text)) => self.content_type = Some(text.to_owned()),
             (REPLY_TO, Some(text)) if is_valid_name(text) => {

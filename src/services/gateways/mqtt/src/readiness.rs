@@ -14,6 +14,7 @@ use crate::error::{MqttError, Result};
 use crate::gateway::Gateway;
 use crate::store::{RESOURCE_PREFIX, STATE_TOPIC};
 
+/// Makes [`check`] part of the service's readiness.
 pub(crate) fn register(gateway: &Arc<Gateway>) {
     let weak = Arc::downgrade(gateway);
     gateway.environment.context.set_readiness_check(move || {
@@ -28,11 +29,13 @@ pub(crate) fn register(gateway: &Arc<Gateway>) {
     });
 }
 
-/// Writes to the state topic and reads that back, as CONNECT does. Only the first client creates the topic.
+/// Checks the gateway's permissions and topics. Then writes to the state topic and reads that back,
+/// as CONNECT does.
 async fn check(gateway: Arc<Gateway>) -> Result<()> {
     let environment = &gateway.environment;
     let was_started = gateway.was_started().await;
     let mut client = environment.connect().await?;
+
     if environment.context.requires_credentials() {
         check_topic_acls(&mut client, STATE_TOPIC).await?;
         for topic in environment.routes.topics() {
@@ -44,11 +47,14 @@ async fn check(gateway: Arc<Gateway>) -> Result<()> {
     for topic in environment.routes.topics() {
         check_not_compacted(&mut client, &topic).await?;
     }
+
+    // Do not create the state topic for a probe. Only the first client does that.
     let state_id = topic_id(&mut client, STATE_TOPIC).await?;
     if state_id.is_none() && !was_started {
         return Ok(());
     }
-    // A task, because loading the state may take longer than a probe.
+
+    // Start the instance in a task, because loading the state may take longer than a probe.
     let instance = tokio::spawn(async move { gateway.instance().await }).await;
     let instance = instance.map_err(MqttError::unavailable)??;
     if state_id != Some(instance.store.topic_id) {
@@ -78,7 +84,8 @@ async fn check_topic_acls(client: &mut Client<Tokio>, name: &str) -> Result<()> 
     }
 }
 
-/// Aborts a transaction that does not exist. That changes nothing, and any broker checks the Write permission first.
+/// Checks the Write permission by aborting a transaction that does not exist. That changes nothing,
+/// and any broker checks the permission first.
 async fn check_transaction_acl(client: &mut Client<Tokio>) -> Result<()> {
     let request = EndTxnRequest::default()
         .with_transactional_id(TransactionalId(format!("{RESOURCE_PREFIX}ready").into()))
@@ -93,7 +100,8 @@ async fn check_transaction_acl(client: &mut Client<Tokio>) -> Result<()> {
     }
 }
 
-/// Sends requests that change nothing, for a group that does not exist. Any broker checks the permission first.
+/// Checks the permissions on groups with requests that change nothing, for a group that does not
+/// exist. Any broker checks the permission first.
 async fn check_group_acls(client: &mut Client<Tokio>) -> Result<()> {
     let name = format!("{RESOURCE_PREFIX}ready");
     let group = GroupId(name.clone().into());
@@ -103,16 +111,23 @@ async fn check_group_acls(client: &mut Client<Tokio>) -> Result<()> {
             "{operation} on the groups {RESOURCE_PREFIX}*"
         )))
     };
+
     let request = HeartbeatRequest::default().with_group_id(group.clone());
     let response = Box::pin(client.custom_request(None, 4, &request)).await?;
     if response.error_code == denied {
         return missing("Read");
     }
+
     let request = DeleteGroupsRequest::default().with_groups_names(vec![group]);
     let response = Box::pin(client.custom_request(None, 2, &request)).await?;
-    if response.results.iter().any(|it| it.error_code == denied) {
+    if response
+        .results
+        .iter()
+        .any(|result| result.error_code == denied)
+    {
         return missing("Delete");
     }
+
     let resource = ConfigResource::Group(name);
     let only_validate = true;
     match Box::pin(client.alter_resource_configs(&resource, &[], only_validate)).await {

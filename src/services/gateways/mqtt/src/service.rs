@@ -54,17 +54,20 @@ impl Service for MqttService {
                     .to_owned(),
             );
         }
+
         if !context.uses_sasl || settings.is_set("mqtt-client-config") {
             return serde_json::to_value(config)
                 .map(Some)
                 .map_err(|error| error.to_string());
         }
+
+        // The listener uses SASL, and the gateway has no credentials.
         let reason = "the MQTT gateway needs Kafka credentials of its own: name a client properties file with \
                       --mqtt-client-config, or use --secure";
         if settings.is_set("services") {
             return Err(reason.to_owned());
         }
-        // It is only enabled by default.
+        // The service is enabled only by default, so the broker can start without it.
         settings.warn(self.name(), &format!("not started, because {reason}"));
         Ok(None)
     }
@@ -76,11 +79,14 @@ impl Service for MqttService {
             let gateway =
                 Gateway::new(&context, config, &run.identity).map_err(io::Error::other)?;
             crate::readiness::register(&gateway);
+
             let router = Router::new()
                 .route("/", get(upgrade))
                 .route("/mqtt", get(upgrade))
                 .route("/sessions", get(list_sessions).delete(delete_session));
             let router = router.with_state(Arc::clone(&gateway));
+
+            // The same port serves MQTT over TCP, through `handler`, and HTTP, through `router`.
             let supervised = Box::pin(Arc::clone(&gateway).supervise(run.shutdown));
             let handler = move |socket: Socket| {
                 let transport = Transport::stream(socket.stream);
@@ -99,6 +105,7 @@ impl Service for MqttService {
     }
 }
 
+/// Serves MQTT over a WebSocket (MQTT 5, section 6).
 async fn upgrade(
     State(gateway): State<Arc<Gateway>>,
     Extension(Peer(address)): Extension<Peer>,
@@ -108,6 +115,7 @@ async fn upgrade(
     if is_memory_short() {
         return ServiceError::Busy("memory (--services-memory)").into_response();
     }
+
     let upgrade = upgrade
         .protocols(["mqtt", "mqttv3.1"])
         .read_buffer_size(2 << 10)

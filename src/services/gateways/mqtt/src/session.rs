@@ -1,4 +1,15 @@
-//! The state of a session (MQTT 5, section 4.1), without I/O. These types are part of the stored format.
+//! The state of a session (MQTT 5, section 4.1), without I/O.
+//!
+//! A [`Session`] stores no queued messages. It has a cursor in each Kafka topic that it reads, and
+//! the location of each record that is in flight. An *exchange* is the sequence of packets that
+//! delivers one message to the client (section 4.3):
+//!
+//! ```text
+//!   QoS 1:  PUBLISH --> PUBACK
+//!   QoS 2:  PUBLISH --> PUBREC --> PUBREL --> PUBCOMP
+//! ```
+//!
+//! The types that derive `Serialize` are part of the state topic's format.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::{NonZeroU16, NonZeroU32};
@@ -21,10 +32,12 @@ const SUBSCRIPTIONS_MAX: usize = 1000;
 const FILTERS_BYTES_MAX: usize = 128 << 10;
 /// The approximate memory for one level of a filter in a hub.
 const LEVEL_BYTES: usize = 384;
-/// The [`Session::pending_bytes`] at which subscriptions are rejected. It is half of the largest record.
+/// The [`Session::pending_bytes`] at which subscriptions are rejected. This is half of the largest
+/// record that the state topic accepts.
 const PENDING_BYTES_MAX: usize = 2 << 20;
 /// The most bytes of an integer in CBOR.
 const INTEGER_BYTES: usize = 9;
+/// The most [`WildcardLayouts`] of one session.
 const LAYOUTS_MAX: usize = 32;
 
 /// A valid topic filter, possibly that of a shared subscription.
@@ -32,6 +45,7 @@ const LAYOUTS_MAX: usize = 32;
 pub(crate) struct Filter(Arc<str>);
 
 impl Filter {
+    /// Validates the filter of a SUBSCRIBE or UNSUBSCRIBE (sections 4.7.1 and 4.8.2).
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let filter = Self(text.into());
         let has_valid_share =
@@ -43,6 +57,7 @@ impl Filter {
         }
     }
 
+    /// Splits `$share/NAME/PATTERN` into the share name and the pattern.
     fn split(&self) -> Option<(&str, &str)> {
         self.0.strip_prefix(SHARE_PREFIX)?.split_once('/')
     }
@@ -72,21 +87,36 @@ impl Filter {
 
 /// The distinct placements of wildcards in a session's filters.
 ///
-/// Two patterns with the same layout never match the same name, so their number limits the subscriptions that one message matches.
-pub(crate) struct WildcardLayouts(BTreeSet<Vec<(usize, bool)>>);
+/// For example, `a/+/c` and `x/+/y` have the same layout, and `+/b/c` has another. Two patterns
+/// with the same layout match different names, so the number of layouts limits the subscriptions
+/// that one message matches.
+pub(crate) struct WildcardLayouts(BTreeSet<Vec<Wildcard>>);
+
+/// A `+` or `#` in a filter.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Wildcard {
+    level: usize,
+    is_multi_level: bool,
+}
 
 impl WildcardLayouts {
     pub(crate) fn of(session: &Session) -> Self {
-        let all = session.subscriptions.iter();
-        Self(all.map(|it| Self::layout(&it.filter)).collect())
+        let subscriptions = session.subscriptions.iter();
+        Self(
+            subscriptions
+                .map(|subscription| Self::layout(&subscription.filter))
+                .collect(),
+        )
     }
 
-    /// Returns the level of each wildcard, and whether it is `#`.
-    fn layout(filter: &Filter) -> Vec<(usize, bool)> {
+    fn layout(filter: &Filter) -> Vec<Wildcard> {
         let levels = filter.pattern().split('/').enumerate();
         levels
-            .filter(|(_, level)| ["+", "#"].contains(level))
-            .map(|(index, level)| (index, level == "#"))
+            .filter(|(_, text)| ["+", "#"].contains(text))
+            .map(|(level, text)| Wildcard {
+                level,
+                is_multi_level: text == "#",
+            })
             .collect()
     }
 
@@ -112,6 +142,7 @@ impl Offsets {
         self.0.get(partition).copied().unwrap_or(0)
     }
 
+    /// Returns whether no partition is behind `other`.
     pub(crate) fn has_reached(&self, other: &Self) -> bool {
         other
             .0
@@ -125,7 +156,7 @@ impl Offsets {
         let partitions = 0..self.0.len().max(other.0.len());
         Self(
             partitions
-                .map(|it| choose(self.of(it), other.of(it)))
+                .map(|partition| choose(self.of(partition), other.of(partition)))
                 .collect(),
         )
     }
@@ -177,19 +208,25 @@ pub(crate) struct SendOptions {
 pub(crate) struct TopicProgress {
     pub(crate) topic: Arc<str>,
     pub(crate) topic_id: u128,
-    /// Everything before it is delivered or in flight.
+    /// The offsets before which every message is delivered or in flight.
     pub(crate) cursor: Offsets,
-    /// The subscriptions that begin after the cursor.
+    /// The subscriptions that begin after the cursor, each with its first offsets.
     pub(crate) starts: Vec<(Filter, Offsets)>,
-    /// Later starts for messages without RETAIN: the high watermarks, if an open transaction held the hub back. A retained
-    /// message before them may have been uncommitted during the scan, so it is still delivered.
+    /// Like `starts`, but only for messages without RETAIN.
+    ///
+    /// If an open transaction held the hub back during a SUBSCRIBE, the subscription starts at the
+    /// high watermarks, which are kept here. A retained message before them may have been
+    /// uncommitted during the scan, so it is still delivered.
     #[serde(default)]
     pub(crate) unretained_starts: Vec<(Filter, Offsets)>,
+    /// The pending scans, oldest first.
     pub(crate) scans: VecDeque<RetainedScan>,
 }
 
-/// The retained messages that a subscription has still to get. They are sent when the cursor is at `at`, so that no older
-/// message follows them. Those from `at` on arrive as ordinary messages.
+/// A new subscription's pass over the retained messages.
+///
+/// The scan runs when the cursor is at `at`, so that no older message follows a retained message.
+/// The retained messages from `at` on arrive as ordinary messages.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct RetainedScan {
     pub(crate) filter: Filter,
@@ -198,7 +235,7 @@ pub(crate) struct RetainedScan {
     pub(crate) after: Option<Arc<str>>,
 }
 
-/// What is needed to send a message again.
+/// The location and options of a message that may have to be sent again.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Delivery {
     /// An index of [`Session::topics`].
@@ -215,6 +252,28 @@ impl Delivery {
     pub(crate) fn bytes(&self) -> usize {
         self.retained_name.as_deref().map_or(0, str::len)
             + INTEGER_BYTES * self.options.subscription_ids.len()
+    }
+}
+
+/// The client's packet that an exchange waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Awaited {
+    /// The response to a PUBLISH with QoS 1.
+    Puback,
+    /// The response to a PUBLISH with QoS 2.
+    Pubrec,
+    /// The response to a PUBREL.
+    Pubcomp,
+}
+
+impl InFlight {
+    fn awaits(&self, packet: Awaited) -> bool {
+        let qos = self.delivery.as_ref().map(|delivery| delivery.options.qos);
+        match packet {
+            Awaited::Puback => qos == Some(1),
+            Awaited::Pubrec => qos == Some(2),
+            Awaited::Pubcomp => qos.is_none(),
+        }
     }
 }
 
@@ -236,12 +295,21 @@ pub(crate) struct Will {
     pub(crate) delay_s: u32,
 }
 
+/// The result of [`Session::settle`].
+#[derive(Debug, PartialEq)]
+pub(crate) struct Settled {
+    /// The will, if it must be published now.
+    pub(crate) will: Option<Message>,
+    pub(crate) has_expired: bool,
+}
+
 /// The state of one user's client ID.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Session {
-    /// The key of the quota.
+    /// The principal whose quota the session uses.
     pub(crate) principal: Arc<str>,
-    /// `u32::MAX`, which means never, is 136 years.
+    /// The Session Expiry Interval. `u32::MAX` means never, and needs no special case: it is 136
+    /// years.
     pub(crate) expiry_s: u32,
     /// `None` if the session was last stored by a connection that was still open.
     pub(crate) disconnected_ms: Option<u64>,
@@ -250,14 +318,15 @@ pub(crate) struct Session {
     pub(crate) topics: Vec<TopicProgress>,
     /// The IDs of incoming QoS 2 messages that are written and not released.
     pub(crate) received: BTreeSet<NonZeroU16>,
-    /// In the order in which they must be sent again.
+    /// The unfinished exchanges, in the order in which they must be repeated.
     pub(crate) in_flight: VecDeque<InFlight>,
     pub(crate) last_packet_id: u16,
-    /// The secret for [`Message::sign`], from the first subscription with No Local on.
+    /// The secret for [`Message::sign`]. The first subscription with No Local creates it.
     pub(crate) signing_key: Option<u128>,
     /// The first records that were lost since the last CONNACK, as text for the client.
     pub(crate) gap: Option<Arc<str>>,
-    /// Like `gap`, for an undecodable record. It does not close the connection, or any writer could disconnect everyone.
+    /// Like `gap`, for an undecodable record. Unlike a gap, it does not close the connection,
+    /// because any producer could then disconnect all subscribers.
     pub(crate) undecodable: Option<Arc<str>>,
     /// The IDs of the topics that the shared subscriptions read.
     #[serde(default)]
@@ -272,34 +341,34 @@ impl Session {
 
     /// Returns the Unix time from which [`Self::settle`] changes something.
     pub(crate) fn due_ms(&self) -> u64 {
-        let delay_s = self
-            .will
-            .as_ref()
-            .map_or(u32::MAX, |it| it.delay_s)
-            .min(self.expiry_s);
-        self.disconnected_ms
-            .map_or(0, |at| at + 1000 * u64::from(delay_s))
+        let Some(disconnected_ms) = self.disconnected_ms else {
+            // The connection has ended without storing the session, so the time must be recorded.
+            return 0;
+        };
+        let will_delay_s = self.will.as_ref().map_or(u32::MAX, |will| will.delay_s);
+        disconnected_ms + 1000 * u64::from(will_delay_s.min(self.expiry_s))
     }
 
     pub(crate) fn is_due(&self, now_ms: u64) -> bool {
         self.due_ms() <= now_ms
     }
 
-    /// Marks the session as disconnected. Removes and returns a will that is due, and whether the session has expired.
-    pub(crate) fn settle(&mut self, now_ms: u64) -> (Option<Message>, bool) {
-        let elapsed_s = now_ms.saturating_sub(*self.disconnected_ms.get_or_insert(now_ms)) / 1000;
+    /// Marks the session as disconnected, and removes its will if that is due.
+    pub(crate) fn settle(&mut self, now_ms: u64) -> Settled {
+        let disconnected_ms = *self.disconnected_ms.get_or_insert(now_ms);
+        let elapsed_s = now_ms.saturating_sub(disconnected_ms) / 1000;
         let has_expired = elapsed_s >= u64::from(self.expiry_s);
-        let will = self
+
+        // The will is due after its delay or at the end of the session (section 3.1.3.2.2).
+        let due = self
             .will
-            .take_if(|it| has_expired || elapsed_s >= u64::from(it.delay_s));
-        (
-            will.map(|it| Message {
-                timestamp_ms: now_ms,
-                signature: self.sign(&it.message),
-                ..it.message
-            }),
-            has_expired,
-        )
+            .take_if(|will| has_expired || elapsed_s >= u64::from(will.delay_s));
+        let will = due.map(|will| Message {
+            timestamp_ms: now_ms,
+            signature: self.sign(&will.message),
+            ..will.message
+        });
+        Settled { will, has_expired }
     }
 
     /// Returns the signature of a message of this session, if it needs one.
@@ -308,12 +377,17 @@ impl Session {
     }
 
     pub(crate) fn subscription(&self, filter: &Filter) -> Option<&Subscription> {
-        self.subscriptions.iter().find(|it| it.filter == *filter)
+        self.subscriptions
+            .iter()
+            .find(|subscription| subscription.filter == *filter)
     }
 
     /// Returns the sum of [`Delivery::bytes`].
     pub(crate) fn in_flight_bytes(&self) -> usize {
-        let unfinished = self.in_flight.iter().filter_map(|it| it.delivery.as_ref());
+        let unfinished = self
+            .in_flight
+            .iter()
+            .filter_map(|exchange| exchange.delivery.as_ref());
         unfinished.map(Delivery::bytes).sum()
     }
 
@@ -322,15 +396,17 @@ impl Session {
         let bytes = |filter: &Filter, at: &Offsets| {
             size_of::<RetainedScan>() + filter.0.len() + INTEGER_BYTES * at.0.len()
         };
-        let starts = self
-            .topics
-            .iter()
-            .flat_map(|it| it.starts.iter().chain(&it.unretained_starts));
-        let scans = self.topics.iter().flat_map(|it| &it.scans);
-        starts
-            .map(|(filter, at)| bytes(filter, at))
-            .chain(scans.map(|it| bytes(&it.filter, &it.at)))
-            .sum()
+
+        let mut total = 0;
+        for progress in &self.topics {
+            for (filter, start) in progress.starts.iter().chain(&progress.unretained_starts) {
+                total += bytes(filter, start);
+            }
+            for scan in &progress.scans {
+                total += bytes(&scan.filter, &scan.at);
+            }
+        }
+        total
     }
 
     /// Returns the approximate memory of the unfinished exchanges, starts and scans.
@@ -353,17 +429,21 @@ impl Session {
 
     /// Fails if a further subscription would exceed a limit.
     pub(crate) fn check_room_for(&self, filter: &Filter) -> Result<()> {
-        let bytes: usize = self.subscriptions.iter().map(|it| it.filter.0.len()).sum();
+        let bytes: usize = self
+            .subscriptions
+            .iter()
+            .map(|subscription| subscription.filter.0.len())
+            .sum();
         if self.subscriptions.len() >= SUBSCRIPTIONS_MAX
             || bytes + filter.0.len() > FILTERS_BYTES_MAX
         {
             return Err(MqttError::Quota("subscriptions of one session"));
         }
-        if filter.0.split('/').count() > LEVELS_MAX
-            || filter
-                .split()
-                .is_some_and(|(name, _)| name.len() > SHARE_NAME_BYTES_MAX)
-        {
+
+        let has_long_share_name = filter
+            .split()
+            .is_some_and(|(name, _)| name.len() > SHARE_NAME_BYTES_MAX);
+        if filter.0.split('/').count() > LEVELS_MAX || has_long_share_name {
             return Err(MqttError::Quota(
                 "levels of a filter or bytes of a share name",
             ));
@@ -378,24 +458,28 @@ impl Session {
                 .get_or_insert_with(|| u128::from_be_bytes(random_bytes()));
         }
         self.subscriptions
-            .retain(|it| it.filter != subscription.filter);
+            .retain(|existing| existing.filter != subscription.filter);
         self.subscriptions.push(subscription);
     }
 
     /// Removes a subscription, and returns whether it existed.
     pub(crate) fn unsubscribe(&mut self, filter: &Filter) -> bool {
         for progress in &mut self.topics {
-            progress.starts.retain(|(it, _)| it != filter);
-            progress.unretained_starts.retain(|(it, _)| it != filter);
-            progress.scans.retain(|it| it.filter != *filter);
+            progress.starts.retain(|(started, _)| started != filter);
+            progress
+                .unretained_starts
+                .retain(|(started, _)| started != filter);
+            progress.scans.retain(|scan| scan.filter != *filter);
         }
+
+        let count_before = self.subscriptions.len();
         self.subscriptions
-            .extract_if(.., |it| it.filter == *filter)
-            .count()
-            > 0
+            .retain(|subscription| subscription.filter != *filter);
+        self.subscriptions.len() < count_before
     }
 
-    /// Returns how to send a record, once for all the unshared subscriptions that match it.
+    /// Returns how to send a record, or `None` if no unshared subscription takes it. `topic` is an
+    /// index of [`Self::topics`], and `is_own` says whether this session has published the message.
     pub(crate) fn select(
         &self,
         topic: usize,
@@ -404,29 +488,42 @@ impl Session {
         is_own: bool,
     ) -> Option<SendOptions> {
         let progress = &self.topics[topic];
-        let unretained = progress
-            .unretained_starts
-            .iter()
-            .filter(|_| !message.retain);
-        let starts = progress.starts.iter().chain(unretained);
-        let applies = |it: &&Subscription| {
-            !(it.filter.is_shared() || it.no_local && is_own)
-                && matches(it.filter.pattern(), &message.name)
-                && !starts
-                    .clone()
-                    .any(|(filter, start)| location.is_before(start) && *filter == it.filter)
+        let starts_later = |starts: &[(Filter, Offsets)], filter: &Filter| {
+            starts
+                .iter()
+                .any(|(started, start)| location.is_before(start) && started == filter)
         };
-        let all = self
-            .subscriptions
-            .iter()
-            .filter(applies)
-            .map(|it| it.options_for(message));
-        all.reduce(|mut merged, other| {
-            (merged.qos, merged.retain) =
-                (merged.qos.max(other.qos), merged.retain || other.retain);
-            merged.subscription_ids.extend(other.subscription_ids);
-            merged
-        })
+
+        let mut selected: Option<SendOptions> = None;
+        for subscription in &self.subscriptions {
+            let filter = &subscription.filter;
+            if filter.is_shared()
+                || (subscription.no_local && is_own)
+                || !matches(filter.pattern(), &message.name)
+            {
+                continue;
+            }
+
+            // Skip the records that are older than the subscription.
+            if starts_later(&progress.starts, filter)
+                || (!message.retain && starts_later(&progress.unretained_starts, filter))
+            {
+                continue;
+            }
+
+            // Overlapping subscriptions get one copy, with the highest QoS and all their identifiers
+            // (section 3.3.4).
+            let options = subscription.options_for(message);
+            match &mut selected {
+                None => selected = Some(options),
+                Some(merged) => {
+                    merged.qos = merged.qos.max(options.qos);
+                    merged.retain |= options.retain;
+                    merged.subscription_ids.extend(options.subscription_ids);
+                }
+            }
+        }
+        selected
     }
 
     /// Returns the next packet ID that is neither in flight nor `is_taken`.
@@ -435,35 +532,39 @@ impl Session {
             self.last_packet_id = self.last_packet_id.wrapping_add(1);
             if let Some(id) = NonZeroU16::new(self.last_packet_id)
                 && !is_taken(id)
-                && self.in_flight.iter().all(|it| it.id != id)
+                && self.in_flight.iter().all(|exchange| exchange.id != id)
             {
                 return id;
             }
         }
     }
 
-    /// Returns the index of the exchange `id` if it is in the expected step: a PUBLISH of some QoS, or with `None` a PUBREL.
-    pub(crate) fn find_exchange(&self, id: NonZeroU16, qos: Option<u8>) -> Option<usize> {
+    /// Returns the index in [`Self::in_flight`] of the exchange `id`, if it waits for this packet.
+    pub(crate) fn find_exchange(&self, id: NonZeroU16, awaited: Awaited) -> Option<usize> {
         self.in_flight
             .iter()
-            .position(|it| it.id == id && it.delivery.as_ref().map(|it| it.options.qos) == qos)
+            .position(|exchange| exchange.id == id && exchange.awaits(awaited))
     }
 
     /// Ends the exchange that [`Self::find_exchange`] finds, and returns whether there was one.
-    pub(crate) fn complete(&mut self, id: NonZeroU16, qos: Option<u8>) -> bool {
-        let index = self.find_exchange(id, qos);
-        let is_found = index
-            .and_then(|index| self.in_flight.remove(index))
-            .is_some();
+    pub(crate) fn complete(&mut self, id: NonZeroU16, awaited: Awaited) -> bool {
+        let index = self.find_exchange(id, awaited);
+        if let Some(index) = index {
+            self.in_flight.remove(index);
+        }
+
+        // Free the queue's buffer, to keep an idle connection small.
         if self.in_flight.is_empty() {
             self.in_flight = VecDeque::new();
         }
-        is_found
+        index.is_some()
     }
 
-    /// Moves a QoS 2 exchange to its PUBREL. Returns `false` if there is none.
+    /// Moves a QoS 2 exchange to its PUBREL step, at the end of the queue. Returns `false` if there
+    /// is no such exchange.
     pub(crate) fn release(&mut self, id: NonZeroU16) -> bool {
-        let is_known = self.complete(id, Some(2)) || self.complete(id, None);
+        // A repeated PUBREC finds the exchange already waiting for PUBCOMP.
+        let is_known = self.complete(id, Awaited::Pubrec) || self.complete(id, Awaited::Pubcomp);
         if is_known {
             self.in_flight.push_back(InFlight {
                 id,
@@ -505,16 +606,14 @@ mod tests {
                 expiry_s,
                 ..Session::default()
             };
-            assert_eq!(
-                [session.settle(1000), session.settle(2999)],
-                [(None, false), (None, false)]
-            );
+            for now_ms in [1000, 2999] {
+                let settled = session.settle(now_ms);
+                assert!(settled.will.is_none() && !settled.has_expired);
+            }
             assert_eq!(session.due_ms(), 3000);
-            let (will, has_expired) = session.settle(3000);
-            assert_eq!(
-                (will.unwrap().timestamp_ms, has_expired),
-                (3000, expiry_s == 2)
-            );
+            let settled = session.settle(3000);
+            assert_eq!(settled.will.unwrap().timestamp_ms, 3000);
+            assert_eq!(settled.has_expired, expiry_s == 2);
         }
     }
 }

@@ -30,8 +30,9 @@ pub(crate) struct Transport {
     socket: Socket,
     /// The received bytes that are not decoded yet.
     pub(crate) input: BytesMut,
+    /// Whether bytes have been written to the socket and not flushed yet.
     needs_flush: bool,
-    /// The size of the largest WebSocket message, whose buffer is never freed.
+    /// The size of the largest WebSocket message so far. The WebSocket never frees its buffer.
     kept_bytes: usize,
 }
 
@@ -67,7 +68,9 @@ impl Transport {
             } else {
                 Poll::Pending
             };
-            // After a reset, the client's last packets can still be read, and then reading fails too.
+
+            // Fail after a write error, unless the client has reset the connection. Its last packets can
+            // then still be read, and after them reading fails too.
             if let Poll::Ready(Err(error)) = &written
                 && !matches!(
                     error.kind(),
@@ -76,22 +79,28 @@ impl Transport {
             {
                 return Poll::Ready(Err(MqttError::ConnectionLost));
             }
+
+            // Free the buffer once it is sent, or can no longer be sent.
             if written.is_ready() {
                 *output = BytesMut::new();
                 self.needs_flush = false;
             }
-            match may_read.then(|| self.poll_read(cx)) {
-                Some(read @ Poll::Ready(_)) => read,
-                _ => written.map(|_| Ok(())),
+
+            if may_read && let read @ Poll::Ready(_) = self.poll_read(cx) {
+                return read;
             }
+            written.map(|_| Ok(()))
         })
         .await
     }
 
+    /// Appends received bytes to [`Self::input`]. Fails at the end of the stream.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
+        // Free an empty buffer, to keep an idle connection small.
         if self.input.is_empty() {
             self.input = BytesMut::new();
         }
+
         match &mut self.socket {
             Socket::Stream(stream) => {
                 let mut space = [MaybeUninit::uninit(); CHUNK_BYTES];
@@ -115,6 +124,7 @@ impl Transport {
         Poll::Ready(Ok(()))
     }
 
+    /// Writes and flushes all of `output`.
     fn poll_write(&mut self, cx: &mut Context<'_>, output: &mut BytesMut) -> Poll<io::Result<()>> {
         self.needs_flush = true;
         match &mut self.socket {
@@ -140,7 +150,8 @@ impl Transport {
         }
     }
 
-    /// Sends the last bytes and closes. Reads until the client closes too, because a reset could discard them.
+    /// Sends the last bytes and closes. Keeps reading until the client closes too, because unread
+    /// input would cause a reset, which could discard the last bytes.
     pub(crate) async fn close(mut self, mut output: BytesMut) {
         let close = async {
             _ = poll_fn(|cx| self.poll_write(cx, &mut output)).await;

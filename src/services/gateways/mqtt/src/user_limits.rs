@@ -1,4 +1,7 @@
 //! The limits that all connections of one user share on one gateway.
+//!
+//! They are the packet rate, the rate of log lines, and *turns*: a connection waits for a turn of
+//! its user before each bounded piece of expensive work.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -11,10 +14,19 @@ use tokio::time::Instant;
 const TURNS_MAX: usize = 2;
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The time until which a rate is used up, and until which no message is written because of rejected ones.
+/// The state of a rate limit, in which each packet uses up a span of time.
 pub(crate) struct RateClock {
+    /// The time until which the rate is used up.
     pub(crate) used_until: Instant,
+    /// The time until which no message is written, because the broker has rejected others.
     pub(crate) writes_paused_until: Option<Instant>,
+}
+
+/// The state of the limit on log lines.
+struct LogThrottle {
+    next_line_at: Instant,
+    /// The number of lines suppressed since the last line.
+    suppressed: u64,
 }
 
 impl Default for RateClock {
@@ -30,8 +42,7 @@ impl Default for RateClock {
 pub(crate) struct UserLimits {
     pub(crate) clock: Mutex<RateClock>,
     turns: Semaphore,
-    /// The earliest time of the next log line, and the number of lines suppressed since the last.
-    log: Mutex<(Instant, u64)>,
+    log: Mutex<LogThrottle>,
 }
 
 impl Default for UserLimits {
@@ -39,7 +50,10 @@ impl Default for UserLimits {
         Self {
             clock: Mutex::default(),
             turns: Semaphore::new(TURNS_MAX),
-            log: Mutex::new((Instant::now(), 0)),
+            log: Mutex::new(LogThrottle {
+                next_line_at: Instant::now(),
+                suppressed: 0,
+            }),
         }
     }
 }
@@ -54,13 +68,13 @@ impl UserLimits {
 
     /// Returns the number of lines that were suppressed before this one, or `None` to suppress it.
     pub(crate) fn admit_log_line(&self, now: Instant) -> Option<u64> {
-        let (next, suppressed) = &mut *lock(&self.log);
-        if now < *next {
-            *suppressed += 1;
+        let mut log = lock(&self.log);
+        if now < log.next_line_at {
+            log.suppressed += 1;
             return None;
         }
-        *next = now + LOG_INTERVAL;
-        Some(std::mem::take(suppressed))
+        log.next_line_at = now + LOG_INTERVAL;
+        Some(std::mem::take(&mut log.suppressed))
     }
 }
 
@@ -83,14 +97,14 @@ mod tests {
             });
         }
         let order = tasks.join_all().await;
-        assert!(order[..10].iter().any(|it| !Arc::ptr_eq(it, &greedy)));
+        assert!(order[..10].iter().any(|user| !Arc::ptr_eq(user, &greedy)));
     }
 
     #[test]
     fn suppressed_log_lines_are_counted() {
         let limits = UserLimits::default();
         let now = Instant::now();
-        let admitted = [now, now, now, now + LOG_INTERVAL].map(|it| limits.admit_log_line(it));
+        let admitted = [now, now, now, now + LOG_INTERVAL].map(|at| limits.admit_log_line(at));
         assert_eq!(admitted, [Some(0), None, None, Some(2)]);
     }
 }

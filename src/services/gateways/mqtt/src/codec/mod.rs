@@ -1,11 +1,14 @@
 //! Framing and decoding. The rest of the crate sees only the packets of MQTT 5.
 //!
-//! It also makes the checks that the specifications require and `rmqtt_codec` omits.
+//! [`Codec::decode`] finds the end of a packet, has `rmqtt_codec` parse it, and converts MQTT 3 to
+//! MQTT 5. Before and after parsing, it makes the checks that the specifications require and
+//! `rmqtt_codec` omits.
 
 mod mqtt3;
 mod rewrite;
 
 use std::num::NonZeroU16;
+use std::ops::Range;
 
 use bytes::BytesMut;
 use rmqtt_codec::error::DecodeError;
@@ -26,7 +29,11 @@ const CONTROL_BYTES_MAX: usize = 256 << 10;
 const USER_PROPERTIES_MAX: usize = 1024;
 /// The largest Remaining Length.
 const ENCODED_BYTES_MAX: usize = (1 << 28) - 1;
+/// The shortest fixed header, and the length field of the topic name.
+const PUBLISH_OVERHEAD_BYTES_MIN: usize = 4;
 
+// The first byte of a packet has the type in its upper half, and flags in its lower half.
+const PACKET_TYPE: u8 = 0xf0;
 const CONNECT: u8 = 0x10;
 const PUBLISH: u8 = 0x30;
 const SUBSCRIBE: u8 = 0x82;
@@ -53,54 +60,91 @@ pub(crate) struct Codec {
     pub(crate) version: Option<Version>,
     /// The client's Maximum Packet Size.
     send_bytes_max: Option<usize>,
+    /// Whether the client has set Request Problem Information to 0.
     omits_problem_information: bool,
 }
 
-/// Reads a Variable Byte Integer that is a length. Returns its own size, and that plus its value, once it is complete.
-fn read_length(input: &[u8]) -> Result<Option<(usize, usize)>> {
+/// A packet with its encoded size.
+#[derive(Debug)]
+pub(crate) struct Decoded {
+    pub(crate) packet: Packet,
+    pub(crate) bytes: usize,
+}
+
+/// Reads a Variable Byte Integer (MQTT 5, section 1.5.5) that is the length of what follows it.
+/// Returns the range of those bytes, which `input` need not have yet, or `None` if the integer is
+/// incomplete.
+fn read_length(input: &[u8]) -> Result<Option<Range<usize>>> {
     let mut length = 0;
     for (index, byte) in input.iter().enumerate() {
+        // Each of at most four bytes has seven bits of the value, and a continuation bit.
         length |= usize::from(byte & 0x7f) << (7 * index);
-        match byte {
-            0..0x80 => return Ok(Some((index + 1, index + 1 + length))),
-            _ if index == 3 => return Err(MqttError::Malformed),
-            _ => {}
+        if byte & 0x80 == 0 {
+            let start = index + 1;
+            return Ok(Some(start..start + length));
+        }
+        if index == 3 {
+            return Err(MqttError::Malformed);
         }
     }
     Ok(None)
 }
 
+/// Returns what follows a string or binary field, which begins with a length of two bytes.
 fn skip_field(input: &[u8]) -> Option<&[u8]> {
     let (length, rest) = input.split_first_chunk()?;
     rest.get(usize::from(u16::from_be_bytes(*length))..)
 }
 
+/// Returns what follows a list of properties. Only protocol level 5 has such lists.
 fn skip_properties(input: &[u8], level: u8) -> Option<&[u8]> {
-    input.get(
-        if level == 5 {
-            read_length(input).ok()??.1
-        } else {
-            0
-        }..,
-    )
-}
-
-/// Returns what follows the fields that a CONNECT's flags announce. `input` begins after the Keep Alive.
-fn skip_connect_fields(input: &[u8], level: u8, flags: u8) -> Option<&[u8]> {
-    let mut rest = skip_field(skip_properties(input, level)?)?;
-    if flags & WILL != 0 {
-        rest = skip_field(skip_field(skip_properties(rest, level)?)?)?;
+    if level != 5 {
+        return Some(input);
     }
-    (0..(flags & (USER | PASSWORD)).count_ones()).try_fold(rest, |rest, _| skip_field(rest))
+    let properties = read_length(input).ok()??;
+    input.get(properties.end..)
 }
 
+/// Returns what follows the fields that a CONNECT's flags announce. `input` begins after the Keep
+/// Alive.
+fn skip_connect_fields(input: &[u8], level: u8, flags: u8) -> Option<&[u8]> {
+    let client_id = skip_properties(input, level)?;
+    let mut rest = skip_field(client_id)?;
+    if flags & WILL != 0 {
+        let will_topic = skip_properties(rest, level)?;
+        let will_payload = skip_field(will_topic)?;
+        rest = skip_field(will_payload)?;
+    }
+    if flags & USER != 0 {
+        rest = skip_field(rest)?;
+    }
+    if flags & PASSWORD != 0 {
+        rest = skip_field(rest)?;
+    }
+    Some(rest)
+}
+
+/// Fails with [`MqttError::Malformed`] unless a condition holds.
 fn require(is_well_formed: bool) -> Result<()> {
-    is_well_formed.then_some(()).ok_or(MqttError::Malformed)
+    if is_well_formed {
+        Ok(())
+    } else {
+        Err(MqttError::Malformed)
+    }
+}
+
+/// Converts an error of `rmqtt_codec`.
+fn decode_error(error: &DecodeError) -> MqttError {
+    match error {
+        DecodeError::InvalidClientId => MqttError::InvalidClientId,
+        DecodeError::InvalidTopicFilter => MqttError::Protocol("the packet has no topic filter"),
+        _ => MqttError::Malformed,
+    }
 }
 
 impl Codec {
     /// Removes the first packet from `input` and returns it with its size, if it is complete.
-    pub(crate) fn decode(&mut self, input: &mut BytesMut) -> Result<Option<(Packet, usize)>> {
+    pub(crate) fn decode(&mut self, input: &mut BytesMut) -> Result<Option<Decoded>> {
         let Some(&kind) = input.first() else {
             return Ok(None);
         };
@@ -109,71 +153,87 @@ impl Codec {
                 "CONNECT must be the first packet, and only the first",
             ));
         }
-        let Some((header_bytes, bytes)) = read_length(&input[1..])?.map(|it| (1 + it.0, 1 + it.1))
-        else {
+
+        // Read the Remaining Length, and reject an oversized packet before its body is buffered.
+        let Some(remaining) = read_length(&input[1..])? else {
             return Ok(None);
         };
-        if bytes > PACKET_BYTES_MAX || bytes > CONTROL_BYTES_MAX && kind & 0xf0 != PUBLISH {
+        let header_bytes = 1 + remaining.start;
+        let bytes = 1 + remaining.end;
+        let bytes_max = if kind & PACKET_TYPE == PUBLISH {
+            PACKET_BYTES_MAX
+        } else {
+            CONTROL_BYTES_MAX
+        };
+        if bytes > bytes_max {
             return Err(MqttError::TooLarge);
         }
         let Some(body) = input.get(header_bytes..bytes) else {
             return Ok(None);
         };
+
+        // Make the checks that need the raw bytes.
         match (kind, self.version) {
             (CONNECT, _) => self.read_connect_header(body)?,
             (PINGREQ, _) | (DISCONNECT, Some(Version::V3)) => require(body.is_empty())?,
             (SUBSCRIBE, Some(Version::V3)) => require(has_valid_v3_options(body))?,
             _ => {}
         }
-        let convert = |error| match error {
-            DecodeError::InvalidClientId => MqttError::InvalidClientId,
-            DecodeError::InvalidTopicFilter => {
-                MqttError::Protocol("the packet has no topic filter")
-            }
-            _ => MqttError::Malformed,
-        };
-        let packet = match self.version {
-            Some(Version::V5) => {
-                require(header_bytes == 2 || input[header_bytes - 1] != 0)?;
-                rewrite::rewrite(kind, &mut input[header_bytes..bytes]);
-                v5::Codec::default()
-                    .decode(input)
-                    .map_err(convert)?
-                    .map(|it| it.0)
-            }
-            _ => v3::Codec::default()
+
+        let packet = if self.version == Some(Version::V5) {
+            // The Remaining Length must have its shortest encoding (section 1.5.5).
+            require(header_bytes == 2 || input[header_bytes - 1] != 0)?;
+            rewrite::rewrite(kind, &mut input[header_bytes..bytes]);
+            let decoded = v5::Codec::default()
                 .decode(input)
-                .map_err(convert)?
-                .and_then(|it| upgrade(it.0)),
+                .map_err(|error| decode_error(&error))?;
+            decoded.map(|(packet, _)| packet)
+        } else {
+            let decoded = v3::Codec::default()
+                .decode(input)
+                .map_err(|error| decode_error(&error))?;
+            decoded.and_then(|(packet, _)| upgrade(packet))
         };
         let packet = packet.ok_or(MqttError::Malformed)?;
+
         if let Packet::Connect(connect) = &packet {
-            self.send_bytes_max = connect.max_packet_size.map(|it| it.get() as usize);
+            self.send_bytes_max = connect.max_packet_size.map(|size| size.get() as usize);
             self.omits_problem_information = !connect.request_problem_info;
         }
         check(&packet)?;
-        Ok(Some((packet, bytes)))
+        Ok(Some(Decoded { packet, bytes }))
     }
 
+    /// Sets the version from a CONNECT's body, and checks its flags (section 3.1.2).
     fn read_connect_header(&mut self, body: &[u8]) -> Result<()> {
         let current = body.strip_prefix(b"\0\x04MQTT");
         let legacy = body.strip_prefix(b"\0\x06MQIsdp");
         let Some(&[level, flags, _, _, ref fields @ ..]) = current.or(legacy) else {
             return Err(MqttError::Malformed);
         };
+
+        // Set the version even if it is unsupported, so that the rejection can be encoded.
         self.version = Some(if level == 5 { Version::V5 } else { Version::V3 });
         if !matches!((level, current), (4 | 5, Some(_)) | (3, None)) {
             return Err(MqttError::UnsupportedVersion);
         }
+
+        // The payload has exactly the fields that the flags announce.
         require(skip_connect_fields(fields, level, flags).is_some_and(<[u8]>::is_empty))?;
+
+        // Will QoS and Will Retain need a will.
         require(flags & WILL != 0 || flags & WILL_QOS_AND_RETAIN == 0)?;
+
+        // Only MQTT 5 allows a password without a user name.
         require(level == 5 || flags & (USER | PASSWORD) != PASSWORD)
     }
 
     /// Appends a packet. Returns `false` if it is too large for the client even without a reason string, or its version has no such packet.
     pub(crate) fn encode(&self, packet: Packet, output: &mut BytesMut) -> bool {
+        // Prepare a copy without the Reason String. CONNACK and DISCONNECT may have that string even if
+        // the client has requested no problem information (section 3.1.2.11.7).
         let mut short = packet.clone();
-        let had_reason = match &mut short {
+        let may_send_reason = match &mut short {
             Packet::ConnectAck(ack) => ack.reason_string.take().is_some(),
             Packet::Disconnect(disconnect) => disconnect.reason_string.take().is_some(),
             Packet::PublishAck(v5::PublishAck { reason_string, .. })
@@ -183,10 +243,11 @@ impl Codec {
             }
             _ => false,
         };
-        if !had_reason || !self.encode_exactly(packet, output) {
-            return self.encode_exactly(short, output);
+
+        if may_send_reason && self.encode_exactly(packet, output) {
+            return true;
         }
-        true
+        self.encode_exactly(short, output)
     }
 
     /// Like [`Self::encode`], but never omits anything.
@@ -196,17 +257,21 @@ impl Codec {
             .send_bytes_max
             .unwrap_or(usize::MAX)
             .min(ENCODED_BYTES_MAX);
-        if matches!(&packet, Packet::Publish(it) if it.topic.len() + it.payload.len() + 4 > bytes_max)
+
+        // Do not copy a payload that cannot fit.
+        if let Packet::Publish(publish) = &packet
+            && PUBLISH_OVERHEAD_BYTES_MIN + publish.topic.len() + publish.payload.len() > bytes_max
         {
             return false;
         }
+
         let is_encoded = match self.version {
             Some(Version::V5) => v5::Codec::default().encode(packet, output).is_ok(),
-            Some(Version::V3) => {
-                downgrade(packet).is_some_and(|it| v3::Codec::default().encode(it, output).is_ok())
-            }
+            Some(Version::V3) => downgrade(packet)
+                .is_some_and(|packet| v3::Codec::default().encode(packet, output).is_ok()),
             None => false,
         };
+
         let fits = is_encoded && output.len() - start <= bytes_max;
         if !fits {
             output.truncate(start);
@@ -217,6 +282,7 @@ impl Codec {
 
 /// Returns whether no reserved bit is set in an MQTT 3 SUBSCRIBE.
 fn has_valid_v3_options(body: &[u8]) -> bool {
+    // After the packet ID, each filter is followed by a byte that has only its QoS.
     let mut rest = body.get(2..).unwrap_or_default();
     while !rest.is_empty() {
         match skip_field(rest) {
@@ -238,59 +304,58 @@ fn check_properties(pairs: &v5::UserProperties) -> Result<()> {
     )
 }
 
+/// Checks the strings and properties of a decoded packet.
 fn check(packet: &Packet) -> Result<()> {
     match packet {
         Packet::Publish(publish) => check_publish(publish),
         Packet::Connect(connect) => {
-            require(
-                connect
-                    .username
-                    .iter()
-                    .chain([&connect.client_id])
-                    .all(|it| is_valid_string(it)),
-            )?;
+            require(connect.username.as_deref().is_none_or(is_valid_string))?;
+            require(is_valid_string(&connect.client_id))?;
             if let Some(will) = &connect.last_will {
                 check_publish(&will_packet(will.clone()))?;
             }
             check_properties(&connect.user_properties)
         }
         Packet::Subscribe(subscribe) => {
-            require(
-                subscribe
-                    .topic_filters
-                    .iter()
-                    .all(|it| is_valid_string(&it.0)),
-            )?;
+            for (filter, _) in &subscribe.topic_filters {
+                require(is_valid_string(filter))?;
+            }
             check_properties(&subscribe.user_properties)
         }
         Packet::Unsubscribe(unsubscribe) => {
-            require(
-                unsubscribe
-                    .topic_filters
-                    .iter()
-                    .all(|it| is_valid_string(it)),
-            )?;
+            for filter in &unsubscribe.topic_filters {
+                require(is_valid_string(filter))?;
+            }
             check_properties(&unsubscribe.user_properties)
         }
         _ => Ok(()),
     }
 }
 
+/// Checks a client's message or will (section 3.3).
 fn check_publish(publish: &Publish) -> Result<()> {
-    require(is_valid_string(&publish.topic) && (publish.qos != QoS::AtMostOnce || !publish.dup))?;
+    require(is_valid_string(&publish.topic))?;
+    require(publish.qos != QoS::AtMostOnce || !publish.dup)?;
     if publish.topic.contains(['+', '#']) {
         return Err(MqttError::InvalidName);
     }
+
     let Some(properties) = &publish.properties else {
         return Ok(());
     };
     require(
         properties
             .content_type
-            .iter()
-            .chain(&properties.response_topic)
-            .all(|it| is_valid_string(it)),
+            .as_deref()
+            .is_none_or(is_valid_string),
     )?;
+    require(
+        properties
+            .response_topic
+            .as_deref()
+            .is_none_or(is_valid_string),
+    )?;
+
     if publish.topic.is_empty() && properties.topic_alias.is_none() {
         return Err(MqttError::Protocol("the message has no topic name"));
     }
@@ -337,9 +402,9 @@ pub(crate) fn publish_ack(packet_id: NonZeroU16, error: Option<&MqttError>) -> v
     use v5::PublishAckReason::{Success, UnspecifiedError};
     v5::PublishAck {
         packet_id,
-        reason_code: error.map_or(Success, |it| it.reason(UnspecifiedError)),
+        reason_code: error.map_or(Success, |error| error.reason(UnspecifiedError)),
         properties: Vec::new(),
-        reason_string: error.map(|it| it.to_string().into()),
+        reason_string: error.map(|error| error.to_string().into()),
     }
 }
 
@@ -373,15 +438,20 @@ pub fn fuzz_decoder(bytes: &[u8]) {
         };
         let mut input = BytesMut::from(bytes);
         let mut left = bytes.len();
-        while let Ok(Some((packet, size))) = codec.decode(&mut input) {
+        while let Ok(Some(Decoded {
+            packet,
+            bytes: size,
+        })) = codec.decode(&mut input)
+        {
             left -= size;
             assert_eq!(input.len(), left);
+
             let mut encoded = BytesMut::new();
             if matches!(packet, Packet::Publish(_)) && codec.encode(packet.clone(), &mut encoded) {
-                assert_eq!(
-                    codec.decode(&mut encoded).map(|it| it.map(|it| it.0)),
-                    Ok(Some(packet))
-                );
+                let decoded = codec
+                    .decode(&mut encoded)
+                    .expect("an encoded message is valid");
+                assert_eq!(decoded.map(|decoded| decoded.packet), Some(packet));
             }
         }
     }

@@ -55,6 +55,7 @@ fn upgrade_connect(connect: v3::Connect) -> v5::Connect {
     v5::Connect {
         clean_start: connect.clean_session,
         keep_alive: connect.keep_alive,
+        // An MQTT 3 session ends with its connection, or never.
         session_expiry_interval_secs: if connect.clean_session { 0 } else { u32::MAX },
         last_will: connect.last_will.map(|will| v5::LastWill {
             qos: will.qos,
@@ -103,7 +104,7 @@ pub(super) fn downgrade(packet: Packet) -> Option<v3::Packet> {
             status: ack
                 .status
                 .iter()
-                .map(|it| QoS::try_from(*it as u8).map_or(Failure, Success))
+                .map(|reason| QoS::try_from(*reason as u8).map_or(Failure, Success))
                 .collect(),
         },
         Packet::UnsubscribeAck(ack) => v3::Packet::UnsubscribeAck {
@@ -123,6 +124,7 @@ fn downgrade_reason(reason: v5::ConnectAckReason) -> Option<v3::ConnectAckReason
         New::ClientIdentifierNotValid => Old::IdentifierRejected,
         New::BadUserNameOrPassword => Old::BadUserNameOrPassword,
         New::NotAuthorized => Old::NotAuthorized,
+        // MQTT 3 closes the connection without a CONNACK after a protocol violation.
         New::MalformedPacket | New::ProtocolError | New::TopicNameInvalid => return None,
         _ => Old::ServiceUnavailable,
     })

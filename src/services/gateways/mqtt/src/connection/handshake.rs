@@ -1,4 +1,8 @@
 //! The start of a connection, from CONNECT to CONNACK.
+//!
+//! [`open`] reads the CONNECT, authenticates the client and claims its client ID, which ends any
+//! earlier connection with that ID. It then resumes or clean_start the stored session, and stores the
+//! new session before it responds.
 
 use std::net::IpAddr;
 use std::num::NonZeroU16;
@@ -10,13 +14,13 @@ use tailwater_security::random_bytes;
 use tailwater_service::{ConnectionPermit, limit_key, now_ms};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::aliases::ALIASES_MAX;
 use super::inbound::RECEIVE_MAX;
 use super::outbox::Outbox;
-use super::packets::ALIASES_MAX;
 use super::subscriptions::Subscriptions;
 use super::{Connection, Footprint, Peer};
 use crate::access::Device;
-use crate::codec::{PACKET_BYTES_MAX, Version, will_packet};
+use crate::codec::{Decoded, PACKET_BYTES_MAX, Version, will_packet};
 use crate::error::{MqttError, Result};
 use crate::gateway::Gateway;
 use crate::mailbox::Mailbox;
@@ -27,17 +31,19 @@ use crate::transport::Transport;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const CLIENT_ID_BYTES_MAX: usize = 1024;
-/// The most unacknowledged messages for one client, and of those, the most of shared subscriptions.
+/// The most unacknowledged messages for one client.
 const WINDOW_MAX: u16 = 256;
+/// The most messages of shared subscriptions that one client holds.
 const LEASES_MAX: u16 = 16;
 
-/// What a connection starts with.
+/// The state with which a connection starts.
 pub(super) struct Accepted {
     pub(super) peer: Peer,
     pub(super) session: Session,
     pub(super) subscriptions: Subscriptions,
     pub(super) is_stored: bool,
     pub(super) has_reported_gap: bool,
+    /// The most unacknowledged messages for this client.
     pub(super) window: usize,
     pub(super) keep_alive_s: u16,
 }
@@ -56,13 +62,14 @@ pub(super) async fn open(
             CONNECT_TIMEOUT,
             read_connect(&mut transport, &mut outbox, &mut footprint, address),
         );
-        let (connect, bytes) = read.await.map_err(|_| MqttError::KeepAlive)??;
+        let FirstPacket { connect, bytes } = read.await.map_err(|_| MqttError::KeepAlive)??;
         let device = Box::pin(authenticate(&gateway, &connect, address, permit)).await?;
         if let Some(until) = device.charge(bytes, Instant::now()) {
             sleep_until(until).await;
         }
         Box::pin(accept(&gateway, &connect, device, &mut outbox)).await
     };
+
     match accept.await {
         Ok(accepted) => Some(Box::new(Connection::new(transport, outbox, accepted))),
         Err(error) => {
@@ -78,68 +85,92 @@ pub(super) async fn open(
     }
 }
 
+/// A CONNECT with its encoded size.
+struct FirstPacket {
+    connect: Box<Connect>,
+    bytes: usize,
+}
+
 async fn read_connect(
     transport: &mut Transport,
     outbox: &mut Outbox,
     footprint: &mut Footprint,
     address: IpAddr,
-) -> Result<(Box<Connect>, usize)> {
+) -> Result<FirstPacket> {
+    // The client has no user yet, so its buffer counts against its address.
     let principal = limit_key(address).to_string();
     loop {
-        if let Some((Packet::Connect(connect), bytes)) =
-            outbox.codec.decode(&mut transport.input)?
+        let decoded = outbox.codec.decode(&mut transport.input)?;
+        if let Some(Decoded {
+            packet: Packet::Connect(connect),
+            bytes,
+        }) = decoded
         {
-            return Ok((connect, bytes));
+            return Ok(FirstPacket { connect, bytes });
         }
         transport.transfer(&mut outbox.ready, true).await?;
         footprint.update(&principal, transport.bytes())?;
     }
 }
 
-async fn authenticate(
-    gateway: &Gateway,
-    connect: &Connect,
-    address: IpAddr,
-    permit: &ConnectionPermit,
-) -> Result<Device> {
+/// Rejects enhanced authentication (MQTT 5, section 4.12), which the gateway does not support.
+pub(super) fn check_authentication_method(connect: &Connect) -> Result<()> {
     if connect.auth_method.is_some() {
         return Err(MqttError::BadAuthenticationMethod);
     }
     if connect.auth_data.is_some() {
         return Err(MqttError::Protocol("the authentication data has no method"));
     }
+    Ok(())
+}
+
+/// Returns the client's ID, or a random ID if the client has sent none (section 3.1.3.1).
+pub(super) fn client_id_of(connect: &Connect) -> Result<Arc<str>> {
+    match connect.client_id.len() {
+        0 => Ok(format!("auto-{:032x}", u128::from_be_bytes(random_bytes())).into()),
+        1..=CLIENT_ID_BYTES_MAX => Ok(Arc::from(&*connect.client_id)),
+        _ => Err(MqttError::InvalidClientId),
+    }
+}
+
+/// Returns the most unacknowledged messages for a client: its Receive Maximum, up to [`WINDOW_MAX`].
+pub(super) fn window_size(connect: &Connect) -> u16 {
+    let receive_max = connect.receive_max.map_or(u16::MAX, NonZeroU16::get);
+    receive_max.min(WINDOW_MAX)
+}
+
+/// Verifies the credentials, and counts the connection against its user's limit.
+async fn authenticate(
+    gateway: &Gateway,
+    connect: &Connect,
+    address: IpAddr,
+    permit: &ConnectionPermit,
+) -> Result<Device> {
+    check_authentication_method(connect)?;
     let user = connect.username.as_deref().unwrap_or_default();
     let password = connect.password.as_deref().unwrap_or_default();
     let device = gateway.access.authenticate(user, password, address).await?;
+
     permit.set_busy(true);
     permit.assign(&device.caller)?;
     permit.keep_open();
     Ok(device)
 }
 
+/// Claims the client ID, sets the session up, and adds the CONNACK to the outbox.
 async fn accept(
     gateway: &Gateway,
     connect: &Connect,
     device: Device,
     outbox: &mut Outbox,
 ) -> Result<Accepted> {
-    let client_id: Arc<str> = match connect.client_id.len() {
-        0 => format!("auto-{:032x}", u128::from_be_bytes(random_bytes())).into(),
-        1..=CLIENT_ID_BYTES_MAX => Arc::from(&*connect.client_id),
-        _ => return Err(MqttError::InvalidClientId),
-    };
+    let client_id = client_id_of(connect)?;
     let will = authorize_will(connect, &client_id, &device)?;
-    let window = connect
-        .receive_max
-        .map_or(u16::MAX, NonZeroU16::get)
-        .min(WINDOW_MAX);
-    let peer = Box::pin(claim(
-        gateway,
-        &client_id,
-        device,
-        Mailbox::new(window.min(LEASES_MAX).into()),
-    ))
-    .await?;
+    let window = window_size(connect);
+    let mailbox = Mailbox::new(window.min(LEASES_MAX).into());
+    let peer = Box::pin(claim(gateway, &client_id, device, mailbox)).await?;
+
+    // Continue the previous session, if there is one, with the expiry and will of this CONNECT.
     let previous = Box::pin(load_session(&peer, connect.clean_start)).await?;
     let session_present = previous.is_some();
     let mut session = Session {
@@ -152,6 +183,8 @@ async fn accept(
         ..previous.unwrap_or_default()
     };
     let subscriptions = Box::pin(Subscriptions::resume(&peer, &mut session)).await?;
+
+    // Store the session before the CONNACK, so that it and its will survive a crash of the gateway.
     let is_stored = session_present || session.is_persistent() || session.will.is_some();
     if is_stored {
         subscriptions.checkpoint(&mut session);
@@ -161,25 +194,28 @@ async fn accept(
             peer.claim.name(),
             &record,
         )?;
-        // This delays the next packet or CONNECT.
+        // The charge delays the client's next packet or CONNECT.
         peer.device.charge_session(&record);
         peer.write_atomically(Vec::new(), Some(record)).await?;
     }
     peer.registration
         .set_details(describe(outbox.codec.version, &session));
+
+    // Report the messages that the session has lost in the Reason String.
     let has_reported_gap = session.gap.is_some();
     let gap = session.gap.take().or(session.undecodable.take());
+    let is_expiry_shortened = session.expiry_s != connect.session_expiry_interval_secs;
     outbox.respond(Packet::ConnectAck(Box::new(ConnectAck {
         session_present,
-        reason_string: gap.map(|it| MqttError::Gap(it).to_string().into()),
-        session_expiry_interval_secs: Some(session.expiry_s)
-            .filter(|it| *it != connect.session_expiry_interval_secs),
+        reason_string: gap.map(|records| MqttError::Gap(records).to_string().into()),
+        session_expiry_interval_secs: is_expiry_shortened.then_some(session.expiry_s),
         receive_max: RECEIVE_MAX,
         max_packet_size: Some(PACKET_BYTES_MAX as u32),
         assigned_client_id: connect.client_id.is_empty().then(|| (&*client_id).into()),
         topic_alias_max: ALIASES_MAX,
         ..ConnectAck::default()
     })))?;
+
     Ok(Accepted {
         peer,
         session,
@@ -191,6 +227,7 @@ async fn accept(
     })
 }
 
+/// Returns the details that the list of connected clients shows.
 fn describe(version: Option<Version>, session: &Session) -> String {
     let version = match version {
         Some(Version::V5) => "5",
@@ -203,6 +240,7 @@ fn describe(version: Option<Version>, session: &Session) -> String {
     }
 }
 
+/// Returns the will of a CONNECT. Fails if the device may not publish it.
 fn authorize_will(
     connect: &Connect,
     client_id: &Arc<str>,
@@ -219,6 +257,7 @@ fn authorize_will(
     })))
 }
 
+/// Waits until this connection holds the claim on its client ID.
 async fn claim(
     gateway: &Gateway,
     client_id: &Arc<str>,
@@ -244,12 +283,14 @@ async fn claim(
 }
 
 /// Returns the stored session, unless it has expired or is discarded. First publishes a will that is due.
-async fn load_session(peer: &Peer, discards: bool) -> Result<Option<Session>> {
+async fn load_session(peer: &Peer, clean_start: bool) -> Result<Option<Session>> {
     let stored = peer.instance.store.table().session(peer.claim.name())?;
     let Some(mut session) = stored else {
         return Ok(None);
     };
-    if discards {
+
+    // A clean start makes the session expire now, which also makes its will due.
+    if clean_start {
         session.expiry_s = 0;
     }
     session.disconnected_ms.get_or_insert(now_ms());

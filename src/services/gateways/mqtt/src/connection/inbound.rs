@@ -1,7 +1,15 @@
 //! A client's requests between their arrival and their responses, without I/O.
 //!
-//! They are written in batches, one at a time, and answered in order. An incoming QoS 2 message is written together with its
-//! packet ID, and the ID's removal is stored before PUBCOMP.
+//! [`Inbound::begin`] takes a batch from the front of the queue, the connection writes it, and
+//! [`Inbound::finish`] responds in order. Only one batch is written at a time.
+//!
+//! QoS 2 relies on the session's set of `received` packet IDs (MQTT 5, section 4.3.3):
+//!
+//! ```text
+//!   PUBLISH 7         write the message and add 7, atomically   PUBREC 7
+//!   PUBLISH 7 again   7 is in the set, so write nothing         PUBREC 7
+//!   PUBREL 7          store the set without 7                   PUBCOMP 7
+//! ```
 
 use std::collections::{BTreeSet, VecDeque};
 use std::num::NonZeroU16;
@@ -15,6 +23,7 @@ use crate::message::Message;
 
 /// The gateway's Receive Maximum, and the number of requests at which it stops reading.
 pub(super) const RECEIVE_MAX: NonZeroU16 = NonZeroU16::new(1024).expect("it is not zero");
+/// The size of the queued messages at which the gateway stops reading.
 const QUEUED_BYTES: usize = 512 << 10;
 
 /// A packet that is answered in order.
@@ -40,6 +49,7 @@ impl Request {
         }
     }
 
+    /// Returns the packet ID, if the request is part of a QoS 2 exchange.
     fn exactly_once_id(&self) -> Option<NonZeroU16> {
         match self {
             Self::Publish { qos: 2, id, .. } => *id,
@@ -60,8 +70,10 @@ pub(super) struct Batch<'a> {
 #[derive(Default)]
 pub(super) struct Inbound {
     requests: VecDeque<Request>,
+    /// The memory of the queued messages.
     pub(super) bytes: usize,
-    /// For each request of the batch, whether the session had its packet ID before.
+    /// For each request of the batch, whether the session had its packet ID before the batch. The
+    /// length is the size of the batch.
     was_received: Vec<bool>,
     /// The number of requests that must be written alone, because their batch was rejected.
     isolated: usize,
@@ -81,31 +93,33 @@ impl Inbound {
         self.requests.push_back(request);
     }
 
-    /// Starts a batch, and applies it to the session's packet IDs. It has each ID once, so that a request can be undone alone.
+    /// Starts a batch, and applies it to the session's packet IDs.
     pub(super) fn begin(
         &mut self,
         received: &mut BTreeSet<NonZeroU16>,
         version: Option<Version>,
     ) -> Batch<'_> {
         // MQTT 3 cannot announce a limit.
-        let received_max = usize::from(if version == Some(Version::V5) {
-            RECEIVE_MAX.get()
-        } else {
-            u16::MAX
-        });
+        let received_max = match version {
+            Some(Version::V5) => usize::from(RECEIVE_MAX.get()),
+            _ => usize::from(u16::MAX),
+        };
+        let requests_max = if self.isolated > 0 { 1 } else { usize::MAX };
+
         let mut batch = Batch::default();
-        let mut ids = BTreeSet::new();
-        for request in self
-            .requests
-            .iter_mut()
-            .take(if self.isolated > 0 { 1 } else { usize::MAX })
-        {
+        let mut batch_ids = BTreeSet::new();
+        for request in self.requests.iter_mut().take(requests_max) {
+            // End the batch before a repeated ID, so that each request can be undone alone.
             let id = request.exactly_once_id();
-            if id.is_some_and(|id| !ids.insert(id)) {
+            if let Some(id) = id
+                && !batch_ids.insert(id)
+            {
                 break;
             }
             let was_received = id.is_some_and(|id| received.contains(&id));
             self.was_received.push(was_received);
+
+            // Reject a new QoS 2 message if too many earlier ones are not released.
             if let Request::Publish {
                 qos: 2,
                 message: message @ Ok(_),
@@ -115,22 +129,26 @@ impl Inbound {
                 && received.len() >= received_max
             {
                 let rejected = std::mem::replace(message, Err(MqttError::ReceiveMaximum));
-                self.bytes -= rejected.map_or(0, |it| it.bytes());
+                self.bytes -= rejected.map_or(0, |message| message.bytes());
             }
+
             match &*request {
                 Request::Publish {
                     message: Ok(message),
                     ..
                 } if !was_received => {
                     batch.messages.push(message);
-                    batch.changes_session |= id.is_some_and(|id| received.insert(id));
+                    if let Some(id) = id {
+                        batch.changes_session |= received.insert(id);
+                    }
                 }
                 // The rejection may end the connection, and then nothing after it must be written.
                 Request::Publish {
                     message: Err(_), ..
                 } => break,
                 Request::Release(id) => batch.changes_session |= received.remove(id),
-                _ => {}
+                // A duplicate and a PINGREQ only need their responses.
+                Request::Publish { .. } | Request::Ping => {}
             }
         }
         batch
@@ -139,29 +157,37 @@ impl Inbound {
     /// Returns the [`Batch::messages`] of the current batch.
     pub(super) fn batch_messages(&self) -> impl Iterator<Item = &Message> {
         let batch = self.requests.iter().zip(&self.was_received);
-        batch.filter_map(|(request, was_received)| request.message().filter(|_| !was_received))
+        batch
+            .filter(|(_, was_received)| !**was_received)
+            .filter_map(|(request, _)| request.message())
     }
 
-    /// Undoes a batch that was rejected as a whole, to repeat it one request at a time. Returns `false` if it has only one.
+    /// Undoes a batch that was rejected as a whole, to repeat it one request at a time. Returns
+    /// `false`, and does nothing, if the batch has only one request.
     pub(super) fn isolate(&mut self, received: &mut BTreeSet<NonZeroU16>) -> bool {
         if self.was_received.len() <= 1 {
             return false;
         }
         self.isolated = self.was_received.len();
+
+        // Restore the packet IDs to their state before the batch.
         for (request, was_received) in self.requests.iter().zip(self.was_received.drain(..)) {
-            if let Some(id) = request.exactly_once_id() {
-                _ = if was_received {
-                    received.insert(id)
-                } else {
-                    received.remove(&id)
-                };
+            let Some(id) = request.exactly_once_id() else {
+                continue;
+            };
+            if was_received {
+                received.insert(id);
+            } else {
+                received.remove(&id);
             }
         }
         true
     }
 
-    /// Answers the batch, given the outcome of each of its messages. Fails with a rejection that has no response, as with
-    /// QoS 0 and MQTT 3, and then discards the requests after the batch.
+    /// Responds to the batch, given the outcome of each of its messages.
+    ///
+    /// Fails if a message is rejected and no response can say so, as with QoS 0 and MQTT 3. The
+    /// requests after the batch are then discarded.
     pub(super) fn finish(
         &mut self,
         outcomes: Vec<Result<()>>,
@@ -171,46 +197,71 @@ impl Inbound {
         let mut outcomes = outcomes.into_iter();
         let count = self.was_received.len();
         self.isolated = self.isolated.saturating_sub(count);
-        let answered = self
+
+        let mut result = Ok(());
+        for (request, was_received) in self
             .requests
             .drain(..count)
             .zip(self.was_received.drain(..))
-            .map(|(request, was_received)| {
-                self.bytes -= request.message().map_or(0, Message::bytes);
-                let (qos, id, outcome) = match request {
-                    Request::Ping => return outbox.respond(Packet::PingResponse),
-                    Request::Release(id) => {
-                        return outbox
-                            .respond(Packet::PublishComplete(release_ack(id, was_received)));
-                    }
-                    Request::Publish { qos, id, .. } if was_received => (qos, id, Ok(())),
-                    Request::Publish { qos, id, message } => (
-                        qos,
-                        id,
-                        message.and_then(|_| outcomes.next().expect("each message has an outcome")),
-                    ),
-                };
-                let Some(id) = id.filter(|_| outcome != Err(MqttError::ReceiveMaximum)) else {
-                    return outcome;
-                };
-                if qos == 2 && outcome.is_err() {
-                    received.remove(&id);
+        {
+            self.bytes -= request.message().map_or(0, Message::bytes);
+            let responded = match request {
+                Request::Ping => outbox.respond(Packet::PingResponse),
+                Request::Release(id) => {
+                    outbox.respond(Packet::PublishComplete(release_ack(id, was_received)))
                 }
-                let packet = if qos == 1 {
-                    Packet::PublishAck
-                } else {
-                    Packet::PublishReceived
-                };
-                outbox
-                    .respond(packet(publish_ack(id, outcome.as_ref().err())))
-                    .map_err(|error| outcome.err().unwrap_or(error))
-            })
-            // The messages behind a rejected one are written, and would be repeated without their acknowledgements.
-            .reduce(Result::and)
-            .unwrap_or(Ok(()));
-        if answered.is_err() || self.requests.is_empty() {
+                Request::Publish { qos, id, message } => {
+                    let outcome = match message {
+                        // A duplicate was written when it first arrived.
+                        _ if was_received => Ok(()),
+                        Ok(_) => outcomes.next().expect("each message has an outcome"),
+                        Err(error) => Err(error),
+                    };
+                    acknowledge(qos, id, outcome, received, outbox)
+                }
+            };
+
+            // Keep the first error, but continue. The messages behind a rejected message are written,
+            // and the client would repeat them if they were not acknowledged.
+            result = result.and(responded);
+        }
+
+        // Discard the remaining requests after an error, and free the buffers of an empty queue.
+        if result.is_err() || self.requests.is_empty() {
             *self = Self::default();
         }
-        answered
+        result
     }
+}
+
+/// Adds the PUBACK or PUBREC for a message. Fails with a rejection that no response can carry.
+fn acknowledge(
+    qos: u8,
+    id: Option<NonZeroU16>,
+    outcome: Result<()>,
+    received: &mut BTreeSet<NonZeroU16>,
+    outbox: &mut Outbox,
+) -> Result<()> {
+    // QoS 0 has no response, and exceeding the Receive Maximum ends the connection (section 3.3.4).
+    let Some(id) = id else { return outcome };
+    if outcome == Err(MqttError::ReceiveMaximum) {
+        return outcome;
+    }
+
+    // A negative PUBREC ends the exchange, so the client may reuse the ID.
+    if qos == 2 && outcome.is_err() {
+        received.remove(&id);
+    }
+
+    let ack = publish_ack(id, outcome.as_ref().err());
+    let packet = if qos == 1 {
+        Packet::PublishAck(ack)
+    } else {
+        Packet::PublishReceived(ack)
+    };
+
+    // MQTT 3 has no negative acknowledgement. Report the rejection, and not the failure to encode it.
+    outbox
+        .respond(packet)
+        .map_err(|unsendable| outcome.err().unwrap_or(unsendable))
 }

@@ -1,5 +1,20 @@
-//! The task that serves one client: it drives the state machines in `inbound` and `sender`.
+//! The task that serves one client.
+//!
+//! [`serve`] runs the handshake and then [`Connection::run`], a loop that connects three state
+//! machines without I/O to the socket and to Kafka:
+//!
+//! ```text
+//!   socket --> Inbound --> batch --> Kafka
+//!                 | responses          | pages of records
+//!                 v                    v
+//!   socket <-- Outbox <------------- Sender
+//! ```
+//!
+//! A connection writes one batch at a time. A *checkpoint* copies the progress of delivery into the
+//! session, and a *gap* is a range of records that were deleted before the session had received
+//! them.
 
+mod aliases;
 mod handshake;
 mod inbound;
 mod outbox;
@@ -8,11 +23,11 @@ mod peer;
 mod sender;
 mod subscriptions;
 
-use std::collections::BTreeMap;
+use crate::message::Message;
 use std::net::IpAddr;
-use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
+use tailwater_client::Record;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
@@ -22,6 +37,7 @@ use tailwater_service::{ConnectionPermit, MemoryReservation, lock, now_ms, reser
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use aliases::TopicAliases;
 use handshake::Accepted;
 use inbound::Inbound;
 use outbox::Outbox;
@@ -30,25 +46,26 @@ use sender::{Pause, Sender, Window};
 use subscriptions::Subscriptions;
 
 use crate::access::RATE_UNIT_BYTES;
-use crate::codec::PACKET_BYTES_MAX;
+use crate::codec::{Decoded, PACKET_BYTES_MAX};
 use crate::delivery::Page;
 use crate::error::{MqttError, Result};
 use crate::gateway::Gateway;
-use crate::message::Message;
-use crate::session::Session;
+use crate::session::{Awaited, Session};
 use crate::store::session_record;
 use crate::transport::Transport;
 
-/// The delay before acknowledgements are stored, and before the progress over other clients' messages is.
+/// The delay between a client's acknowledgement and the checkpoint that stores it.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
+/// The interval of the checkpoints that only store the progress past unmatched records.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_mins(5);
 /// The pause for each message that the broker rejects, because finding it delays other clients.
 const REJECTION_PAUSE: Duration = Duration::from_millis(100);
-/// The time after a CONNACK that reports a gap in which a further gap does not yet close the connection.
+/// After a CONNACK has reported a gap, the time for which a further gap does not close the
+/// connection.
 const GAP_REPORT_INTERVAL: Duration = Duration::from_mins(1);
 /// The unsent bytes at which no more requests are read.
 const OUTPUT_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
-/// The unit in which a connection's memory is reserved. Less than one needs no reservation.
+/// The unit in which a connection's memory is reserved. A smaller connection reserves nothing.
 const RESERVATION_BYTES: usize = 16 << 10;
 
 /// Serves a client until its connection ends.
@@ -68,22 +85,26 @@ pub(crate) async fn serve(
     Box::pin(connection.close(ended.err())).await;
 }
 
-/// A connection's memory in its principal's share.
+/// The reservation of a connection's memory, which counts against its principal's limit.
 #[derive(Default)]
 struct Footprint(Option<MemoryReservation>);
 
 impl Footprint {
+    /// Resizes the reservation to `bytes`, rounded down. Fails if the principal has no room.
     fn update(&mut self, principal: &str, bytes: usize) -> Result<()> {
         let bytes = bytes - bytes % RESERVATION_BYTES;
         let held = self.0.as_ref().map_or(0, MemoryReservation::units);
-        if bytes != held {
-            self.0 = None;
-            self.0 = reserve_memory(principal, bytes).ok();
-            if self.0.is_none() {
-                // A connection outlives a rejected subscription, and keeps its memory.
-                self.0 = reserve_memory(principal, held).ok();
-                return Err(MqttError::Quota("memory for one user (--services-memory)"));
-            }
+        if bytes == held {
+            return Ok(());
+        }
+
+        // Release the old reservation first, so that the two do not count together.
+        self.0 = None;
+        self.0 = reserve_memory(principal, bytes).ok();
+        if self.0.is_none() {
+            // Take the old size again. A connection outlives a rejected subscription.
+            self.0 = reserve_memory(principal, held).ok();
+            return Err(MqttError::Quota("memory for one user (--services-memory)"));
         }
         Ok(())
     }
@@ -91,7 +112,9 @@ impl Footprint {
 
 /// The outcome of a batch.
 enum Written {
+    /// The batch was written without a transaction, so each message has its own outcome.
     Separately(Vec<Result<()>>),
+    /// The batch was written in a transaction, with this number of messages.
     Atomically {
         outcome: Result<()>,
         messages: usize,
@@ -99,8 +122,18 @@ enum Written {
     },
 }
 
-/// An index of [`Session::topics`], and a page of that topic.
-type LoadedPage = Option<(usize, Arc<Page>)>;
+/// A page that was fetched for this connection.
+struct LoadedPage {
+    /// An index of [`Session::topics`].
+    topic: usize,
+    page: Arc<Page>,
+}
+
+/// A turn of the user, which allows one round of expensive matching.
+struct Turn {
+    /// The page that the previous round has asked for.
+    loaded: Option<LoadedPage>,
+}
 
 /// An accepted connection.
 struct Connection {
@@ -111,22 +144,25 @@ struct Connection {
     window: Window,
     session: Session,
     subscriptions: Subscriptions,
-    aliases: BTreeMap<NonZeroU16, String>,
+    aliases: TopicAliases,
     footprint: Footprint,
+    /// The write of the current batch.
     writing: Option<BoxFuture<'static, Written>>,
     /// At most one task, which loads a page if one is needed and then waits for a turn of the user.
-    loading: JoinSet<Result<LoadedPage>>,
+    loading: JoinSet<Result<Turn>>,
     /// Whether the session is in the state topic: it is persistent, or has a will or a shared subscription.
     is_stored: bool,
     /// Whether the next batch includes the session.
     must_store: bool,
     /// Whether the next checkpoint must be stored even if no cursor has moved.
     has_acknowledgements: bool,
-    /// Whether a write has failed, so that the session here may differ from the stored one and must not replace it.
+    /// Whether a write has failed with an unknown outcome. The session in memory may then differ
+    /// from the stored session, and must not replace it.
     is_in_doubt: bool,
     /// One and a half times the Keep Alive.
     silence_max: Option<Duration>,
     last_heard: Instant,
+    /// The time until which the rate limit stops reading.
     paused_until: Instant,
     next_checkpoint: Instant,
     /// The time from which a gap closes the connection.
@@ -136,6 +172,16 @@ struct Connection {
 impl Connection {
     fn new(transport: Transport, outbox: Outbox, accepted: Accepted) -> Self {
         let now = Instant::now();
+        let silence_max = match accepted.keep_alive_s {
+            0 => None,
+            seconds => Some(Duration::from_millis(1500 * u64::from(seconds))),
+        };
+        let next_gap_report = if accepted.has_reported_gap {
+            now + GAP_REPORT_INTERVAL
+        } else {
+            now
+        };
+
         Self {
             peer: accepted.peer,
             transport,
@@ -144,11 +190,11 @@ impl Connection {
             window: Window {
                 size: accepted.window,
                 leases: Vec::new(),
-                turn: 0,
+                next_source: 0,
             },
             session: accepted.session,
             subscriptions: accepted.subscriptions,
-            aliases: BTreeMap::new(),
+            aliases: TopicAliases::default(),
             footprint: Footprint::default(),
             writing: None,
             loading: JoinSet::new(),
@@ -156,14 +202,11 @@ impl Connection {
             must_store: false,
             has_acknowledgements: false,
             is_in_doubt: false,
-            silence_max: Some(Duration::from_millis(
-                1500 * u64::from(accepted.keep_alive_s),
-            ))
-            .filter(|it| !it.is_zero()),
+            silence_max,
             last_heard: now,
             paused_until: now,
             next_checkpoint: now + CHECKPOINT_INTERVAL,
-            next_gap_report: now + GAP_REPORT_INTERVAL * u32::from(accepted.has_reported_gap),
+            next_gap_report,
         }
     }
 
@@ -174,14 +217,13 @@ impl Connection {
         loop {
             let mut now = Instant::now();
             if !was_reading {
+                // The client is not silent while the gateway itself does not read.
                 self.last_heard = now;
             }
+
+            // Handle the packets that have arrived.
             while self.may_read(now)
-                && let Some((packet, bytes)) =
-                    self.outbox
-                        .codec
-                        .decode(&mut self.transport.input)
-                        .inspect_err(|error| self.peer.log_rejection(None, error))?
+                && let Some(Decoded { packet, bytes }) = self.decode()?
             {
                 self.charge(&packet, bytes, now);
                 match packet {
@@ -198,11 +240,15 @@ impl Connection {
                 self.last_heard = now;
             }
             was_reading = self.may_read(now);
+
+            // Act on the notifications from other tasks.
             self.peer.mailbox.check()?;
             let notice = lock(&self.peer.mailbox.gap).take();
             if let Some(notice) = notice {
                 Box::pin(self.store_gap(&notice)).await?;
             }
+
+            // Produce output for the client, and start the next write to Kafka.
             self.send_messages(turn.take());
             let mut deadline = self.check_timers(now)?;
             match self.writes_paused_until() {
@@ -210,6 +256,8 @@ impl Connection {
                 None => self.start_write(),
             }
             self.update_footprint()?;
+
+            // Wait for the next event.
             if self.paused_until > now {
                 deadline = deadline.min(self.paused_until);
                 was_reading = false;
@@ -218,7 +266,7 @@ impl Connection {
                 biased;
                 () = self.peer.device.changed() => self.peer.device.reauthorize(&mut self.session)?,
                 Some(written) = OptionFuture::from(self.writing.as_mut()) => self.finish_write(written)?,
-                Some(page) = self.loading.join_next() => turn = Some(page.map_err(MqttError::unavailable)??),
+                Some(joined) = self.loading.join_next() => turn = Some(joined.map_err(MqttError::unavailable)??),
                 transferred = self.transport.transfer(&mut self.outbox.ready, was_reading) => transferred?,
                 () = self.peer.mailbox.changed.notified() => {}
                 () = sleep_until(deadline) => {}
@@ -226,7 +274,14 @@ impl Connection {
         }
     }
 
-    /// Confirms a shared subscription's gap once the stored session has it, so that no failure loses the notice.
+    /// Takes the next packet from the input, if it is complete.
+    fn decode(&mut self) -> Result<Option<Decoded>> {
+        let decoded = self.outbox.codec.decode(&mut self.transport.input);
+        decoded.inspect_err(|error| self.peer.log_rejection(None, error))
+    }
+
+    /// Stores a shared subscription's gap in the session, and only then confirms it, so that no
+    /// failure loses the notice.
     async fn store_gap(&mut self, notice: &GapNotice) -> Result<()> {
         self.peer
             .report_gap(&mut self.session.gap, &notice.to_string());
@@ -242,35 +297,41 @@ impl Connection {
             && self.outbox.bytes() < OUTPUT_BYTES_MAX
     }
 
-    /// Returns until when queued messages must wait, because the broker has rejected others of the same user.
+    /// Returns the time until which queued messages must wait, because the broker has rejected
+    /// other messages of the same user.
     fn writes_paused_until(&self) -> Option<Instant> {
         let has_unwritten = self.writing.is_none() && self.inbound.bytes > 0;
-        has_unwritten.then(|| self.peer.device.writes_paused_until())?
+        if !has_unwritten {
+            return None;
+        }
+        self.peer.device.writes_paused_until()
     }
 
     /// Applies the rate limit. A small acknowledgement that advances an exchange is free.
     fn charge(&mut self, packet: &Packet, bytes: usize, now: Instant) {
-        let awaits = |id, qos| self.session.find_exchange(id, qos).is_some();
+        let awaits = |id, awaited| self.session.find_exchange(id, awaited).is_some();
         let is_expected = match packet {
             Packet::PublishAck(ack) => {
-                awaits(ack.packet_id, Some(1))
-                    || self.window.leases.iter().any(|it| it.0 == ack.packet_id)
+                awaits(ack.packet_id, Awaited::Puback)
+                    || self.window.find_lease(ack.packet_id).is_some()
             }
-            Packet::PublishReceived(ack) => awaits(ack.packet_id, Some(2)),
-            Packet::PublishComplete(ack) => awaits(ack.packet_id, None),
+            Packet::PublishReceived(ack) => awaits(ack.packet_id, Awaited::Pubrec),
+            Packet::PublishComplete(ack) => awaits(ack.packet_id, Awaited::Pubcomp),
             _ => false,
         };
+
         if !is_expected || bytes > RATE_UNIT_BYTES {
             self.paused_until = self.peer.device.charge(bytes, now).unwrap_or(now);
         }
     }
 
-    /// Acts on the deadlines that have passed, and returns the next.
+    /// Acts on the deadlines that have passed, and returns the next deadline.
     fn check_timers(&mut self, now: Instant) -> Result<Instant> {
-        let silent_at = self.silence_max.map(|it| self.last_heard + it);
+        let silent_at = self.silence_max.map(|silence| self.last_heard + silence);
         if silent_at.is_some_and(|at| now >= at) {
             return Err(MqttError::KeepAlive);
         }
+
         if now >= self.next_checkpoint {
             let has_moved = self.subscriptions.checkpoint(&mut self.session);
             self.must_store |=
@@ -278,8 +339,9 @@ impl Connection {
             self.next_checkpoint = now + CHECKPOINT_INTERVAL;
             self.has_acknowledgements = false;
         }
+
         let next = silent_at.map_or(self.next_checkpoint, |at| at.min(self.next_checkpoint));
-        // Only DISCONNECT and CONNACK can tell a client of a gap.
+        // Close the connection after a gap. Only DISCONNECT and CONNACK can tell the client of it.
         match &self.session.gap {
             Some(gap) if now >= self.next_gap_report => Err(MqttError::Gap(Arc::clone(gap))),
             Some(_) => Ok(next.min(self.next_gap_report)),
@@ -287,35 +349,41 @@ impl Connection {
         }
     }
 
+    /// Brings the next checkpoint forward after an acknowledgement, unless that has been done.
     fn schedule_checkpoint(&mut self) {
-        if !std::mem::replace(&mut self.has_acknowledgements, true) {
+        if !self.has_acknowledgements {
+            self.has_acknowledgements = true;
             self.next_checkpoint = Instant::now() + CHECKPOINT_DELAY;
         }
     }
 
+    /// Reserves the memory that the connection now uses. Fails if its principal has no room.
     fn update_footprint(&mut self) -> Result<()> {
-        let will = self.session.will.iter().map(|it| &it.message);
+        let will = self
+            .session
+            .will
+            .as_ref()
+            .map_or(0, |will| will.message.bytes());
         let unsent: usize = lock(&self.peer.mailbox.leases)
             .iter()
-            .map(|it| it.message.bytes())
+            .map(|lease| lease.message.bytes())
             .sum();
-        let messages = self
+        let unacknowledged: usize = self
             .window
             .leases
             .iter()
-            .map(|it| &*it.1.message)
-            .chain(will)
-            .map(Message::bytes);
-        let kept: usize = messages.chain(self.aliases.values().map(String::len)).sum();
+            .map(|sent| sent.lease.message.bytes())
+            .sum();
+        let messages = will + unsent + unacknowledged;
+
         let buffers = self.transport.bytes() + self.inbound.bytes + self.outbox.bytes();
-        self.footprint.update(
-            &self.peer.principal,
-            unsent + kept + buffers + self.subscriptions.bytes + self.session.progress_bytes(),
-        )
+        let state = self.aliases.bytes() + self.subscriptions.bytes + self.session.progress_bytes();
+        self.footprint
+            .update(&self.peer.principal, messages + buffers + state)
     }
 
     /// Fills the outbox. `turn` is the result of [`Self::loading`], if that has just ended.
-    fn send_messages(&mut self, turn: Option<LoadedPage>) {
+    fn send_messages(&mut self, turn: Option<Turn>) {
         let sender = Sender {
             peer: &self.peer,
             subscriptions: &self.subscriptions,
@@ -323,7 +391,7 @@ impl Connection {
             window: &mut self.window,
             outbox: &mut self.outbox,
             has_turn: turn.is_some(),
-            loaded: turn.flatten(),
+            loaded: turn.and_then(|turn| turn.loaded),
             now_ms: now_ms(),
             work: 0,
             in_flight_bytes: 0,
@@ -331,120 +399,140 @@ impl Connection {
         };
         let load = match sender.run() {
             Ok(()) | Err(Pause::Idle) => return,
+            // A page or a turn has already been requested.
             Err(_) if !self.loading.is_empty() => return,
             Err(Pause::Yield) => None,
-            Err(Pause::Load(topic, location)) => self.subscriptions.listener(topic).map(|it| {
-                let principal = Arc::clone(&self.peer.principal);
-                (
-                    topic,
-                    Box::pin(Arc::clone(&it.hub).load(principal, location)),
-                )
-            }),
+            Err(Pause::Load(topic, location)) => {
+                self.subscriptions.listener(topic).map(|listener| {
+                    let principal = Arc::clone(&self.peer.principal);
+                    let page = Box::pin(Arc::clone(&listener.hub).load(principal, location));
+                    (topic, page)
+                })
+            }
         };
+
+        // Load and wait in a task, so that the connection keeps handling packets meanwhile.
         let limits = Arc::clone(self.peer.device.limits());
         self.loading.spawn(async move {
-            let page = match load {
-                Some((topic, load)) => load.await?.map(|page| (topic, page)),
+            let loaded = match load {
+                Some((topic, page)) => page.await?.map(|page| LoadedPage { topic, page }),
                 None => None,
             };
             limits.take_turn().await;
-            Ok(page)
+            Ok(Turn { loaded })
         });
     }
 
     /// Starts the next batch, unless one is being written or there is nothing to do.
     fn start_write(&mut self) {
         let must_store = self.must_store || self.outbox.is_holding();
-        if self.writing.is_some() || self.inbound.is_empty() && !must_store {
+        let has_work = must_store || !self.inbound.is_empty();
+        if self.writing.is_some() || !has_work {
             return;
         }
         let batch = self
             .inbound
             .begin(&mut self.session.received, self.outbox.codec.version);
-        let has_session = must_store || batch.changes_session && self.session.is_persistent();
-        if !has_session && !batch.messages.iter().any(|it| it.retain) {
+        let has_session = must_store || (batch.changes_session && self.session.is_persistent());
+
+        // A batch needs no transaction unless it also writes to the state topic.
+        if !has_session && !batch.messages.iter().any(|message| message.retain) {
             let messages = batch.messages.iter();
-            let records = messages.map(|it| (Arc::clone(&it.topic), it.to_record()));
+            let records = messages.map(|message| (Arc::clone(&message.topic), message.to_record()));
             let written = Arc::clone(&self.peer.instance.appender)
                 .publish(records.collect(), Arc::clone(&self.peer.principal));
             self.writing = Some(written.map(Written::Separately).boxed());
             return;
         }
-        let record = has_session.then(|| {
-            self.subscriptions.checkpoint(&mut self.session);
-            self.outbox.begin_store();
-            self.must_store = false;
-            self.has_acknowledgements = false;
-            session_record(self.peer.claim.name(), Some(&self.session))
-        });
-        if let Some(record) = &record
-            && let Some(until) = self.peer.device.charge_session(record)
-        {
-            self.paused_until = self.paused_until.max(until);
-        }
-        let messages = batch.messages.len();
+
+        let messages: Vec<Message> = batch.messages.into_iter().cloned().collect();
+        let count = messages.len();
+        let record = if has_session {
+            Some(self.begin_storing_session())
+        } else {
+            None
+        };
         let written = self
             .peer
-            .write_atomically(batch.messages.into_iter().cloned().collect(), record);
-        self.writing = Some(
-            written
-                .map(move |outcome| Written::Atomically {
-                    outcome,
-                    messages,
-                    has_session,
-                })
-                .boxed(),
-        );
+            .write_atomically(messages, record)
+            .map(move |outcome| Written::Atomically {
+                outcome,
+                messages: count,
+                has_session,
+            });
+        self.writing = Some(written.boxed());
     }
 
+    /// Returns the record of the session as it is now, and charges the client for its size.
+    fn begin_storing_session(&mut self) -> Record {
+        self.subscriptions.checkpoint(&mut self.session);
+        self.outbox.begin_store();
+        self.must_store = false;
+        self.has_acknowledgements = false;
+
+        let record = session_record(self.peer.claim.name(), Some(&self.session));
+        if let Some(until) = self.peer.device.charge_session(&record) {
+            self.paused_until = self.paused_until.max(until);
+        }
+        record
+    }
+
+    /// Releases the packets that have waited for the session's record. Ends the connection if the
+    /// principal now stores too much.
+    fn finish_storing_session(&mut self) {
+        self.outbox.finish_store();
+        let within_limit = self
+            .peer
+            .instance
+            .store
+            .table()
+            .check_hard_limit(&self.peer.principal);
+        if let Err(error) = within_limit {
+            self.peer.mailbox.close(&error);
+        }
+    }
+
+    /// Responds to the requests of the batch that has been written. Fails if the outcome is unknown,
+    /// or the client cannot be told of a rejection.
     fn finish_write(&mut self, written: Written) -> Result<()> {
         self.writing = None;
         let outcomes = match written {
             Written::Separately(outcomes) => outcomes,
             Written::Atomically {
-                outcome: Ok(()),
+                outcome,
                 messages,
                 has_session,
-            } => {
-                if has_session {
-                    self.outbox.finish_store();
-                    let within_limit = self
-                        .peer
-                        .instance
-                        .store
-                        .table()
-                        .check_hard_limit(&self.peer.principal);
-                    within_limit.unwrap_or_else(|error| self.peer.mailbox.close(&error));
+            } => match outcome {
+                Ok(()) => {
+                    if has_session {
+                        self.finish_storing_session();
+                    }
+                    vec![Ok(()); messages]
                 }
-                vec![Ok(()); messages]
-            }
-            Written::Atomically {
-                outcome: Err(error @ MqttError::Rejected(_)),
-                messages: 1..,
-                has_session,
-            } => {
-                self.must_store |= has_session;
-                if self.inbound.isolate(&mut self.session.received) {
-                    return Ok(());
+                // Nothing was committed. Repeat the requests one by one to find the rejected message.
+                Err(error @ MqttError::Rejected(_)) if messages > 0 => {
+                    self.must_store |= has_session;
+                    if self.inbound.isolate(&mut self.session.received) {
+                        return Ok(());
+                    }
+                    vec![Err(error)]
                 }
-                vec![Err(error)]
-            }
-            Written::Atomically {
-                outcome: Err(error),
-                ..
-            } => {
-                self.is_in_doubt = true;
-                return Err(error);
-            }
+                Err(error) => {
+                    self.is_in_doubt = true;
+                    return Err(error);
+                }
+            },
         };
-        if let Some(unknown) = outcomes
-            .iter()
-            .find(|it| matches!(it, Err(MqttError::Unavailable(_))))
-        {
-            self.is_in_doubt = true;
-            return unknown.clone();
+
+        // Acknowledge nothing if any outcome is unknown. The client will send the messages again.
+        for outcome in &outcomes {
+            if matches!(outcome, Err(MqttError::Unavailable(_))) {
+                self.is_in_doubt = true;
+                return outcome.clone();
+            }
         }
-        let rejected = outcomes.iter().filter(|it| it.is_err()).count();
+
+        let rejected = outcomes.iter().filter(|outcome| outcome.is_err()).count();
         if rejected > 0 {
             self.charge_rejections(&outcomes);
         }
@@ -465,6 +553,7 @@ impl Connection {
                 pause += REJECTION_PAUSE;
             }
         }
+
         self.paused_until = self.paused_until.max(now) + pause;
         self.peer.device.charge_rejections(pause, now);
     }
@@ -475,6 +564,7 @@ impl Connection {
             if let Some(until) = self.writes_paused_until() {
                 sleep_until(until).await;
             }
+
             self.start_write();
             let Some(writing) = &mut self.writing else {
                 return Ok(());
@@ -484,12 +574,15 @@ impl Connection {
         }
     }
 
-    /// Writes what the client has sent and stores its session, then releases the claim, and only then closes the socket.
+    /// Writes what the client has sent, stores the session, releases the claim, and closes the
+    /// socket, in that order.
     async fn close(mut self: Box<Self>, mut error: Option<MqttError>) {
         if !self.is_in_doubt {
             error = error.or(self.drain().await.err());
         }
         self.subscriptions.checkpoint(&mut self.session);
+
+        // Stop the deliveries. Dropping the window gives its leases to other members.
         let Self {
             peer,
             transport,
@@ -500,17 +593,25 @@ impl Connection {
             ..
         } = *self;
         drop((subscriptions, window));
-        // Otherwise, or if this fails, the janitor settles the session as it was last stored.
+
+        // Store the session. If this is skipped or fails, the janitor settles the session as it was
+        // last stored.
         if self.is_stored && !self.is_in_doubt {
             error = error.or(peer.instance.settle(&peer.claim, session).await.err());
         }
-        if let Some(error) = error.filter(|it| *it != MqttError::ConnectionLost) {
+
+        // Tell the client why the connection ends.
+        if let Some(error) = error
+            && error != MqttError::ConnectionLost
+        {
             tracing::debug!(client_id = &*peer.client_id, %error, "MQTT connection closed");
             _ = outbox.respond(Packet::Disconnect(Disconnect {
                 reason_string: Some(error.to_string().into()),
                 ..Disconnect::new(error.reason(DisconnectReasonCode::UnspecifiedError))
             }));
         }
+
+        // Dropping the peer releases the claim.
         drop(peer);
         transport.close(outbox.ready).await;
     }

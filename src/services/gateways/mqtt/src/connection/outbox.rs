@@ -1,4 +1,8 @@
 //! The packets that a connection has yet to send.
+//!
+//! A client must not see a step of an exchange that its stored session could forget in a crash.
+//! Such a PUBLISH or PUBREL is therefore *held* until the session is stored, and later ones queue
+//! behind it to keep their order. Responses are never held.
 
 use bytes::BytesMut;
 use rmqtt_codec::v5::Packet;
@@ -6,16 +10,17 @@ use rmqtt_codec::v5::Packet;
 use crate::codec::Codec;
 use crate::error::{MqttError, Result};
 
-/// No further messages are added beyond this size.
+/// The size of the outbox at which no further messages are added.
 const MESSAGES_BYTES: usize = 64 << 10;
 
 /// Encoded packets. Those that depend on a change to a persistent session are held until it is stored.
 #[derive(Default)]
 pub(super) struct Outbox {
     pub(super) codec: Codec,
+    /// The packets that may be sent now.
     pub(super) ready: BytesMut,
     held: BytesMut,
-    /// The start of `held` that waits for the current write.
+    /// The length of the prefix of `held` that the current write will release.
     storing_bytes: usize,
 }
 
@@ -35,10 +40,11 @@ impl Outbox {
 
     /// Adds a response. Fails if it cannot be sent to this client.
     pub(super) fn respond(&mut self, packet: Packet) -> Result<()> {
-        self.codec
-            .encode(packet, &mut self.ready)
-            .then_some(())
-            .ok_or(MqttError::TooLarge)
+        if self.codec.encode(packet, &mut self.ready) {
+            Ok(())
+        } else {
+            Err(MqttError::TooLarge)
+        }
     }
 
     /// Adds a PUBLISH or PUBREL behind the earlier ones. Returns `false` if it is too large for the client.

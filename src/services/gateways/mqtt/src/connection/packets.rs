@@ -1,4 +1,8 @@
 //! The handling of the packets that follow CONNECT.
+//!
+//! PUBLISH, PUBREL and PINGREQ join the inbound queue, and acknowledgements advance the session's
+//! exchanges at once. SUBSCRIBE and UNSUBSCRIBE first wait for the queue to drain, and the
+//! connection reads nothing else until they are complete.
 
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -16,10 +20,65 @@ use crate::codec::release_ack;
 use crate::delivery::open_share;
 use crate::error::{MqttError, Result};
 use crate::message::Message;
-use crate::session::{Filter, Subscription, WildcardLayouts};
+use crate::session::{Awaited, Filter, Session, Subscription, WildcardLayouts};
 
-/// The gateway's Topic Alias Maximum.
-pub(super) const ALIASES_MAX: u16 = 64;
+/// The lowest reason code that reports a failure (MQTT 5, section 2.4).
+const FAILURE_CODE_MIN: u8 = 0x80;
+
+/// One entry of a SUBSCRIBE.
+pub(super) struct RequestedSubscription {
+    pub(super) subscription: Subscription,
+    pub(super) retain_handling: RetainHandling,
+}
+
+/// Validates the entries of a SUBSCRIBE, and lowers each QoS to what the gateway grants.
+pub(super) fn parse_subscribe(packet: &v5::Subscribe) -> Result<Vec<RequestedSubscription>> {
+    let mut requested = Vec::new();
+    for (filter, options) in &packet.topic_filters {
+        let filter = Filter::parse(filter)?;
+        if filter.is_shared() && options.no_local {
+            return Err(MqttError::Protocol(
+                "a shared subscription has the No Local option",
+            ));
+        }
+
+        // A share group delivers at least once.
+        let qos_max = if filter.is_shared() { 1 } else { 2 };
+        let subscription = Subscription {
+            filter,
+            qos: options.qos.value().min(qos_max),
+            no_local: options.no_local,
+            retain_as_published: options.retain_as_published,
+            id: packet.id,
+        };
+        requested.push(RequestedSubscription {
+            subscription,
+            retain_handling: options.retain_handling,
+        });
+    }
+    Ok(requested)
+}
+
+/// Applies a client's DISCONNECT to the expiry and the will of its session (section 3.14).
+pub(super) fn apply_disconnect(
+    session: &mut Session,
+    disconnect: &v5::Disconnect,
+    expiry_max_s: u32,
+) -> Result<()> {
+    if let Some(expiry_s) = disconnect.session_expiry_interval_secs {
+        if expiry_s > 0 && !session.is_persistent() {
+            return Err(MqttError::Protocol(
+                "the Session Expiry Interval was zero in CONNECT",
+            ));
+        }
+        session.expiry_s = expiry_s.min(expiry_max_s);
+    }
+
+    if disconnect.reason_code == DisconnectReasonCode::NormalDisconnection {
+        session.will = None;
+    }
+    Ok(())
+}
 
 impl Connection {
     /// Handles a packet that needs no waiting.
@@ -30,58 +89,61 @@ impl Connection {
                 self.inbound.push(Request::Release(release.packet_id))
             }
             Packet::PingRequest => self.inbound.push(Request::Ping),
-            Packet::PublishAck(ack) => match self
-                .window
-                .leases
-                .iter()
-                .position(|it| it.0 == ack.packet_id)
-            {
-                Some(index) => self.window.leases.remove(index).1.accept(),
-                None => self.complete(ack.packet_id, Some(1)),
+
+            // The remaining packets acknowledge the gateway's messages.
+            Packet::PublishAck(ack) => match self.window.find_lease(ack.packet_id) {
+                Some(index) => self.window.leases.remove(index).lease.accept(),
+                None => self.complete(ack.packet_id, Awaited::Puback),
             },
-            Packet::PublishReceived(ack) if ack.reason_code as u8 >= 0x80 => {
-                self.complete(ack.packet_id, Some(2))
+            // A negative PUBREC ends the exchange without a PUBREL (section 4.3.3).
+            Packet::PublishReceived(ack) if ack.reason_code as u8 >= FAILURE_CODE_MIN => {
+                self.complete(ack.packet_id, Awaited::Pubrec)
             }
-            Packet::PublishReceived(ack) => {
-                let is_first = self.session.find_exchange(ack.packet_id, Some(2)).is_some();
-                let is_known = self.session.release(ack.packet_id);
-                let release = Packet::PublishRelease(release_ack(ack.packet_id, is_known));
-                self.outbox
-                    .push(release, is_first && self.session.is_persistent());
-            }
-            Packet::PublishComplete(ack) => self.complete(ack.packet_id, None),
+            Packet::PublishReceived(ack) => self.release(ack.packet_id),
+            Packet::PublishComplete(ack) => self.complete(ack.packet_id, Awaited::Pubcomp),
             _ => return Err(MqttError::Protocol("unexpected packet")),
         }
         Ok(())
     }
 
-    fn complete(&mut self, id: NonZeroU16, qos: Option<u8>) {
-        if self.session.complete(id, qos) {
+    /// Responds to a PUBREC with a PUBREL.
+    fn release(&mut self, id: NonZeroU16) {
+        let is_first = self.session.find_exchange(id, Awaited::Pubrec).is_some();
+        let is_known = self.session.release(id);
+
+        // Store the step before the first PUBREL. After the PUBREL, the client would take a repeated
+        // PUBLISH for a new message.
+        let needs_store = is_first && self.session.is_persistent();
+        self.outbox.push(
+            Packet::PublishRelease(release_ack(id, is_known)),
+            needs_store,
+        );
+    }
+
+    /// Ends an exchange. An acknowledgement that no exchange waits for is ignored.
+    fn complete(&mut self, id: NonZeroU16, awaited: Awaited) {
+        if self.session.complete(id, awaited) {
             self.schedule_checkpoint();
         }
     }
 
     fn handle_publish(&mut self, publish: Publish) -> Result<()> {
         let id = publish.packet_id;
-        let alias = publish.properties.as_ref().and_then(|it| it.topic_alias);
+        let alias = publish
+            .properties
+            .as_ref()
+            .and_then(|properties| properties.topic_alias);
         let mut message = Box::new(Message::from_packet(
             publish,
             &self.peer.client_id,
             now_ms(),
         ));
-        match alias {
-            Some(alias) if alias.get() > ALIASES_MAX => return Err(MqttError::InvalidAlias),
-            Some(alias) if message.name.is_empty() => {
-                message.name.clone_from(
-                    self.aliases
-                        .get(&alias)
-                        .ok_or(MqttError::Protocol("the topic alias is not set"))?,
-                );
-            }
-            Some(alias) => _ = self.aliases.insert(alias, message.name.clone()),
-            None => {}
+        if let Some(alias) = alias {
+            self.aliases.resolve(alias, &mut message.name)?;
         }
         message.signature = self.session.sign(&message);
+
+        // Queue a rejected message too, so that its response keeps its place in the order.
         let admitted = self.admit(&mut message);
         match &admitted {
             Err(error @ MqttError::Unavailable(_)) => return Err(error.clone()),
@@ -97,94 +159,69 @@ impl Connection {
     /// Checks a message's permission and quota, and sets its Kafka topic.
     fn admit(&self, message: &mut Message) -> Result<()> {
         message.topic = self.peer.device.authorize_publish(&message.name)?;
+
+        // A retained message needs quota, except for the size of the user's message that it replaces.
         if message.retain && !message.payload.is_empty() {
             let table = self.peer.instance.store.table();
             let principal = &self.peer.principal;
-            let replaced = table
-                .retained(&message.name)
-                .filter(|it| it.principal == *principal);
-            table.check_quota(
-                principal,
-                message
-                    .bytes()
-                    .saturating_sub(replaced.map_or(0, |it| it.message.bytes())),
-            )?;
+            let replaced_bytes = match table.retained(&message.name) {
+                Some(old) if old.principal == *principal => old.message.bytes(),
+                _ => 0,
+            };
+            table.check_quota(principal, message.bytes().saturating_sub(replaced_bytes))?;
         }
         Ok(())
     }
 
     pub(super) fn handle_disconnect(&mut self, disconnect: &v5::Disconnect) -> Result<()> {
-        if let Some(expiry_s) = disconnect.session_expiry_interval_secs {
-            if expiry_s > 0 && !self.session.is_persistent() {
-                return Err(MqttError::Protocol(
-                    "the Session Expiry Interval was zero in CONNECT",
-                ));
-            }
-            self.session.expiry_s =
-                expiry_s.min(self.peer.instance.environment.config.session_expiry_max_s);
-        }
-        if disconnect.reason_code == DisconnectReasonCode::NormalDisconnection {
-            self.session.will = None;
-        }
-        Ok(())
+        let expiry_max_s = self.peer.instance.environment.config.session_expiry_max_s;
+        apply_disconnect(&mut self.session, disconnect, expiry_max_s)
     }
 
-    /// Fixes the start of each subscription and stores it, before the SUBACK and any of its messages.
+    /// Adds subscriptions. Their starting offsets are stored before the SUBACK and any of their
+    /// messages are sent.
     pub(super) async fn handle_subscribe(&mut self, packet: v5::Subscribe) -> Result<()> {
-        let mut requested = Vec::new();
-        for (filter, options) in &packet.topic_filters {
-            let filter = Filter::parse(filter)?;
-            if filter.is_shared() && options.no_local {
-                return Err(MqttError::Protocol(
-                    "a shared subscription has the No Local option",
-                ));
-            }
-            let subscription = Subscription {
-                qos: options
-                    .qos
-                    .value()
-                    .min(if filter.is_shared() { 1 } else { 2 }),
-                filter,
-                no_local: options.no_local,
-                retain_as_published: options.retain_as_published,
-                id: packet.id,
-            };
-            requested.push((subscription, options.retain_handling));
-        }
+        let requested = parse_subscribe(&packet)?;
         self.drain().await?;
+
         let mut status = Vec::new();
         let mut reason_string = None;
         let mut attached = Vec::new();
         let mut layouts = WildcardLayouts::of(&self.session);
-        for (subscription, handling) in requested {
+        for RequestedSubscription {
+            subscription,
+            retain_handling,
+        } in requested
+        {
             let granted =
                 SubscribeAckReason::try_from(subscription.qos).expect("a QoS is a reason code");
-            status.push(
-                match self
-                    .subscribe(subscription, handling, &mut attached, &mut layouts)
-                    .await
-                {
-                    Ok(()) => granted,
-                    Err(error)
-                        if self.is_in_doubt || matches!(error, MqttError::Unavailable(_)) =>
-                    {
-                        return Err(error);
-                    }
-                    Err(error) => {
-                        reason_string.get_or_insert_with(|| error.to_string().into());
-                        error.reason(SubscribeAckReason::UnspecifiedError)
-                    }
-                },
-            );
+            let subscribed = self
+                .subscribe(subscription, retain_handling, &mut attached, &mut layouts)
+                .await;
+            match subscribed {
+                Ok(()) => status.push(granted),
+                // An outage ends the connection. Any other error rejects only this filter.
+                Err(error) if self.is_in_doubt || matches!(error, MqttError::Unavailable(_)) => {
+                    return Err(error);
+                }
+                Err(error) => {
+                    reason_string.get_or_insert_with(|| error.to_string().into());
+                    status.push(error.reason(SubscribeAckReason::UnspecifiedError));
+                }
+            }
+
             self.peer.mailbox.check()?;
             self.peer.device.limits().take_turn().await;
         }
+
         if !attached.is_empty() {
-            // The transactions before the start have ended, so this finds their retained messages.
+            // Bring the retained messages up to date. The transactions before the starting offsets
+            // have ended, so the table will include their retained messages.
             self.peer.instance.store.catch_up().await?;
         }
         Box::pin(track_shared_topics(&self.peer, &mut self.session)).await?;
         self.store_subscriptions().await?;
+
         let ack = v5::SubscribeAck {
             packet_id: packet.packet_id,
             properties: Vec::new(),
@@ -207,6 +244,8 @@ impl Connection {
         if topics.is_empty() {
             return Err(MqttError::InvalidFilter);
         }
+
+        // Check the limits. Replacing a subscription takes no further room.
         self.session.check_pending()?;
         let is_new = self.session.subscription(&filter).is_none();
         if is_new {
@@ -222,46 +261,56 @@ impl Connection {
                     .check_quota(&self.peer.principal, filter.pattern().len())?;
             }
         }
-        match (filter.is_shared(), is_new) {
-            (true, false) => self.session.subscribe(subscription),
-            (true, true) => {
-                let group = Box::pin(self.peer.device.authorize_group(&filter)).await?;
-                let _claim = Box::pin(open_share(
-                    &self.peer.instance,
-                    &filter,
-                    &self.peer.principal,
-                ))
-                .await?;
-                self.subscriptions.join(&self.peer, &filter, group)?;
-                self.session.subscribe(subscription);
-                self.is_stored = true;
-                self.store_subscriptions().await?;
+
+        if filter.is_shared() {
+            if is_new {
+                return self.join_share(subscription).await;
             }
-            (false, _) => {
-                for topic in &topics {
-                    if !attached.contains(topic) {
-                        Box::pin(
-                            self.subscriptions
-                                .attach(&self.peer, &mut self.session, topic),
-                        )
-                        .await?;
-                        attached.push(Arc::clone(topic));
-                    }
-                }
-                self.subscriptions
-                    .add(&mut self.session, subscription, &topics, handling)?;
+            self.session.subscribe(subscription);
+            return Ok(());
+        }
+
+        for topic in &topics {
+            if !attached.contains(topic) {
+                Box::pin(
+                    self.subscriptions
+                        .attach(&self.peer, &mut self.session, topic),
+                )
+                .await?;
+                attached.push(Arc::clone(topic));
             }
         }
-        Ok(())
+        self.subscriptions
+            .add(&mut self.session, subscription, &topics, handling)
+    }
+
+    /// Adds a new shared subscription, and stores the session.
+    async fn join_share(&mut self, subscription: Subscription) -> Result<()> {
+        let filter = &subscription.filter;
+        let group = Box::pin(self.peer.device.authorize_group(filter)).await?;
+
+        // Keep the share's claim until the session is stored. The janitor deletes a share that no
+        // stored session subscribes to.
+        let _claim = Box::pin(open_share(
+            &self.peer.instance,
+            filter,
+            &self.peer.principal,
+        ))
+        .await?;
+        self.subscriptions.join(&self.peer, filter, group)?;
+        self.session.subscribe(subscription);
+        self.is_stored = true;
+        self.store_subscriptions().await
     }
 
     pub(super) async fn handle_unsubscribe(&mut self, packet: v5::Unsubscribe) -> Result<()> {
         let filters: Vec<_> = packet
             .topic_filters
             .iter()
-            .map(|it| Filter::parse(it))
+            .map(|text| Filter::parse(text))
             .collect::<Result<_>>()?;
         self.drain().await?;
+
         let mut status = Vec::new();
         for filter in filters {
             status.push(if self.subscriptions.remove(&mut self.session, &filter) {
@@ -271,10 +320,12 @@ impl Connection {
             });
             self.peer.device.limits().take_turn().await;
         }
+
         if status.contains(&UnsubscribeAckReason::Success) {
             Box::pin(track_shared_topics(&self.peer, &mut self.session)).await?;
             self.store_subscriptions().await?;
         }
+
         let ack = v5::UnsubscribeAck {
             packet_id: packet.packet_id,
             properties: Vec::new(),
@@ -284,6 +335,7 @@ impl Connection {
         self.outbox.respond(Packet::UnsubscribeAck(ack))
     }
 
+    /// Updates the session after a change of its subscriptions, and waits until it is stored.
     async fn store_subscriptions(&mut self) -> Result<()> {
         self.subscriptions.measure();
         self.subscriptions.checkpoint(&mut self.session);

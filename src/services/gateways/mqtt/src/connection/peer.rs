@@ -29,6 +29,7 @@ pub(super) struct Peer {
 }
 
 impl Peer {
+    /// Writes messages and the session's record in one transaction.
     pub(super) fn write_atomically(
         &self,
         messages: Vec<Message>,
@@ -63,6 +64,7 @@ impl Peer {
         gap.get_or_insert_with(|| truncated(records).into());
     }
 
+    /// Counts and logs a message that is not accepted.
     pub(super) fn reject_message(&self, message: &Message, error: &MqttError) {
         self.instance.environment.metrics.rejected_messages.inc();
         self.log_rejection(Some(&message.name), error);

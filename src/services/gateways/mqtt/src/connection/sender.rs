@@ -1,4 +1,12 @@
-//! The choice of the next messages for a client. It does no I/O, and asks its caller for the pages that are not in memory.
+//! The choice of the next messages for a client, without I/O.
+//!
+//! A [`Sender`] lives for one *round*. [`Sender::run`] first repeats the unfinished exchanges of
+//! the previous connection, and then takes new messages from each *source* in rotation: each topic
+//! of the session, and then the shared subscriptions.
+//!
+//! Matching costs CPU time, so a round counts its work. It may do a little at once. For more, or
+//! for a page that is not in memory, it returns a [`Pause`], and the connection starts a new round
+//! in the user's next turn.
 
 use std::num::NonZeroU16;
 use std::ops::Range;
@@ -9,16 +17,17 @@ use rmqtt_codec::v5::Packet;
 use tailwater_feed::matches;
 use tailwater_service::lock;
 
-use super::Peer;
 use super::outbox::Outbox;
 use super::subscriptions::Subscriptions;
+use super::{LoadedPage, Peer};
 use crate::codec::release_ack;
-use crate::delivery::{Lease, Listener, Page, Suspended};
+use crate::delivery::{Lease, Listener, Page, PartitionRange, Suspended};
 use crate::message::Message;
-use crate::session::{Delivery, InFlight, Location, SendOptions, Session};
+use crate::session::{Awaited, Delivery, InFlight, Location, SendOptions, Session};
 
-/// The comparisons of a name with a filter in one round: in a turn of the user, and without waiting for one.
+/// The most comparisons of a name with a filter in a round that has a turn of the user.
 const TURN_WORK_MAX: usize = 4096;
+/// The most comparisons in a round without a turn.
 const FREE_WORK_MAX: usize = 256;
 /// The bytes of a name, a filter or a signed payload that count as one more comparison.
 const WORK_UNIT_BYTES: usize = 64;
@@ -40,9 +49,47 @@ pub(super) struct Window {
     /// The client's Receive Maximum, or less.
     pub(super) size: usize,
     /// The unacknowledged messages of shared subscriptions.
-    pub(super) leases: Vec<(NonZeroU16, Lease)>,
-    /// The source whose turn it is: a topic, or after them the shared subscriptions.
-    pub(super) turn: usize,
+    pub(super) leases: Vec<SentLease>,
+    /// The source to read next: an index of [`Session::topics`], or their count for the shared
+    /// subscriptions.
+    pub(super) next_source: usize,
+}
+
+impl Window {
+    /// Returns the index in [`Self::leases`] of the message with this packet ID.
+    pub(super) fn find_lease(&self, id: NonZeroU16) -> Option<usize> {
+        self.leases.iter().position(|sent| sent.id == id)
+    }
+
+    /// Returns whether no further message may be sent, given the session's exchanges `in_flight`.
+    pub(super) fn is_full(&self, in_flight: usize) -> bool {
+        in_flight + self.leases.len() >= self.size
+    }
+}
+
+/// A message of a shared subscription that waits for its PUBACK.
+pub(super) struct SentLease {
+    pub(super) id: NonZeroU16,
+    pub(super) lease: Lease,
+}
+
+/// A partition that a session reads.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct SessionPartition {
+    /// An index of [`Session::topics`].
+    topic: usize,
+    partition: usize,
+}
+
+/// The way in which a PUBLISH is sent.
+#[derive(Clone, Copy, PartialEq)]
+enum Transmission {
+    /// For the first time, without waiting for the session to be stored.
+    Immediate,
+    /// For the first time, once the stored session has the exchange.
+    AfterStore,
+    /// Again, with the DUP flag.
+    Repeat,
 }
 
 /// One round of filling the outbox.
@@ -53,44 +100,57 @@ pub(super) struct Sender<'a> {
     pub(super) window: &'a mut Window,
     pub(super) outbox: &'a mut Outbox,
     /// The result of the last [`Pause::Load`], which the cache may have evicted already.
-    pub(super) loaded: Option<(usize, Arc<Page>)>,
+    pub(super) loaded: Option<LoadedPage>,
     pub(super) now_ms: u64,
     pub(super) has_turn: bool,
+    /// The comparisons that this round has made.
     pub(super) work: usize,
     /// [`Session::in_flight_bytes`], once the unfinished exchanges are repeated.
     pub(super) in_flight_bytes: usize,
-    /// The [`unsent_source`] of each exchange that cannot be repeated in this round.
-    pub(super) postponed: Vec<(usize, usize)>,
+    /// The partitions with exchanges that cannot be repeated in this round, for lack of a leader.
+    pub(super) postponed: Vec<SessionPartition>,
 }
 
-/// Returns the topic's index and the partition of a message that is yet to be repeated.
-fn unsent_source(exchange: &InFlight) -> Option<(usize, usize)> {
-    let delivery = exchange.delivery.as_ref().filter(|_| !exchange.is_sent)?;
-    Some((delivery.topic, delivery.location.partition))
+/// Returns the partition of an exchange's message, if the message has yet to be repeated.
+fn unsent_partition(exchange: &InFlight) -> Option<SessionPartition> {
+    if exchange.is_sent {
+        return None;
+    }
+    let delivery = exchange.delivery.as_ref()?;
+    Some(SessionPartition {
+        topic: delivery.topic,
+        partition: delivery.location.partition,
+    })
 }
 
 impl Sender<'_> {
     /// Adds packets until it has to pause.
     pub(super) fn run(mut self) -> Result<(), Pause> {
         self.resend()?;
-        self.postponed = Vec::from_iter(self.session.in_flight.iter().filter_map(unsent_source));
+        self.postponed = Vec::from_iter(self.session.in_flight.iter().filter_map(unsent_partition));
         self.in_flight_bytes = self.session.in_flight_bytes();
-        let sources = self.session.topics.len() + 1;
-        let mut empty = 0;
-        while empty < sources {
+
+        // Rotate through the sources until all of them in a row have had nothing to send.
+        let source_count = self.session.topics.len() + 1;
+        let mut idle_sources = 0;
+        while idle_sources < source_count {
             self.check_room_for_new()?;
-            let turn = self.window.turn % sources;
-            let has_progressed = match self.subscriptions.listener(turn) {
-                Some(listener) => self.send_backlog(turn, listener)? || self.send_retained(turn),
+            let source = self.window.next_source % source_count;
+            let has_progressed = match self.subscriptions.listener(source) {
+                Some(listener) => {
+                    self.send_backlog(source, listener)? || self.send_retained(source)
+                }
                 None => self.send_shared(),
             };
-            self.window.turn = turn + 1;
-            empty = if has_progressed { 0 } else { empty + 1 };
+
+            self.window.next_source = source + 1;
+            idle_sources = if has_progressed { 0 } else { idle_sources + 1 };
             self.work += 1;
         }
         Ok(())
     }
 
+    /// Like [`Self::check_room`], for a message that starts a new exchange.
     fn check_room_for_new(&self) -> Result<(), Pause> {
         if self.in_flight_bytes >= IN_FLIGHT_BYTES_MAX {
             return Err(Pause::Idle);
@@ -98,23 +158,33 @@ impl Sender<'_> {
         self.check_room(self.session.in_flight.len())
     }
 
+    /// Pauses if the outbox or the window is full, or the round has used up its work.
     fn check_room(&self, in_flight: usize) -> Result<(), Pause> {
-        if self.outbox.is_full() || in_flight + self.window.leases.len() >= self.window.size {
+        if self.outbox.is_full() || self.window.is_full(in_flight) {
             return Err(Pause::Idle);
         }
+
         let work_max = if self.has_turn {
             TURN_WORK_MAX
         } else {
             FREE_WORK_MAX
         };
-        (self.work < work_max).then_some(()).ok_or(Pause::Yield)
+        if self.work >= work_max {
+            return Err(Pause::Yield);
+        }
+        Ok(())
     }
 
     /// Returns an estimate of the work to match a message with all subscriptions.
     fn work_for(&self, message: &Message) -> usize {
-        let signed_bytes = usize::from(self.may_be_own(message)) * message.payload.len();
-        (1 + self.session.subscriptions.len()) * (1 + message.name.len() / WORK_UNIT_BYTES)
-            + signed_bytes / WORK_UNIT_BYTES
+        let comparisons = 1 + self.session.subscriptions.len();
+        let work_per_comparison = 1 + message.name.len() / WORK_UNIT_BYTES;
+        let signed_bytes = if self.may_be_own(message) {
+            message.payload.len()
+        } else {
+            0
+        };
+        comparisons * work_per_comparison + signed_bytes / WORK_UNIT_BYTES
     }
 
     fn report_deleted(&mut self, topic: usize, partition: usize, offsets: Range<i64>) {
@@ -131,6 +201,7 @@ impl Sender<'_> {
         let partition = page.partition;
         let unread =
             offsets.start.max(progress.cursor.of(partition))..offsets.end.min(page.offsets.end);
+
         if let Some(offset) = page.first_undecodable(&unread) {
             let record = format!(
                 "offset {offset} of {}-{partition} cannot be decoded",
@@ -140,6 +211,7 @@ impl Sender<'_> {
                 .undecodable
                 .get_or_insert_with(|| record.into());
         }
+
         if page.is_deleted && !unread.is_empty() {
             self.report_deleted(topic, partition, unread);
         } else if let Some(compacted) = page.first_compacted(&unread) {
@@ -147,6 +219,7 @@ impl Sender<'_> {
         }
     }
 
+    /// Returns the page with a record, or pauses to load it.
     fn page(
         &self,
         topic: usize,
@@ -154,8 +227,8 @@ impl Sender<'_> {
         location: Location,
     ) -> Result<Arc<Page>, Pause> {
         match &self.loaded {
-            Some((index, page)) if *index == topic && page.contains(location) => {
-                Ok(Arc::clone(page))
+            Some(loaded) if loaded.topic == topic && loaded.page.contains(location) => {
+                Ok(Arc::clone(&loaded.page))
             }
             _ => listener
                 .hub
@@ -166,54 +239,66 @@ impl Sender<'_> {
 
     /// Repeats the unfinished exchanges of the previous connection (section 4.4).
     fn resend(&mut self) -> Result<(), Pause> {
-        for released in self
-            .session
-            .in_flight
-            .iter_mut()
-            .filter(|it| !it.is_sent && it.delivery.is_none())
-        {
-            released.is_sent = true;
-            self.outbox.push(
-                Packet::PublishRelease(release_ack(released.id, true)),
-                false,
-            );
+        // A PUBREL needs neither a record nor room in the window.
+        for exchange in &mut self.session.in_flight {
+            if !exchange.is_sent && exchange.delivery.is_none() {
+                exchange.is_sent = true;
+                self.outbox.push(
+                    Packet::PublishRelease(release_ack(exchange.id, true)),
+                    false,
+                );
+            }
         }
+
         while let Some(index) = self.next_to_resend() {
-            self.check_room(
-                self.session
-                    .in_flight
-                    .iter()
-                    .filter(|it| it.is_sent)
-                    .count(),
-            )?;
+            let sent = self
+                .session
+                .in_flight
+                .iter()
+                .filter(|exchange| exchange.is_sent)
+                .count();
+            self.check_room(sent)?;
+
             let InFlight { id, delivery, .. } = &self.session.in_flight[index];
             let id = *id;
             let delivery = delivery.clone().expect("the releases are sent");
-            let message = self
-                .find(&delivery)?
-                .filter(|it| self.peer.device.authorize_read(&it.name).is_ok());
-            if message.is_some_and(|it| self.push(&it, &delivery.options, Some(id), true, false)) {
+            if let Some(message) = self.find(&delivery)?
+                && self.peer.device.authorize_read(&message.name).is_ok()
+                && self.push(&message, &delivery.options, Some(id), Transmission::Repeat)
+            {
                 self.session.in_flight[index].is_sent = true;
-            } else if !self.session.complete(id, Some(1)) {
-                // The client may have the message, and would then discard the next with this ID.
-                self.session.release(id);
-                self.outbox
-                    .push(Packet::PublishRelease(release_ack(id, true)), true);
+            } else {
+                self.abandon(id);
             }
         }
         Ok(())
     }
 
-    /// Returns the first unsent exchange whose partition has a leader, as an index of [`Session::in_flight`].
+    /// Gives up an exchange whose message is deleted, forbidden or too large for the client.
+    fn abandon(&mut self, id: NonZeroU16) {
+        let was_qos_1 = self.session.complete(id, Awaited::Puback);
+        if !was_qos_1 {
+            // Release the ID. The client may have the message, and would then discard the next message
+            // with this ID as a duplicate.
+            self.session.release(id);
+            self.outbox
+                .push(Packet::PublishRelease(release_ack(id, true)), true);
+        }
+    }
+
+    /// Returns the first unsent exchange whose partition has a leader, as an index of
+    /// [`Session::in_flight`].
     fn next_to_resend(&self) -> Option<usize> {
-        let has_leader = |(topic, partition)| {
-            let listener = self.subscriptions.listener(topic);
-            listener.is_none_or(|it| !it.hub.is_leaderless(partition))
+        let has_leader = |unsent: &SessionPartition| {
+            let listener = self.subscriptions.listener(unsent.topic);
+            listener.is_none_or(|listener| !listener.hub.is_leaderless(unsent.partition))
         };
-        let mut sources = self.session.in_flight.iter().map(unsent_source);
-        let source = sources.clone().flatten().find(|it| has_leader(*it))?;
-        // The leader may have returned during the search.
-        sources.position(|it| it == Some(source))
+        let mut partitions = self.session.in_flight.iter().map(unsent_partition);
+        let available = partitions.clone().flatten().find(has_leader)?;
+
+        // Search again for the partition's first exchange. The leader may have returned after the
+        // first search had passed it.
+        partitions.position(|partition| partition == Some(available))
     }
 
     /// Returns a message that was sent before, unless it has been deleted.
@@ -224,37 +309,41 @@ impl Sender<'_> {
             location,
             ..
         } = *delivery;
-        let retained = delivery
-            .retained_name
-            .as_ref()
-            .and_then(|name| self.peer.instance.store.table().retained(name));
-        if let Some(retained) =
-            retained.filter(|it| (it.topic_id, it.location) == (topic_id, location))
-        {
-            return Ok(Some(retained.message.clone()));
+        let offsets = location.offset..location.offset + 1;
+
+        // A retained message can outlive its record. Use it unless it has been replaced.
+        if let Some(name) = &delivery.retained_name {
+            let retained = self.peer.instance.store.table().retained(name);
+            if let Some(retained) = retained
+                && retained.topic_id == topic_id
+                && retained.location == location
+            {
+                return Ok(Some(retained.message.clone()));
+            }
         }
-        if let Some(listener) = self
-            .subscriptions
-            .listener(topic)
-            .filter(|it| it.hub.topic_id == topic_id)
-            && let [(_, message)] = self
-                .page(topic, listener, location)?
-                .messages(location.offset..location.offset + 1)
+
+        // Otherwise read the record, unless the topic has been recreated.
+        if let Some(listener) = self.subscriptions.listener(topic)
+            && listener.hub.topic_id == topic_id
         {
-            return Ok(Some(message.clone()));
+            let page = self.page(topic, listener, location)?;
+            if let [(_, message)] = page.messages(offsets.clone()) {
+                return Ok(Some(message.clone()));
+            }
         }
-        self.report_deleted(
-            topic,
-            location.partition,
-            location.offset..location.offset + 1,
-        );
+
+        self.report_deleted(topic, location.partition, offsets);
         Ok(None)
     }
 
-    /// Reads on in the backlog, up to the next retained messages. Returns `false` if there is nothing before them.
+    /// Sends the next messages of a topic's backlog, from at most one page. Returns `false` if the
+    /// backlog has nothing before the next scan of retained messages.
     fn send_backlog(&mut self, topic: usize, listener: &Listener) -> Result<bool, Pause> {
-        let limit = self.session.topics[topic].scans.front().map(|it| &it.at);
-        let (partition, offsets) = match listener.first(limit) {
+        let limit = self.session.topics[topic]
+            .scans
+            .front()
+            .map(|scan| &scan.at);
+        let PartitionRange { partition, offsets } = match listener.first(limit) {
             Ok(Some(first)) => first,
             Ok(None) => return Ok(false),
             Err(Suspended) if self.has_turn => {
@@ -264,15 +353,22 @@ impl Sender<'_> {
             }
             Err(Suspended) => return Err(Pause::Yield),
         };
-        // The leader has returned during this round, and the repeated messages come first.
-        if self.postponed.contains(&(topic, partition)) {
+
+        // The partition's leader has returned during this round. Start a new round, which repeats the
+        // unfinished exchanges first.
+        if self
+            .postponed
+            .contains(&SessionPartition { topic, partition })
+        {
             return Err(Pause::Yield);
         }
+
         let at = |offset| Location { partition, offset };
         let page = self.page(topic, listener, at(offsets.start))?;
         if listener.has_filters() {
             self.report_missing(topic, &page, &offsets);
         }
+
         let attached_at = listener.attached_at(partition);
         let mut next_offset = offsets.end.min(page.offsets.end);
         for (offset, message) in page.messages(offsets) {
@@ -280,35 +376,46 @@ impl Sender<'_> {
                 next_offset = *offset;
                 break;
             }
+
             self.work += self.work_for(message);
             if !self.has_turn && self.work > FREE_WORK_MAX {
                 listener.advance(partition, *offset);
                 return Err(Pause::Yield);
             }
+
+            // Skip what the session has passed. This hub may be behind the previous connection's hub.
             let location = at(*offset);
-            // This hub may be behind the previous connection's, which may also have sent QoS 0 without storing that.
-            if !location.is_before(&self.session.topics[topic].cursor)
-                && let Some(options) =
-                    self.session
-                        .select(topic, location, message, self.is_own(message))
-                && (options.qos > 0 || *offset >= attached_at)
-            {
-                self.send(
-                    message,
-                    Delivery {
-                        topic,
-                        topic_id: listener.hub.topic_id,
-                        location,
-                        retained_name: None,
-                        options,
-                    },
-                );
+            if location.is_before(&self.session.topics[topic].cursor) {
+                continue;
             }
+            let Some(options) = self
+                .session
+                .select(topic, location, message, self.is_own(message))
+            else {
+                continue;
+            };
+
+            // Skip QoS 0 messages that are older than this connection. The previous connection may have
+            // sent them without storing its progress.
+            if options.qos == 0 && *offset < attached_at {
+                continue;
+            }
+
+            let delivery = Delivery {
+                topic,
+                topic_id: listener.hub.topic_id,
+                location,
+                retained_name: None,
+                options,
+            };
+            self.send(message, delivery);
         }
+
         listener.advance(partition, next_offset);
         Ok(true)
     }
 
+    /// Makes the cheap checks of [`Self::is_own`].
     fn may_be_own(&self, message: &Message) -> bool {
         message.signature.is_some() && message.client_id == self.peer.client_id
     }
@@ -325,6 +432,8 @@ impl Sender<'_> {
         let Some(scan) = progress.scans.front_mut() else {
             return false;
         };
+
+        // Advance the scan by one name.
         let next = instance
             .store
             .table()
@@ -338,6 +447,9 @@ impl Sender<'_> {
         let filter = scan.filter.clone();
         self.work += (name.len() + filter.pattern().len() + self.session.subscriptions.len())
             / WORK_UNIT_BYTES;
+
+        // Send the message if it is current and the subscription wants it. A message from after the
+        // scan's offsets will arrive through the backlog.
         let arrives_later = !retained.location.is_before(&scan.at);
         if message.topic == progress.topic
             && retained.topic_id == progress.topic_id
@@ -369,29 +481,45 @@ impl Sender<'_> {
     fn send_shared(&mut self) -> bool {
         let next = lock(&self.peer.mailbox.leases).pop_front();
         let Some(lease) = next else { return false };
-        if let Some(options) = self
-            .session
-            .subscription(&lease.filter)
-            .map(|it| it.options_for(&lease.message))
-        {
-            let id = self.next_packet_id(&options);
-            match (self.push(&lease.message, &options, id, false, false), id) {
-                (true, Some(id)) => self.window.leases.push((id, lease)),
-                _ => lease.accept(),
-            }
+
+        // If the client has unsubscribed, dropping the lease gives it to another member.
+        let Some(subscription) = self.session.subscription(&lease.filter) else {
+            return true;
+        };
+        let options = subscription.options_for(&lease.message);
+        let id = self.next_packet_id(&options);
+        let is_sent = self.push(&lease.message, &options, id, Transmission::Immediate);
+
+        // No PUBACK follows QoS 0 or a dropped message, so those are accepted at once.
+        if is_sent && let Some(id) = id {
+            self.window.leases.push(SentLease { id, lease });
+        } else {
+            lease.accept();
         }
         true
     }
 
+    /// Allocates a packet ID, unless the QoS is 0.
     fn next_packet_id(&mut self, options: &SendOptions) -> Option<NonZeroU16> {
-        let is_leased = |id| self.window.leases.iter().any(|it| it.0 == id);
-        (options.qos > 0).then(|| self.session.next_packet_id(is_leased))
+        if options.qos == 0 {
+            return None;
+        }
+        Some(
+            self.session
+                .next_packet_id(|id| self.window.find_lease(id).is_some()),
+        )
     }
 
+    /// Sends a message for the first time, and starts its exchange.
     fn send(&mut self, message: &Message, delivery: Delivery) {
         let id = self.next_packet_id(&delivery.options);
-        let needs_store = id.is_some() && self.session.is_persistent();
-        if self.push(message, &delivery.options, id, false, needs_store)
+        let transmission = if id.is_some() && self.session.is_persistent() {
+            Transmission::AfterStore
+        } else {
+            Transmission::Immediate
+        };
+
+        if self.push(message, &delivery.options, id, transmission)
             && let Some(id) = id
         {
             self.in_flight_bytes += delivery.bytes();
@@ -409,26 +537,28 @@ impl Sender<'_> {
         message: &Message,
         options: &SendOptions,
         id: Option<NonZeroU16>,
-        is_repeat: bool,
-        needs_store: bool,
+        transmission: Transmission,
     ) -> bool {
+        let is_repeat = transmission == Transmission::Repeat;
         let mut packet = Box::new(message.to_packet(options.subscription_ids.clone(), self.now_ms));
         packet.dup = is_repeat;
         packet.retain = options.retain;
         packet.packet_id = id;
         packet.qos = QoS::try_from(options.qos).unwrap_or(QoS::ExactlyOnce);
-        let is_added = (is_repeat || !message.has_expired(self.now_ms))
-            && self.outbox.push(Packet::Publish(packet), needs_store);
+
+        // Expiry does not stop a delivery that has begun (section 3.3.2.3.3).
+        let has_expired = !is_repeat && message.has_expired(self.now_ms);
+        let needs_store = transmission == Transmission::AfterStore;
+        let is_added = !has_expired && self.outbox.push(Packet::Publish(packet), needs_store);
         if is_added {
-            self.peer.registration.count_out(1)
+            self.peer.registration.count_out(1);
         } else {
-            _ = self
-                .peer
+            self.peer
                 .instance
                 .environment
                 .metrics
                 .dropped_messages
-                .inc()
+                .inc();
         }
         is_added
     }

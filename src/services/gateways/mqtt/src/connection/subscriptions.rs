@@ -1,4 +1,8 @@
-//! The ties between a connected session and the hubs and share groups that it reads.
+//! The links between a connected session and the hubs and share groups that it reads.
+//!
+//! The [`Session`] has what is stored: filters, cursors and starting offsets. [`Subscriptions`] has
+//! what exists only while the client is connected: a listener in each topic's hub, and a membership
+//! in each shared subscription.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,15 +13,22 @@ use rmqtt_codec::v5::RetainHandling;
 use super::Peer;
 use crate::delivery::{Listener, Membership};
 use crate::error::Result;
-use crate::session::{Filter, RetainedScan, Session, Subscription, TopicProgress};
+use crate::session::{Filter, Offsets, RetainedScan, Session, Subscription, TopicProgress};
+
+/// A connection's membership in a shared subscription.
+struct JoinedShare {
+    filter: Filter,
+    _membership: Membership,
+    /// The group's ID. The device's permission for the group is checked for as long as this is kept.
+    _group: Arc<str>,
+}
 
 /// The subscriptions of a connected session.
 #[derive(Default)]
 pub(super) struct Subscriptions {
     /// One for each of [`Session::topics`], or `None` if the session no longer reads that topic.
     listeners: Vec<Option<Listener>>,
-    /// With the group ID that keeps the permission checked.
-    memberships: Vec<(Filter, Membership, Arc<str>)>,
+    shares: Vec<JoinedShare>,
     /// The approximate memory, as of the last [`Self::measure`].
     pub(super) bytes: usize,
 }
@@ -29,23 +40,25 @@ impl Subscriptions {
         let mut resumed = Self::default();
         let mut topics = Vec::new();
         resumed.listeners.resize_with(session.topics.len(), || None);
+
+        // Join the shared subscriptions, and collect the topics of the other subscriptions.
         for Subscription { filter, .. } in &session.subscriptions {
-            let of_filter = peer.device.authorize_read(filter.pattern())?;
+            let filter_topics = peer.device.authorize_read(filter.pattern())?;
             if filter.is_shared() {
-                resumed.join(
-                    peer,
-                    filter,
-                    Box::pin(peer.device.authorize_group(filter)).await?,
-                )?
+                let group = Box::pin(peer.device.authorize_group(filter)).await?;
+                resumed.join(peer, filter, group)?;
             } else {
-                topics.extend(of_filter)
+                topics.extend(filter_topics);
             }
         }
-        let unfinished = session
-            .in_flight
-            .iter()
-            .filter_map(|it| it.delivery.as_ref());
-        topics.extend(unfinished.map(|it| Arc::clone(&session.topics[it.topic].topic)));
+
+        // An unfinished exchange needs its topic even if the client has unsubscribed since.
+        for exchange in &session.in_flight {
+            if let Some(delivery) = &exchange.delivery {
+                topics.push(Arc::clone(&session.topics[delivery.topic].topic));
+            }
+        }
+
         for topic in peer.instance.environment.routes.topics() {
             if topics.contains(&topic) {
                 Box::pin(resumed.attach(peer, session, &topic)).await?;
@@ -59,6 +72,7 @@ impl Subscriptions {
         self.listeners.get(topic)?.as_ref()
     }
 
+    /// Recomputes [`Self::bytes`].
     pub(super) fn measure(&mut self) {
         self.bytes = self.listeners.iter().flatten().map(Listener::bytes).sum();
     }
@@ -72,74 +86,46 @@ impl Subscriptions {
     ) -> Result<()> {
         let hub = peer.instance.hubs.get(topic).await?;
         let ends = hub.catch_up().await?;
-        let known = session.topics.iter().position(|it| it.topic == *topic);
+        let known = session
+            .topics
+            .iter()
+            .position(|progress| progress.topic == *topic);
         let index = known.unwrap_or(session.topics.len());
         if self.listener(index).is_some() {
             return Ok(());
         }
-        let empty = TopicProgress {
+
+        // Add the topic to the session, or compare the stored progress with the log as it is now.
+        let fresh = TopicProgress {
             topic: Arc::clone(topic),
             topic_id: hub.topic_id,
             ..TopicProgress::default()
         };
-        let routes = &peer.instance.environment.routes;
-        let all = session.subscriptions.iter().map(|it| &it.filter);
-        let filters = Vec::from_iter(
-            all.filter(|it| !it.is_shared() && routes.topics_of(it.pattern()).contains(topic))
-                .cloned(),
-        );
-        match session.topics.get_mut(index) {
-            None => {
-                hub.check_located()?;
-                session.topics.push(empty);
-                self.listeners.push(None);
-            }
-            Some(progress) if progress.topic_id != hub.topic_id => {
-                let cursor = &progress.cursor.0;
-                peer.report_gap(
-                    &mut session.gap,
-                    &format!("{topic} was deleted, with the session at offsets {cursor:?}"),
-                );
-                *progress = empty;
-            }
-            // An unclean leader election has truncated the log.
-            Some(progress)
-                if !ends.has_reached(&progress.cursor)
-                    && ends.0.len() >= progress.cursor.0.len() =>
-            {
-                let to = &ends.0;
-                let from = &progress.cursor.0;
-                peer.report_gap(
-                    &mut session.gap,
-                    &format!(
-                        "{topic} was truncated to offsets {to:?}, with the session at {from:?}"
-                    ),
-                );
-                let unfinished = session
-                    .in_flight
-                    .iter_mut()
-                    .filter_map(|it| it.delivery.as_mut());
-                for lost in
-                    unfinished.filter(|it| it.topic == index && !it.location.is_before(&ends))
-                {
-                    lost.topic_id = 0;
-                }
-                *progress = TopicProgress {
-                    cursor: progress.cursor.merge(&ends, i64::min),
-                    ..empty
-                };
-            }
-            Some(_) => {}
+        if known.is_none() {
+            hub.check_located()?;
+            session.topics.push(fresh);
+            self.listeners.push(None);
+        } else if let Some(records) = reconcile_progress(session, index, fresh, &ends) {
+            peer.report_gap(&mut session.gap, &records);
         }
-        let cursor = known
-            .filter(|_| !filters.is_empty())
-            .map(|it| &session.topics[it].cursor);
+
+        let routes = &peer.instance.environment.routes;
+        let mut filters = Vec::new();
+        for Subscription { filter, .. } in &session.subscriptions {
+            if !filter.is_shared() && routes.topics_of(filter.pattern()).contains(topic) {
+                filters.push(filter.clone());
+            }
+        }
+
+        // Only a session that was subscribed to the topic has a backlog to read.
+        let has_backlog = known.is_some() && !filters.is_empty();
+        let cursor = has_backlog.then(|| &session.topics[index].cursor);
         self.listeners[index] = Some(hub.listen(&peer.mailbox, filters, cursor)?);
         Ok(())
     }
 
-    /// Adds or replaces an unshared subscription in its topics, which must be attached. A new one needs an offset in
-    /// every partition.
+    /// Adds or replaces an unshared subscription in its topics, which must be attached. A new
+    /// subscription fails unless the hubs have an offset in every partition.
     pub(super) fn add(
         &mut self,
         session: &mut Session,
@@ -154,13 +140,15 @@ impl Subscriptions {
                 hub.check_located()?;
             }
         }
+
         for (progress, listener) in session.topics.iter_mut().zip(&mut self.listeners) {
-            let Some(listener) = listener
-                .as_mut()
-                .filter(|_| topics.contains(&progress.topic))
-            else {
+            let Some(listener) = listener else { continue };
+            if !topics.contains(&progress.topic) {
                 continue;
-            };
+            }
+
+            // A new subscription starts at the high watermarks. If the hub is behind them, the retained
+            // messages in between are delivered too, because the scan will not include them.
             let at = listener.add(filter).merge(&progress.cursor, i64::max);
             if is_new {
                 let end = listener.hub.last_high_watermarks().merge(&at, i64::max);
@@ -171,10 +159,15 @@ impl Subscriptions {
                     progress.unretained_starts.push((filter.clone(), end));
                 }
             }
-            if handling == RetainHandling::AtSubscribe
-                || handling == RetainHandling::AtSubscribeNew && is_new
-            {
-                progress.scans.retain(|it| it.filter != *filter);
+
+            // Schedule the retained messages (MQTT 5, section 3.8.3.1).
+            let wants_retained = match handling {
+                RetainHandling::AtSubscribe => true,
+                RetainHandling::AtSubscribeNew => is_new,
+                RetainHandling::NoAtSubscribe => false,
+            };
+            if wants_retained {
+                progress.scans.retain(|scan| scan.filter != *filter);
                 progress.scans.push_back(RetainedScan {
                     filter: filter.clone(),
                     at,
@@ -182,6 +175,7 @@ impl Subscriptions {
                 });
             }
         }
+
         session.subscribe(subscription);
         Ok(())
     }
@@ -192,17 +186,20 @@ impl Subscriptions {
             .instance
             .share_workers
             .join(&peer.instance, filter, &peer.mailbox)?;
-        self.memberships.push((filter.clone(), membership, group));
+        self.shares.push(JoinedShare {
+            filter: filter.clone(),
+            _membership: membership,
+            _group: group,
+        });
         Ok(())
     }
 
     /// Removes a subscription, and returns whether it existed.
     pub(super) fn remove(&mut self, session: &mut Session, filter: &Filter) -> bool {
-        self.listeners
-            .iter_mut()
-            .flatten()
-            .for_each(|it| it.remove(filter));
-        self.memberships.retain(|it| it.0 != *filter);
+        for listener in self.listeners.iter_mut().flatten() {
+            listener.remove(filter);
+        }
+        self.shares.retain(|share| share.filter != *filter);
         session.unsubscribe(filter)
     }
 
@@ -210,19 +207,66 @@ impl Subscriptions {
     pub(super) fn checkpoint(&self, session: &mut Session) -> bool {
         let mut has_moved = false;
         for (progress, listener) in session.topics.iter_mut().zip(&self.listeners) {
-            if let Some(cursor) = listener
-                .as_ref()
-                .map(|it| it.cursor().merge(&progress.cursor, i64::max))
-            {
-                for starts in [&mut progress.starts, &mut progress.unretained_starts] {
-                    starts.retain(|(_, start)| !cursor.has_reached(start));
-                }
-                has_moved |= cursor != progress.cursor;
-                progress.cursor = cursor;
-            }
+            let Some(listener) = listener else { continue };
+            let cursor = listener.cursor().merge(&progress.cursor, i64::max);
+
+            // Forget the starting offsets that the cursor has passed.
+            progress
+                .starts
+                .retain(|(_, start)| !cursor.has_reached(start));
+            progress
+                .unretained_starts
+                .retain(|(_, start)| !cursor.has_reached(start));
+
+            has_moved |= cursor != progress.cursor;
+            progress.cursor = cursor;
         }
         has_moved
     }
+}
+
+/// Resets a session's progress in the topic at `index` if that topic has been recreated or
+/// truncated, and then returns a description of the loss.
+///
+/// `fresh` is an empty progress with the topic's current ID, and `ends` are its high watermarks.
+pub(super) fn reconcile_progress(
+    session: &mut Session,
+    index: usize,
+    fresh: TopicProgress,
+    ends: &Offsets,
+) -> Option<String> {
+    let topic = &fresh.topic;
+    let progress = &mut session.topics[index];
+    let from = &progress.cursor.0;
+    if progress.topic_id != fresh.topic_id {
+        let records = format!("{topic} was deleted, with the session at offsets {from:?}");
+        *progress = fresh;
+        return Some(records);
+    }
+
+    // A cursor beyond the end means that an unclean leader election has truncated the log.
+    let to = &ends.0;
+    let is_truncated = !ends.has_reached(&progress.cursor) && to.len() >= from.len();
+    if !is_truncated {
+        return None;
+    }
+    let records = format!("{topic} was truncated to offsets {to:?}, with the session at {from:?}");
+
+    // Other records will take the truncated offsets. Clear the topic ID of the messages that were
+    // there, so that those records are not repeated in their place.
+    for exchange in &mut session.in_flight {
+        if let Some(delivery) = &mut exchange.delivery
+            && delivery.topic == index
+            && !delivery.location.is_before(ends)
+        {
+            delivery.topic_id = 0;
+        }
+    }
+    *progress = TopicProgress {
+        cursor: progress.cursor.merge(ends, i64::min),
+        ..fresh
+    };
+    Some(records)
 }
 
 /// Updates [`Session::shared_topics`], and reports those that have been deleted since. Creates missing topics.
@@ -234,13 +278,14 @@ pub(super) async fn track_shared_topics(peer: &Peer, session: &mut Session) -> R
             topics.extend(peer.instance.environment.routes.topics_of(filter.pattern()));
         }
     }
+
     for topic in topics {
         let current = peer.instance.topics.get(&topic, Duration::ZERO).await?;
         let id = current.id.as_u128();
         if session
             .shared_topics
             .get(&topic)
-            .is_some_and(|it| *it != id)
+            .is_some_and(|stored_id| *stored_id != id)
         {
             let records = format!("{topic} was deleted, with the queue of a shared subscription");
             peer.report_gap(&mut session.gap, &records);

@@ -5,60 +5,88 @@ use std::ops::Range;
 
 use crate::session::Offsets;
 
-/// With this many ranges, a further record extends the last range of its partition, which then includes unmatched records.
+/// With this many ranges, a further record extends the last range of its partition, which then
+/// includes unmatched records.
 const RANGES_MAX: usize = 128;
 
-/// The partitions and ranges of offsets that may have unsent messages, oldest first.
+/// Consecutive offsets of one partition.
+#[derive(Debug, PartialEq)]
+pub(crate) struct PartitionRange {
+    pub(crate) partition: usize,
+    pub(crate) offsets: Range<i64>,
+}
+
+/// The ranges that may have unsent messages, oldest first.
 #[derive(Default)]
-pub(super) struct Backlog(VecDeque<(usize, Range<i64>)>);
+pub(super) struct Backlog {
+    ranges: VecDeque<PartitionRange>,
+}
 
 impl Backlog {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.ranges.is_empty()
     }
 
-    /// Adds offsets that do not precede those of the partition's last call.
+    /// Adds offsets, which must not precede the partition's offsets in the previous call.
     pub(super) fn push(&mut self, partition: usize, offsets: Range<i64>) {
-        let count = self.0.len();
-        if let Some(index) = self.0.iter().rposition(|it| it.0 == partition) {
-            let last = &mut self.0[index].1;
-            // The first range must end, or the other partitions would starve.
-            if index + 1 == count && last.end >= offsets.start || count >= RANGES_MAX && index > 0 {
+        let count = self.ranges.len();
+        if let Some(index) = self
+            .ranges
+            .iter()
+            .rposition(|range| range.partition == partition)
+        {
+            let last = &mut self.ranges[index].offsets;
+            let continues_newest = index + 1 == count && last.end >= offsets.start;
+
+            // At the limit, extend any range but the oldest. The oldest must end, or the other partitions
+            // would starve.
+            let must_merge = count >= RANGES_MAX && index > 0;
+            if continues_newest || must_merge {
                 last.end = offsets.end;
                 return;
             }
         }
-        self.0.push_back((partition, offsets));
+        self.ranges.push_back(PartitionRange { partition, offsets });
     }
 
-    /// Returns the oldest offsets, or the oldest that are before `limit`, except in the `postponed` partitions.
+    /// Returns the oldest range, cut off at `limit`. Skips the `postponed` partitions.
     pub(super) fn first(
         &self,
         limit: Option<&Offsets>,
         postponed: &[usize],
-    ) -> Option<(usize, Range<i64>)> {
-        let end = |partition| limit.map_or(i64::MAX, |it| it.of(partition));
-        let (partition, range) = self.0.iter().find(|(partition, range)| {
-            range.start < end(*partition) && !postponed.contains(partition)
-        })?;
-        Some((*partition, range.start..range.end.min(end(*partition))))
+    ) -> Option<PartitionRange> {
+        for range in &self.ranges {
+            let partition = range.partition;
+            let end = limit.map_or(i64::MAX, |limit| limit.of(partition));
+            if range.offsets.start < end && !postponed.contains(&partition) {
+                let offsets = range.offsets.start..range.offsets.end.min(end);
+                return Some(PartitionRange { partition, offsets });
+            }
+        }
+        None
     }
 
     /// Removes the offsets before `offset` from the partition's first range.
     pub(super) fn advance(&mut self, partition: usize, offset: i64) {
-        if let Some(index) = self.0.iter().position(|it| it.0 == partition) {
-            self.0[index].1.start = offset;
-            if self.0[index].1.is_empty() {
-                self.0.remove(index);
+        if let Some(index) = self
+            .ranges
+            .iter()
+            .position(|range| range.partition == partition)
+        {
+            let offsets = &mut self.ranges[index].offsets;
+            offsets.start = offset;
+            if offsets.is_empty() {
+                self.ranges.remove(index);
             }
         }
     }
 
     /// Returns each partition's first offset in the backlog, or else its end.
     pub(super) fn cursor(&self, ends: &Offsets) -> Offsets {
+        // Go from newest to oldest, so that each partition's oldest range is assigned last.
         let mut cursor = ends.clone();
-        for (partition, range) in self.0.iter().rev() {
-            cursor.0[*partition] = range.start;
+        for range in self.ranges.iter().rev() {
+            cursor.0[range.partition] = range.offsets.start;
         }
         cursor
     }
@@ -77,16 +105,23 @@ mod tests {
                 .step_by(7)
                 .map(|offset| (offset as usize % 3, offset))
         };
-        for (partition, offset) in matched().flat_map(|it| [it, it]) {
+        for (partition, offset) in matched().flat_map(|place| [place, place]) {
             backlog.push(partition, offset..offset + 1);
         }
-        assert_eq!(backlog.0.len(), RANGES_MAX);
+        assert_eq!(backlog.ranges.len(), RANGES_MAX);
         assert_eq!(backlog.cursor(&Offsets(vec![5000; 4])).0, [12, 19, 5, 5000]);
-        while let Some((partition, range)) = backlog.first(None, &[]) {
+        while let Some(PartitionRange {
+            partition,
+            offsets: range,
+        }) = backlog.first(None, &[])
+        {
             backlog.advance(partition, range.end);
             read[partition].extend(range);
         }
-        assert!(read.iter().all(|it| it.is_sorted_by(|a, b| a < b)));
+        assert!(
+            read.iter()
+                .all(|offsets| offsets.is_sorted_by(|a, b| a < b))
+        );
         assert!(matched().all(|(partition, offset)| read[partition].contains(&offset)));
     }
 }

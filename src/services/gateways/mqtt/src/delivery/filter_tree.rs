@@ -1,15 +1,19 @@
 //! An index that finds the filters that may match a name.
 //!
-//! It has only the beginning of a complex filter, as if `#` followed. So a name visits at most 561 nodes, whatever the
-//! filters are. The subscriber's own task compares the rest.
+//! The tree has a node for each level of a filter. A long or complex filter is indexed by its
+//! beginning only, as if `#` followed: `+/+/+/+/a` has the *path* `+/+/+/#`. A name therefore
+//! visits at most 561 nodes, whatever the filters are. The subscriber's own task compares the rest
+//! of the filter.
 
 use std::collections::{BTreeMap, HashMap};
 
 use crate::session::Filter;
 
-/// The most levels of a filter that are indexed, the most `+` among them, and the longest level.
+/// The most levels of a filter that are indexed.
 const DEPTH_MAX: usize = 10;
+/// The most `+` among the indexed levels.
 const WILDCARDS_MAX: usize = 3;
+/// The longest level that is indexed.
 const LEVEL_BYTES_MAX: usize = 256;
 
 /// Returns the levels under which a filter is indexed.
@@ -17,7 +21,9 @@ pub(super) fn path_of(filter: &Filter) -> Vec<&str> {
     let mut path = Vec::new();
     let mut wildcards = 0;
     for level in filter.pattern().split('/') {
-        wildcards += usize::from(level == "+");
+        if level == "+" {
+            wildcards += 1;
+        }
         if path.len() == DEPTH_MAX || wildcards > WILDCARDS_MAX || level.len() > LEVEL_BYTES_MAX {
             path.push("#");
             break;
@@ -31,7 +37,7 @@ pub(super) fn path_of(filter: &Filter) -> Vec<&str> {
 #[derive(Default)]
 pub(super) struct FilterTree {
     children: HashMap<Box<str>, Box<Self>>,
-    /// The listeners with a path that ends here, and one of their filters that has it.
+    /// The listeners with a path that ends here, each with one of its filters that has this path.
     listeners: BTreeMap<u64, Filter>,
 }
 
@@ -44,6 +50,7 @@ impl FilterTree {
         node.listeners.insert(listener, filter.clone());
     }
 
+    /// Removes a listener's entry at a path, and the nodes that become empty.
     pub(super) fn remove(&mut self, path: &[&str], listener: u64) {
         let Some((level, rest)) = path.split_first() else {
             self.listeners.remove(&listener);
@@ -57,7 +64,8 @@ impl FilterTree {
         }
     }
 
-    /// Calls `keep` for each entry that may match, and removes those for which it returns `false`. Their nodes remain.
+    /// Calls `keep` for each entry that may match, and removes the entries for which it returns
+    /// `false`. Their nodes remain.
     pub(super) fn retain_matches(
         &mut self,
         name: &str,
@@ -66,14 +74,18 @@ impl FilterTree {
         self.visit(&Vec::from_iter(name.splitn(DEPTH_MAX + 1, '/')), keep);
     }
 
+    /// Visits the entries below this node that match the remaining `levels` of a name.
     fn visit(&mut self, levels: &[&str], keep: &mut impl FnMut(u64, &Filter) -> bool) {
+        // `#` matches the remaining levels, even if there are none.
         if let Some(child) = self.children.get_mut("#") {
             child.visit(&[], keep);
         }
+
         let Some((level, rest)) = levels.split_first() else {
             self.listeners.retain(|id, filter| keep(*id, filter));
             return;
         };
+
         for key in [*level, "+"] {
             if key.len() <= LEVEL_BYTES_MAX
                 && let Some(child) = self.children.get_mut(key)
@@ -99,9 +111,12 @@ mod tests {
             filters in prop::collection::vec("(a/){0,10}([ab+]?/){0,5}([ab+#]|x{257})", 0..60),
             name in "(a/){0,10}([ab]?/){0,3}(a|b|x{257})",
         ) {
-            let filters = Vec::from_iter(filters.iter().chain([&name]).map(|it| Filter::parse(it).unwrap()).zip(0..));
-            let (mut tree, mut found) = (FilterTree::default(), HashSet::new());
-            filters.iter().for_each(|(filter, id)| tree.insert(filter, *id));
+            let filters = Vec::from_iter(filters.iter().chain([&name]).map(|text| Filter::parse(text).unwrap()).zip(0..));
+            let mut tree = FilterTree::default();
+            let mut found = HashSet::new();
+            for (filter, id) in &filters {
+                tree.insert(filter, *id);
+            }
             tree.retain_matches(&name, &mut |id, _| found.insert(id));
             for (filter, id) in &filters {
                 assert!(found.contains(id) || !matches(filter.pattern(), &name));
@@ -115,8 +130,8 @@ mod tests {
     #[test]
     fn all_placements_of_wildcards_share_few_nodes() {
         fn nodes(tree: &FilterTree) -> usize {
-            let inner = tree.children.iter().filter(|it| **it.0 != *"#");
-            1 + inner.map(|it| nodes(it.1)).sum::<usize>()
+            let inner = tree.children.iter().filter(|(level, _)| ***level != *"#");
+            1 + inner.map(|(_, child)| nodes(child)).sum::<usize>()
         }
         let mut tree = FilterTree::default();
         for bits in 0..1_usize << 12 {

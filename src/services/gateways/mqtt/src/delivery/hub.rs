@@ -1,8 +1,16 @@
 //! The reader of one topic, which matches each record once for all connections.
+//!
+//! [`Hubs::get`] starts a [`Hub`] at the end of its topic. The hub's task ([`Hub::run`]) follows
+//! the topic, adds each record's offset to the backlogs of the [`Listener`]s that it may match, and
+//! caches the messages in pages. A connection that is further behind fetches older pages with
+//! [`Hub::load`].
+//!
+//! A *probe* asks the leaders for the start and the end of each partition. It tells the hub which
+//! records are deleted, which partitions have no leader, and where a new subscription begins.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::ops::Range;
+
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -15,6 +23,7 @@ use tailwater_service::{Budget, lock};
 use tokio::sync::{Mutex as AsyncMutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::backlog::PartitionRange;
 use super::filter_tree::path_of;
 use super::matcher::{Matcher, Suspended};
 use super::pages::{Page, PageCache};
@@ -25,7 +34,7 @@ use crate::mailbox::Mailbox;
 use crate::message::Message;
 use crate::session::{Filter, Location, Offsets};
 
-/// The memory for the newest messages of all topics, and again for older ones.
+/// The memory for the newest messages of all topics. Older messages have the same amount again.
 const CACHE_BYTES: usize = 64 << 20;
 const FETCH_BYTES: usize = 1 << 20;
 const FETCH_WAIT: Duration = Duration::from_millis(500);
@@ -39,6 +48,7 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DELETION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The hub of a topic, if it is running. The lock is held while a hub starts.
 type HubSlot = Arc<AsyncMutex<Option<Arc<Hub>>>>;
 
 /// The hubs of the routes' topics. Each runs only while it is used.
@@ -66,6 +76,8 @@ impl Hubs {
         if let Some(hub) = &*slot {
             return Ok(Arc::clone(hub));
         }
+
+        // Follow the topic from its end, as the gateway's own user.
         let environment = &self.environment;
         Box::pin(ensure_topic(&mut environment.connect().await?, topic)).await?;
         let subscription = Subscription {
@@ -77,6 +89,7 @@ impl Hubs {
         };
         let subscriber = subscription.subscribe_available().await?;
         let position = subscriber.position();
+
         let hub = Arc::new(Hub {
             environment: Arc::clone(environment),
             topic: Arc::clone(topic),
@@ -92,6 +105,7 @@ impl Hubs {
             fetches: Budget::new(FETCHES_MAX),
             idle_consumers: Mutex::default(),
         });
+
         tokio::spawn(Arc::clone(&hub).run(
             Arc::clone(&self.slots[topic]),
             subscription,
@@ -105,7 +119,7 @@ impl Hubs {
 struct HubState {
     /// The records before these offsets have been matched.
     ends: Offsets,
-    /// The last result of [`Hub::high_watermarks`].
+    /// The high watermarks as of the last probe. See [`Hub::high_watermarks`].
     high_watermarks: Offsets,
     /// The log start offsets as of the last probe. Cached messages before them are not delivered.
     log_starts: HashMap<usize, i64>,
@@ -116,16 +130,24 @@ struct HubState {
     /// The partitions without a leader at the last probe. Listeners postpone their records.
     leaderless: Vec<usize>,
     matcher: Matcher,
+    /// The pages that the hub has read while following the topic.
     newest: PageCache,
+    /// The pages that were fetched for connections that are behind.
     older: PageCache,
+    /// The error that has stopped the hub.
     failure: Option<MqttError>,
 }
 
-/// The client that requests high watermarks, and its last response with the time of the request.
+/// The client that requests high watermarks, and its last response.
 #[derive(Default)]
 struct Probe {
     client: Option<Client<Tokio>>,
-    last: Option<(Instant, Result<Offsets>)>,
+    last: Option<ProbeResponse>,
+}
+
+struct ProbeResponse {
+    requested_at: Instant,
+    high_watermarks: Result<Offsets>,
 }
 
 /// The reader of one topic. If it fails, for example because the topic is deleted, it closes its connections.
@@ -135,27 +157,27 @@ pub(crate) struct Hub {
     pub(crate) topic_id: u128,
     cache_bytes: usize,
     state: Mutex<HubState>,
+    /// Notified whenever [`HubState::ends`] may have moved.
     advanced: watch::Sender<()>,
     probe: AsyncMutex<Probe>,
+    /// The limit on concurrent calls of [`Self::load`].
     fetches: Budget,
     idle_consumers: Mutex<Vec<Consumer<Tokio>>>,
 }
 
 impl Hub {
+    /// Follows the topic until the hub fails or is no longer used.
     async fn run(
         self: Arc<Self>,
         slot: HubSlot,
         subscription: Subscription,
         subscriber: Subscriber,
     ) {
+        // The hub is unused when only its slot and this task refer to it.
+        let is_unused = |hub: &mut Arc<Self>| Arc::strong_count(hub) == 2;
         let until_unused = async {
             sleep(IDLE_CHECK_INTERVAL).await;
-            while slot
-                .lock()
-                .await
-                .take_if(|it| Arc::strong_count(it) == 2)
-                .is_none()
-            {
+            while slot.lock().await.take_if(is_unused).is_none() {
                 lock(&self.idle_consumers).clear();
                 sleep(IDLE_CHECK_INTERVAL).await;
             }
@@ -165,6 +187,8 @@ impl Hub {
             error = Box::pin(self.watch_partitions()) => Err(error),
             () = until_unused => return,
         };
+
+        // Empty the slot before closing the connections, so that they reconnect to a new hub.
         tracing::warn!(topic = &*self.topic, %error, "cannot read a topic; closing its MQTT subscribers");
         *slot.lock().await = None;
         let mut state = lock(&self.state);
@@ -172,6 +196,7 @@ impl Hub {
         state.failure = Some(error);
     }
 
+    /// Dispatches the topic's records as they arrive.
     async fn follow(
         &self,
         subscription: Subscription,
@@ -184,13 +209,15 @@ impl Hub {
                     self.dispatch(events, subscriber.position().offsets());
                 }
                 Err(error) => {
-                    if !error.is_out_of_range()
-                        || !Box::pin(self.skip_deleted(&mut subscriber)).await?
-                    {
+                    // The hub can continue only if retention has overtaken it.
+                    let has_skipped = error.is_out_of_range()
+                        && Box::pin(self.skip_deleted(&mut subscriber)).await?;
+                    if !has_skipped {
                         return Err(error.into());
                     }
                 }
             }
+
             self.advanced.send_replace(());
             tokio::task::yield_now().await;
         }
@@ -200,25 +227,29 @@ impl Hub {
     /// listener finds the gap in its backlog.
     async fn skip_deleted(&self, subscriber: &mut Subscriber) -> Result<bool> {
         self.probe().await?;
-        let (state, mut has_skipped) = (&mut *lock(&self.state), false);
+        let state = &mut *lock(&self.state);
         state.ends = Offsets(subscriber.position().offsets().to_vec());
-        for partition in (0..state.ends.0.len()).filter(|it| !state.unlocated.contains(it)) {
-            let deleted =
-                state.ends.of(partition)..state.log_starts.get(&partition).copied().unwrap_or(0);
-            if !deleted.is_empty() {
-                subscriber.seek(partition, deleted.end);
-                state.ends.0[partition] = deleted.end;
-                state
-                    .matcher
-                    .dispatch_to_all(partition, &deleted, &state.ends);
-                has_skipped = true;
+
+        let mut has_skipped = false;
+        for partition in 0..state.ends.0.len() {
+            let log_start = state.log_starts.get(&partition).copied().unwrap_or(0);
+            let deleted = state.ends.of(partition)..log_start;
+            if deleted.is_empty() || state.unlocated.contains(&partition) {
+                continue;
             }
+
+            subscriber.seek(partition, deleted.end);
+            state.ends.0[partition] = deleted.end;
+            state
+                .matcher
+                .dispatch_to_all(partition, &deleted, &state.ends);
+            has_skipped = true;
         }
         Ok(has_skipped)
     }
 
-    /// Probes for deleted records, and more often while partitions have no leader, so that listeners learn of their return.
-    /// Ends if the topic becomes compacted or forbidden.
+    /// Probes periodically for deleted records. Probes more often while a partition has no leader,
+    /// so that listeners learn of its return. Ends if the topic becomes compacted or forbidden.
     async fn watch_partitions(&self) -> MqttError {
         let mut probed = Instant::now();
         loop {
@@ -240,7 +271,8 @@ impl Hub {
         if state.unlocated == subscriber.unlocated() {
             return;
         }
-        let is_located = |it: &mut usize| !subscriber.unlocated().contains(it);
+
+        let is_located = |partition: &mut usize| !subscriber.unlocated().contains(partition);
         for partition in state.unlocated.extract_if(.., is_located) {
             let offset = subscriber.position().offsets()[partition];
             state.ends.0[partition] = offset;
@@ -249,7 +281,8 @@ impl Hub {
         }
     }
 
-    /// Fails unless the hub has an offset in every partition. A new subscription could not tell old records from new ones.
+    /// Fails unless the hub has an offset in every partition. Without it, a new subscription could
+    /// not tell old records from new ones.
     pub(crate) fn check_located(&self) -> Result<()> {
         match lock(&self.state).unlocated.first() {
             Some(partition) => Err(MqttError::NoLeader(Arc::clone(&self.topic), *partition)),
@@ -261,6 +294,7 @@ impl Hub {
         lock(&self.state).leaderless.contains(&partition)
     }
 
+    /// Returns a record's offset and message.
     fn convert(&self, record: &Record) -> (i64, Message) {
         (
             record.offset,
@@ -268,11 +302,12 @@ impl Hub {
         )
     }
 
-    /// Adds the events of one partition to the backlogs that they match.
+    /// Adds the events of one partition to the backlogs that they match, and caches them as a page.
+    /// `ends` is the position after the events.
     fn dispatch(&self, events: Vec<Event>, ends: &[i64]) {
         let mut messages = Vec::with_capacity(events.len());
         let mut undecodable = Vec::new();
-        for bytes in events.into_iter().filter_map(|it| it.record) {
+        for bytes in events.into_iter().filter_map(|event| event.record) {
             match RawFormat::decode(bytes) {
                 Ok((_, record)) => messages.push(self.convert(&record)),
                 Err(record) => {
@@ -281,12 +316,18 @@ impl Hub {
                 }
             }
         }
+
+        // The events belong to the only partition whose offset has moved.
         let state = &mut *lock(&self.state);
         let previous = std::mem::replace(&mut state.ends, Offsets(ends.to_vec()));
-        let Some(partition) = (0..ends.len()).find(|it| ends[*it] != previous.of(*it)) else {
+        let Some(partition) =
+            (0..ends.len()).find(|partition| ends[*partition] != previous.of(*partition))
+        else {
             return;
         };
         let offsets = previous.of(partition)..ends[partition];
+
+        // An undecodable record has no name, so every listener must look at its page.
         if undecodable.is_empty() {
             for (offset, message) in &messages {
                 let location = Location {
@@ -300,6 +341,7 @@ impl Hub {
                 .matcher
                 .dispatch_to_all(partition, &offsets, &state.ends);
         }
+
         let page = Page {
             partition,
             offsets,
@@ -318,23 +360,31 @@ impl Hub {
         Ok(self.last_high_watermarks())
     }
 
-    /// Returns the high watermarks, or [`UNKNOWN_END`]. Concurrent callers share a request that was sent after their calls.
+    /// Returns each partition's high watermark, or [`UNKNOWN_END`] if it has no leader. Concurrent
+    /// callers share a request that was sent after their calls.
     async fn probe(&self) -> Result<Offsets> {
         let called = Instant::now();
         let mut probe = self.probe.lock().await;
-        if let Some((_, last)) = probe.last.as_ref().filter(|(at, _)| *at > called) {
-            return last.clone();
+        if let Some(last) = &probe.last
+            && last.requested_at > called
+        {
+            return last.high_watermarks.clone();
         }
+
         let requested = Instant::now();
         let response = loop {
-            let response = Box::pin(self.request_ends(&mut probe.client)).await;
-            match response.transpose() {
-                Some(response) => break response,
-                None if requested.elapsed() < KAFKA_TIMEOUT => {}
-                None => break Err(MqttError::unavailable("a leader does not respond")),
+            match Box::pin(self.request_ends(&mut probe.client)).await {
+                Ok(Some(ends)) => break Ok(ends),
+                Ok(None) if requested.elapsed() < KAFKA_TIMEOUT => {}
+                Ok(None) => break Err(MqttError::unavailable("a leader does not respond")),
+                Err(error) => break Err(error),
             }
         };
-        probe.last.insert((requested, response)).1.clone()
+        probe.last = Some(ProbeResponse {
+            requested_at: requested,
+            high_watermarks: response.clone(),
+        });
+        response
     }
 
     /// Makes one attempt of [`Self::probe`]. Returns `None` if it times out, as a partition may have lost its leader.
@@ -343,6 +393,8 @@ impl Hub {
             Some(client) => client,
             None => client.insert(self.environment.connect().await?),
         };
+
+        // Check that the topic is still usable.
         let topic = describe(client, &self.topic).await?;
         if topic.id.as_u128() != self.topic_id {
             return Err(MqttError::unavailable(format!(
@@ -351,19 +403,28 @@ impl Hub {
             )));
         }
         check_not_compacted(client, &self.topic).await?;
+
         let mut known = lock(&self.state).ends.clone();
         let Ok(bounds) = timeout(PROBE_TIMEOUT, client.bounds(&topic)).await else {
             return Ok(None);
         };
-        let (mut state, mut ends) = (lock(&self.state), vec![UNKNOWN_END; known.0.len()]);
+
+        // A partition without a leader has no bounds. It keeps the hub's own offset in `known`, and
+        // `UNKNOWN_END` in `ends`.
+        let mut state = lock(&self.state);
+        let mut ends = vec![UNKNOWN_END; known.0.len()];
         for (index, (start, end)) in bounds? {
             let partition = index as usize;
             state.log_starts.insert(partition, start);
             if partition < ends.len() {
-                (ends[partition], known.0[partition]) = (end, end);
+                ends[partition] = end;
+                known.0[partition] = end;
             }
         }
-        let leaderless = Vec::from_iter((0..ends.len()).filter(|it| ends[*it] == UNKNOWN_END));
+
+        // Wake the listeners when leaders go or return, because that changes what they may send.
+        let leaderless =
+            Vec::from_iter((0..ends.len()).filter(|partition| ends[*partition] == UNKNOWN_END));
         if state.leaderless != leaderless {
             state.matcher.wake_all();
         }
@@ -372,9 +433,11 @@ impl Hub {
         Ok(Some(Offsets(ends)))
     }
 
-    /// Waits until the hub has passed the records that were acknowledged before the call. Returns like [`Self::probe`].
+    /// Waits, for at most [`CATCH_UP_TIMEOUT`], until the hub has passed the records that were
+    /// acknowledged before the call. Returns the result of [`Self::probe`].
     pub(crate) async fn catch_up(&self) -> Result<Offsets> {
         let ends = self.probe().await?;
+
         let mut advanced = self.advanced.subscribe();
         let known = self.last_high_watermarks();
         _ = timeout(
@@ -392,8 +455,11 @@ impl Hub {
 
     /// Returns the page with an offset, if it is in memory or known to be deleted.
     pub(crate) fn cached(&self, location: Location) -> Option<Arc<Page>> {
-        let (state, Location { partition, offset }) = (lock(&self.state), location);
-        if let Some(start) = state.log_starts.get(&partition).filter(|it| offset < **it) {
+        let Location { partition, offset } = location;
+        let state = lock(&self.state);
+        if let Some(start) = state.log_starts.get(&partition)
+            && offset < *start
+        {
             return Some(Arc::new(Page::deleted(partition, offset..*start)));
         }
         state
@@ -412,6 +478,7 @@ impl Hub {
         if let Some(page) = self.cached(location) {
             return Ok(Some(page));
         }
+
         self.environment.metrics.fallback_fetches.inc();
         let idle = lock(&self.idle_consumers).pop();
         let mut consumer = match idle {
@@ -422,7 +489,9 @@ impl Hub {
         let mut page = Box::pin(self.fetch(&mut consumer, location)).await?;
         consumer.release_buffers();
         lock(&self.idle_consumers).push(consumer);
-        if let Some(sparse) = page.take_if(|it| it.is_sparse()) {
+
+        // If offsets are missing, find out whether compaction has removed their records.
+        if let Some(sparse) = page.take_if(|page| page.is_sparse()) {
             let mut client = self.environment.identity.client().await?;
             let partition = sparse.partition as i32;
             let offsets = sparse.offsets.clone();
@@ -433,6 +502,7 @@ impl Hub {
                 ..sparse
             });
         }
+
         let page = page.map(Arc::new);
         match &page {
             Some(page) => lock(&self.state)
@@ -443,6 +513,7 @@ impl Hub {
         Ok(page)
     }
 
+    /// Fetches one page. Returns `None` if the fetch has returned nothing.
     async fn fetch(
         &self,
         consumer: &mut Consumer<Tokio>,
@@ -458,6 +529,8 @@ impl Hub {
             let dropped = &self.environment.metrics.dropped_messages;
             dropped.inc_by(fetched.undecodable.len() as u64);
         }
+
+        // The consumer resets its position if the offset is outside the log.
         match consumer.resets().first() {
             Some(reset) if reset.to > offset => {
                 Ok(Some(Page::deleted(partition, offset..reset.to)))
@@ -466,18 +539,27 @@ impl Hub {
                 "{}-{partition} ends before offset {offset}",
                 self.topic
             ))),
-            None => Ok(fetched.map(|it| Page {
+            None => Ok(fetched.map(|fetched| Page {
                 partition,
-                offsets: offset..it.next_offset,
-                messages: it.records.iter().map(|it| self.convert(it)).collect(),
-                undecodable: it.undecodable.iter().map(|it| it.offset).collect(),
+                offsets: offset..fetched.next_offset,
+                messages: fetched
+                    .records
+                    .iter()
+                    .map(|record| self.convert(record))
+                    .collect(),
+                undecodable: fetched
+                    .undecodable
+                    .iter()
+                    .map(|record| record.offset)
+                    .collect(),
                 compacted: Vec::new(),
                 is_deleted: false,
             })),
         }
     }
 
-    /// Registers a connection. Its backlog has all records from `cursor` on, or none.
+    /// Registers a connection. Its backlog has all records from `cursor` on, or is empty without a
+    /// cursor.
     pub(crate) fn listen(
         self: Arc<Self>,
         mailbox: &Arc<Mailbox>,
@@ -485,7 +567,10 @@ impl Hub {
         cursor: Option<&Offsets>,
     ) -> Result<Listener> {
         let mut state = lock(&self.state);
-        state.failure.clone().map_or(Ok(()), Err)?;
+        if let Some(failure) = &state.failure {
+            return Err(failure.clone());
+        }
+
         let HubState { matcher, ends, .. } = &mut *state;
         let id = matcher.register(mailbox, &filters, cursor, ends);
         let attached_at = state.ends.clone();
@@ -502,6 +587,7 @@ impl Hub {
 /// A connection's filters and backlog in a hub, which are removed when it is dropped.
 pub(crate) struct Listener {
     pub(crate) hub: Arc<Hub>,
+    /// The hub's offsets when the listener was registered.
     attached_at: Offsets,
     id: u64,
     filters: Vec<Filter>,
@@ -525,10 +611,13 @@ impl Listener {
     }
 
     pub(crate) fn remove(&mut self, filter: &Filter) {
-        if let Some(index) = self.filters.iter().position(|it| it == filter) {
+        if let Some(index) = self.filters.iter().position(|own| own == filter) {
             self.filters.swap_remove(index);
+
+            // Filters with the same path share one entry in the tree, which a remaining filter
+            // keeps.
             let path = path_of(filter);
-            let same_path = self.filters.iter().find(|it| path_of(it) == path);
+            let same_path = self.filters.iter().find(|other| path_of(other) == path);
             self.with_matcher(|matcher, _| matcher.remove_filter(self.id, filter, same_path));
         }
     }
@@ -547,12 +636,12 @@ impl Listener {
         access(&mut state.matcher, &state.ends)
     }
 
-    /// Returns the oldest offsets that may have unsent messages, or the oldest that are before `limit`, in the partitions
-    /// that have a leader.
+    /// Returns the oldest offsets that may have unsent messages, cut off at `limit`. Skips the
+    /// partitions without a leader.
     pub(crate) fn first(
         &self,
         limit: Option<&Offsets>,
-    ) -> Result<Option<(usize, Range<i64>)>, Suspended> {
+    ) -> Result<Option<PartitionRange>, Suspended> {
         let state = &mut *lock(&self.hub.state);
         state.matcher.queue(self.id).first(limit, &state.leaderless)
     }

@@ -1,13 +1,17 @@
 //! The filters and backlogs of a hub's listeners, without I/O.
 //!
-//! All users wait while a hub matches. So a listener that does not keep up is *suspended*: its filters leave the tree, and
-//! it costs the hub nothing until it resumes in its user's turn. It then compares the records that it has missed itself.
+//! [`Matcher::dispatch`] looks a record's name up in the tree of all filters, and adds the record's
+//! offset to the backlog of each listener that it finds.
+//!
+//! All users wait while a hub matches, so a listener that does not keep up is *suspended*. Its
+//! filters leave the tree, and it costs the hub nothing. When it resumes, in a turn of its user,
+//! all records that it has missed join its backlog, and its own task matches them.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::backlog::Backlog;
+use super::backlog::{Backlog, PartitionRange};
 use super::filter_tree::{FilterTree, path_of};
 use crate::error::MqttError;
 use crate::mailbox::Mailbox;
@@ -24,12 +28,13 @@ pub(crate) struct Suspended;
 pub(super) struct ListenerQueue {
     pub(super) backlog: Backlog,
     mailbox: Arc<Mailbox>,
+    /// The matches since the backlog was last empty.
     matches: usize,
     /// The cursor with which the listener has registered.
     resumed_at: Option<Offsets>,
     /// The records from these offsets on have not been matched.
     suspended_at: Option<Offsets>,
-    /// The filters that have left the tree since then.
+    /// The filters that have left the tree during the suspension.
     unindexed: HashSet<Filter>,
 }
 
@@ -39,7 +44,7 @@ impl ListenerQueue {
         &self,
         limit: Option<&Offsets>,
         postponed: &[usize],
-    ) -> Result<Option<(usize, Range<i64>)>, Suspended> {
+    ) -> Result<Option<PartitionRange>, Suspended> {
         match self.backlog.first(limit, postponed) {
             None if self.suspended_at.is_some() => Err(Suspended),
             first => Ok(first),
@@ -52,16 +57,22 @@ impl ListenerQueue {
             .cursor(self.suspended_at.as_ref().unwrap_or(ends))
     }
 
+    /// Adds matched offsets to the backlog, and suspends the listener if it has too many.
     fn push(&mut self, partition: usize, offsets: Range<i64>, ends: &Offsets) {
         if self.backlog.is_empty() {
             self.matches = 0;
         }
-        // A listener also waits with a backlog, if all of that is postponed.
+
+        // Always notify. A listener with a backlog may be waiting too, if all of it is postponed.
         self.mailbox.changed.notify_one();
         self.backlog.push(partition, offsets.clone());
+
         self.matches += 1;
         if self.matches == MATCHES_MAX {
-            self.suspended_at.insert(ends.clone()).0[partition] = offsets.end;
+            // This partition is matched only up to these offsets, and the others up to their ends.
+            let mut suspended_at = ends.clone();
+            suspended_at.0[partition] = offsets.end;
+            self.suspended_at = Some(suspended_at);
         }
     }
 }
@@ -75,7 +86,8 @@ pub(super) struct Matcher {
 }
 
 impl Matcher {
-    /// Adds a listener, whose backlog has all records from `cursor` on, or none.
+    /// Adds a listener and returns its ID. Its backlog has all records from `cursor` on, or is
+    /// empty without a cursor.
     pub(super) fn register(
         &mut self,
         mailbox: &Arc<Mailbox>,
@@ -83,6 +95,7 @@ impl Matcher {
         cursor: Option<&Offsets>,
         ends: &Offsets,
     ) -> u64 {
+        // Start as if suspended at the cursor. Resuming then fills the backlog and the tree.
         let queue = ListenerQueue {
             backlog: Backlog::default(),
             mailbox: Arc::clone(mailbox),
@@ -131,6 +144,8 @@ impl Matcher {
                 .queues
                 .get_mut(&id)
                 .expect("a listener removes its filters");
+
+            // A suspended listener's filter leaves the tree at its first match.
             let is_active = queue.suspended_at.is_none();
             if is_active {
                 queue.push(partition, offset..offset + 1, ends)
@@ -166,6 +181,7 @@ impl Matcher {
                 }
             }
         }
+
         for filter in std::mem::take(&mut queue.unindexed) {
             self.tree.insert(&filter, id);
         }
@@ -177,13 +193,17 @@ impl Matcher {
             if let Some(suspended_at) = &mut queue.suspended_at {
                 suspended_at.0[partition] = start;
             }
-            match queue.resumed_at.as_ref().map(|it| it.of(partition)) {
-                Some(cursor) if cursor < start => queue.backlog.push(partition, cursor..start),
-                // The next connection checks for truncation, and reports the gap.
-                Some(cursor) if cursor > start => queue.mailbox.close(&MqttError::unavailable(
-                    format!("partition {partition} ends before offset {cursor}"),
-                )),
-                _ => {}
+
+            let Some(resumed_at) = &queue.resumed_at else {
+                continue;
+            };
+            let cursor = resumed_at.of(partition);
+            if cursor < start {
+                queue.backlog.push(partition, cursor..start);
+            } else if cursor > start {
+                // Close the connection. The next one checks for truncation, and reports the gap.
+                let reason = format!("partition {partition} ends before offset {cursor}");
+                queue.mailbox.close(&MqttError::unavailable(reason));
             }
         }
         self.wake_all();
@@ -196,7 +216,9 @@ impl Matcher {
     }
 
     pub(super) fn close_all(&self, reason: &MqttError) {
-        self.queues.values().for_each(|it| it.mailbox.close(reason));
+        for queue in self.queues.values() {
+            queue.mailbox.close(reason);
+        }
     }
 }
 
@@ -216,11 +238,15 @@ mod tests {
     fn suspended_listener_costs_nothing_and_gets_every_offset_once() {
         let mut matcher = Matcher::default();
         let mut ends = Offsets(vec![0, 0]);
-        let filters = ["a", "+", "#"].map(|it| Filter::parse(it).unwrap());
+        let filters = ["a", "+", "#"].map(|text| Filter::parse(text).unwrap());
         let id = matcher.register(&Mailbox::new(0), &filters, None, &ends);
         let mut read = [vec![], vec![]];
         let mut drain = |queue: &mut ListenerQueue| -> Result<(), Suspended> {
-            while let Some((partition, range)) = queue.first(None, &[])? {
+            while let Some(PartitionRange {
+                partition,
+                offsets: range,
+            }) = queue.first(None, &[])?
+            {
                 queue.backlog.advance(partition, range.end);
                 read[partition].extend(range);
             }

@@ -1,4 +1,9 @@
 //! Reading of the routes' topics for all subscribers of an instance.
+//!
+//! Each topic has one `hub`, which reads it and matches every record against the filters of all
+//! connections. A match only adds the record's offset to the connection's `backlog`. The connection
+//! later takes the message from the hub's `pages`. Shared subscriptions bypass the hubs, and use
+//! share groups (`share`).
 
 mod backlog;
 mod filter_tree;
@@ -7,6 +12,7 @@ mod matcher;
 mod pages;
 mod share;
 
+pub(crate) use backlog::PartitionRange;
 pub(crate) use hub::{Hubs, Listener};
 pub(crate) use matcher::Suspended;
 pub(crate) use pages::Page;

@@ -14,6 +14,7 @@ const PAGE_BYTES: usize = 256;
 pub(crate) struct Page {
     pub(crate) partition: usize,
     pub(crate) offsets: Range<i64>,
+    /// The messages with their offsets, in ascending order.
     pub(super) messages: Vec<(i64, Message)>,
     /// The offsets of the records that cannot be decoded, in ascending order.
     pub(super) undecodable: Vec<i64>,
@@ -38,11 +39,13 @@ impl Page {
 
     /// Returns the offset of the first undecodable record in a range.
     pub(crate) fn first_undecodable(&self, offsets: &Range<i64>) -> Option<i64> {
-        let index = self.undecodable.partition_point(|it| *it < offsets.start);
+        let index = self
+            .undecodable
+            .partition_point(|offset| *offset < offsets.start);
         self.undecodable
             .get(index)
             .copied()
-            .filter(|it| *it < offsets.end)
+            .filter(|offset| *offset < offsets.end)
     }
 
     /// Returns whether offsets may lack records, because of transactions or compaction.
@@ -53,10 +56,12 @@ impl Page {
 
     /// Returns the first part of a range from which compaction has removed records.
     pub(crate) fn first_compacted(&self, offsets: &Range<i64>) -> Option<Range<i64>> {
-        let range = self
+        let index = self
             .compacted
-            .get(self.compacted.partition_point(|it| it.end <= offsets.start))?;
-        Some(range.start.max(offsets.start)..range.end.min(offsets.end)).filter(|it| !it.is_empty())
+            .partition_point(|range| range.end <= offsets.start);
+        let range = self.compacted.get(index)?;
+        let overlap = range.start.max(offsets.start)..range.end.min(offsets.end);
+        (!overlap.is_empty()).then_some(overlap)
     }
 
     pub(crate) fn contains(&self, location: Location) -> bool {
@@ -65,44 +70,69 @@ impl Page {
 
     /// Returns the messages in a range, with their offsets.
     pub(crate) fn messages(&self, offsets: Range<i64>) -> &[(i64, Message)] {
-        let index = |offset| self.messages.partition_point(|it| it.0 < offset);
+        let index = |wanted| {
+            self.messages
+                .partition_point(|(offset, _)| *offset < wanted)
+        };
         &self.messages[index(offsets.start)..index(offsets.end)]
+    }
+
+    /// Returns the approximate memory.
+    fn bytes(&self) -> usize {
+        let messages: usize = self
+            .messages
+            .iter()
+            .map(|(_, message)| message.bytes())
+            .sum();
+        PAGE_BYTES + size_of_val(&*self.undecodable) + size_of_val(&*self.compacted) + messages
     }
 }
 
-/// A partition, and the end and the start of a page.
-type PageKey = (usize, i64, i64);
+/// The place of a page. Keys are ordered by their end, so that a search finds the first page that
+/// ends after an offset.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PageKey {
+    partition: usize,
+    end: i64,
+    start: i64,
+}
 
 /// Pages, of which the oldest are evicted first.
 #[derive(Default)]
 pub(super) struct PageCache {
     pages: BTreeMap<PageKey, Arc<Page>>,
+    /// The key and the memory of each page, oldest first.
     sizes: VecDeque<(PageKey, usize)>,
     bytes: usize,
 }
 
 impl PageCache {
     pub(super) fn get(&self, location: Location) -> Option<Arc<Page>> {
-        let (_, page) = self
-            .pages
-            .range((location.partition, location.offset + 1, i64::MIN)..)
-            .next()?;
+        let lowest = PageKey {
+            partition: location.partition,
+            end: location.offset + 1,
+            start: i64::MIN,
+        };
+        let (_, page) = self.pages.range(lowest..).next()?;
         page.contains(location).then(|| Arc::clone(page))
     }
 
+    /// Adds a page, and evicts others until the cache fits in `bytes_max` or has only that page.
     pub(super) fn insert(&mut self, page: Arc<Page>, bytes_max: usize) {
-        let bytes = PAGE_BYTES
-            + size_of_val(&*page.undecodable)
-            + size_of_val(&*page.compacted)
-            + page.messages.iter().map(|it| it.1.bytes()).sum::<usize>();
+        let bytes = page.bytes();
         self.bytes += bytes;
         while self.bytes > bytes_max
-            && let Some((key, bytes)) = self.sizes.pop_front()
+            && let Some((oldest, freed)) = self.sizes.pop_front()
         {
-            self.pages.remove(&key);
-            self.bytes -= bytes;
+            self.pages.remove(&oldest);
+            self.bytes -= freed;
         }
-        let key = (page.partition, page.offsets.end, page.offsets.start);
+
+        let key = PageKey {
+            partition: page.partition,
+            end: page.offsets.end,
+            start: page.offsets.start,
+        };
         self.sizes.push_back((key, bytes));
         self.pages.insert(key, page);
     }

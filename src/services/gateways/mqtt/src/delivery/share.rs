@@ -1,7 +1,16 @@
 //! Shared subscriptions (MQTT 5, section 4.8.2), each of which is a share group.
 //!
-//! An instance has one consumer for each group and topic. It accepts the records that do not match the filter, and lends
-//! the others to its members in turn.
+//! An instance runs one [`Worker`], a share consumer, for each group and topic. Its *members* are
+//! the instance's connections that have the subscription. The worker acquires records, accepts
+//! those that do not match the filter, and lends the others to the members in rotation:
+//!
+//! ```text
+//!   broker --poll--> held and waiting --lend--> a member's Lease --accept--> acknowledged
+//!                           ^                        |
+//!                           +-------- dropped -------+
+//! ```
+//!
+//! A member's *credit* is the number of further leases that it may take.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, Weak};
@@ -23,9 +32,10 @@ use crate::instance::Instance;
 use crate::mailbox::Mailbox;
 use crate::message::Message;
 use crate::session::Filter;
-use crate::store::{Claim, SHARE_BYTES, Share, StateKey, share_name};
+use crate::store::{Claim, SHARE_BYTES, Share, ShareStatus, StateKey, share_name};
 
-/// With `earliest`, a topic that is recreated or routed later loses nothing.
+/// The configuration of each share group. With `earliest`, a topic that is recreated or routed
+/// later loses nothing.
 const GROUP_CONFIGS: [(&str, &str); 2] = [
     ("share.auto.offset.reset", "earliest"),
     ("share.isolation.level", "read_committed"),
@@ -36,12 +46,12 @@ const POLL_RECORDS_MAX: usize = 1000;
 const POLL_BYTES_MAX: usize = 24 << 20;
 /// The time for which polls may fail before the members are disconnected.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time for which the members have a notice of a gap before it may be repeated.
+/// The time that the members get to confirm the notice of a gap.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(5);
 const TOPIC_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Starts a shared subscription at the end of its topics, unless a session has it. The caller must keep the claim until it
-/// has stored its own subscription.
+/// Starts a shared subscription at the end of its topics, unless a session already has it. The
+/// caller must keep the returned claim until it has stored its own subscription.
 pub(crate) async fn open_share(
     instance: &Instance,
     filter: &Filter,
@@ -49,38 +59,43 @@ pub(crate) async fn open_share(
 ) -> Result<Arc<Claim>> {
     let store = &instance.store;
     let group = filter.group_id();
-    // Fails for a compacted topic, also if the share exists.
+
+    // Reject a compacted topic, even if the share exists.
     for topic in instance.environment.routes.topics_of(filter.pattern()) {
         instance.topics.get(&topic, Duration::ZERO).await?;
     }
+
     let claim = store.claim(&share_name(&group), None).await?;
     let existing = store.table().share(claim.name());
     match existing {
-        Some((_, true)) => return Ok(claim),
+        Some(status) if status.has_sessions => return Ok(claim),
+        // A share without sessions starts afresh, and already counts against the quota.
         Some(_) => {}
         None => store.table().check_quota(principal, SHARE_BYTES)?,
     }
+
+    // Find the end of each partition.
     let mut starts = BTreeMap::new();
     let mut offsets = Committed::new();
     for topic in instance.environment.routes.topics_of(filter.pattern()) {
         let hub = instance.hubs.get(&topic).await?;
         let ends = hub.high_watermarks().await?;
-        offsets.extend(
-            (0..)
-                .zip(&ends.0)
-                .map(|(partition, end)| ((Arc::clone(&topic), partition), *end)),
-        );
+        for (partition, end) in (0..).zip(&ends.0) {
+            offsets.insert((Arc::clone(&topic), partition), *end);
+        }
         starts.insert(hub.topic_id, ends);
     }
+
+    // Store the share before its group is changed, so that the janitor cleans up after a failure.
     let share = Share {
         group,
         starts,
         principal: Arc::clone(principal),
     };
-    // This comes first, so that the janitor cleans up after a failure.
     store
         .apply(StateKey::Share(Arc::clone(claim.name())).with(&share))
         .await?;
+
     let mut client = instance.environment.connect().await?;
     let changes =
         GROUP_CONFIGS.map(|(key, value)| ConfigChange::Set(key.to_owned(), value.to_owned()));
@@ -90,7 +105,9 @@ pub(crate) async fn open_share(
         false,
     ))
     .await?;
-    // This only saves reading: the consumers skip what is before the start.
+
+    // Move the group to the start. This only saves reading, because the workers skip older records,
+    // so it may fail for a group that still has members.
     match Box::pin(client.reset_share_offsets(&share.group, &offsets)).await {
         Err(error) if error.error_code() != Some(ErrorCode::NonEmptyGroup) => Err(error.into()),
         _ => Ok(claim),
@@ -100,9 +117,14 @@ pub(crate) async fn open_share(
 /// Deletes a shared subscription's group, unless a session has it.
 pub(crate) async fn delete_share(instance: &Instance, claim: &Claim) -> Result<()> {
     let found = instance.store.table().share(claim.name());
-    let Some((share, false)) = found else {
+    let Some(ShareStatus {
+        share,
+        has_sessions: false,
+    }) = found
+    else {
         return Ok(());
     };
+
     let mut client = instance.environment.connect().await?;
     match client.delete_group(&share.group).await {
         Err(error) if error.error_code() != Some(ErrorCode::GroupIdNotFound) => {
@@ -110,6 +132,7 @@ pub(crate) async fn delete_share(instance: &Instance, claim: &Claim) -> Result<(
         }
         _ => {}
     }
+
     let changes = GROUP_CONFIGS.map(|(key, _)| ConfigChange::Reset(key.to_owned()));
     client
         .alter_resource_configs(
@@ -118,16 +141,24 @@ pub(crate) async fn delete_share(instance: &Instance, claim: &Claim) -> Result<(
             false,
         )
         .await?;
+
+    // Delete the record last, so that the janitor tries again after a failure.
     instance
         .store
         .apply(StateKey::Share(Arc::clone(claim.name())).tombstone())
         .await
 }
 
-/// The number of a held record, and whether it was delivered.
-type Settlement = (u64, bool);
+/// The end of a lease.
+#[derive(Clone, Copy)]
+struct Settlement {
+    /// A key of [`Worker::held`].
+    number: u64,
+    is_delivered: bool,
+}
 
-/// A message that one member has. If it is dropped without [`Lease::accept`], it goes to the next.
+/// A message that is lent to one member. If the lease is dropped without [`Lease::accept`], the
+/// message goes to the next member.
 pub(crate) struct Lease {
     pub(crate) filter: Filter,
     pub(crate) message: Arc<Message>,
@@ -137,13 +168,15 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
+    /// Marks the message as delivered, and ends the lease.
     pub(crate) fn accept(mut self) {
-        self.settlement.1 = true;
+        self.settlement.is_delivered = true;
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
+        // Return the credit first, so that the worker finds it when it wakes.
         drop(self.credit.take());
         _ = self.worker.send(self.settlement);
     }
@@ -179,7 +212,7 @@ pub(crate) struct Membership {
 
 impl Drop for Membership {
     fn drop(&mut self) {
-        lock(&self.members.mailboxes).retain(|it| !Arc::ptr_eq(it, &self.mailbox));
+        lock(&self.members.mailboxes).retain(|mailbox| !Arc::ptr_eq(mailbox, &self.mailbox));
     }
 }
 
@@ -199,19 +232,23 @@ impl ShareWorkers {
             .store
             .table()
             .share(&share_name(&filter.group_id()));
-        let (share, _) =
-            found.ok_or_else(|| MqttError::unavailable("the shared subscription is not stored"))?;
+        let share = found
+            .ok_or_else(|| MqttError::unavailable("the shared subscription is not stored"))?
+            .share;
+
         let mut all = lock(&self.0);
+
+        // Reuse the running workers, unless the share has been restarted since they began.
         let running = all
             .get(filter)
             .and_then(Weak::upgrade)
-            .filter(|it| Arc::ptr_eq(&it.share, &share));
+            .filter(|members| Arc::ptr_eq(&members.share, &share));
         let members = running.unwrap_or_else(|| {
             let members = Arc::new(Members {
                 share,
                 mailboxes: Mutex::default(),
             });
-            all.retain(|_, it| it.strong_count() > 0);
+            all.retain(|_, members| members.strong_count() > 0);
             all.insert(filter.clone(), Arc::downgrade(&members));
             for topic in instance.environment.routes.topics_of(filter.pattern()) {
                 tokio::spawn(Box::pin(
@@ -220,6 +257,7 @@ impl ShareWorkers {
             }
             members
         });
+
         lock(&members.mailboxes).push_back(Arc::clone(mailbox));
         Ok(Membership {
             members,
@@ -249,6 +287,14 @@ async fn until_unusable(environment: &Environment, topic: &Topic) -> MqttError {
     }
 }
 
+/// A record that a worker has acquired and not acknowledged yet.
+struct HeldRecord {
+    /// The record without its contents, for the acknowledgement.
+    acquired: ShareRecord,
+    message: Arc<Message>,
+    _memory: MemoryReservation,
+}
+
 /// The task of one consumer. It ends when no connection is a member or has a lease.
 struct Worker {
     environment: Arc<Environment>,
@@ -256,15 +302,14 @@ struct Worker {
     topic: Arc<str>,
     share: Arc<Share>,
     members: Weak<Members>,
-    /// The acquired records by their numbers, and those of them that no member has.
-    held: BTreeMap<u64, (ShareRecord, Arc<Message>, MemoryReservation)>,
+    /// The acquired records, by the numbers that the worker gives them.
+    held: BTreeMap<u64, HeldRecord>,
+    /// The numbers of the held records that no member has.
     waiting: VecDeque<u64>,
     last_number: u64,
-    /// Has at most one entry for each lease.
-    settlements: (
-        mpsc::UnboundedSender<Settlement>,
-        mpsc::UnboundedReceiver<Settlement>,
-    ),
+    /// The channel has at most one entry for each lease.
+    settlement_sender: mpsc::UnboundedSender<Settlement>,
+    settlements: mpsc::UnboundedReceiver<Settlement>,
 }
 
 impl Worker {
@@ -274,6 +319,7 @@ impl Worker {
         topic: Arc<str>,
         members: &Arc<Members>,
     ) -> Self {
+        let (settlement_sender, settlements) = mpsc::unbounded_channel();
         Self {
             environment: Arc::clone(environment),
             filter: filter.clone(),
@@ -283,24 +329,30 @@ impl Worker {
             held: BTreeMap::new(),
             waiting: VecDeque::new(),
             last_number: 0,
-            settlements: mpsc::unbounded_channel(),
+            settlement_sender,
+            settlements,
         }
     }
 
     async fn run(mut self) {
         while let Err(error) = Box::pin(self.consume()).await {
             tracing::warn!(group = &*self.share.group, %error, "cannot read an MQTT shared subscription");
-            match self.members.upgrade() {
-                Some(members) => lock(&members.mailboxes)
-                    .iter()
-                    .for_each(|it| it.close(&error)),
-                None => return,
+
+            // Disconnect the members, and start again with a new consumer.
+            let Some(members) = self.members.upgrade() else {
+                return;
+            };
+            for mailbox in &*lock(&members.mailboxes) {
+                mailbox.close(&error);
             }
-            (self.held, self.waiting) = Default::default();
+            drop(members);
+            self.held = BTreeMap::new();
+            self.waiting = VecDeque::new();
             sleep(tailwater_feed::RETRY_PAUSE).await;
         }
     }
 
+    /// Runs one consumer until it fails or is no longer needed.
     async fn consume(&mut self) -> Result<()> {
         let mut client = self.environment.connect().await?;
         let topic = describe(&mut client, &self.topic).await?;
@@ -315,6 +367,8 @@ impl Worker {
             &share.principal,
             metrics,
         );
+
+        // Check for deleted records before the first fetch, and then keep checking during delivery.
         let gaps = Arc::clone(&member.gaps);
         let members = Weak::clone(&self.members);
         if let Some(notice) = gaps.check().await {
@@ -332,12 +386,13 @@ impl Worker {
         }
     }
 
+    /// Polls, lends and acknowledges, for as long as there is a member or a lease.
     async fn deliver(&mut self, mut member: QueueMember, topic: &Topic) -> Result<()> {
         let mut renewed = Instant::now();
         let mut succeeded = Instant::now();
         let mut skipped = 0_usize;
         while self.members.strong_count() > 0 || self.held.len() > self.waiting.len() {
-            // The more records the filter skips, the more are acquired for each free place.
+            // Acquire a record for each unit of credit, and more if the filter has been skipping records.
             let credit = self.lend();
             let wanted = if credit == 0 || self.must_wait_for_memory() {
                 0
@@ -345,6 +400,7 @@ impl Worker {
                 (credit + 2 * skipped).min(POLL_RECORDS_MAX)
             };
             let wanted = wanted.min(member.prefetch_max(self.held.len()));
+
             let polled = member.poll(wanted, POLL_WAIT).await;
             let consumer = &mut member.consumer;
             match polled {
@@ -358,16 +414,21 @@ impl Worker {
                 }
                 Err(_) => sleep(POLL_WAIT).await,
             }
+
+            // Renew the locks well before they expire.
             if renewed.elapsed() > consumer.lock_duration() / 3 {
                 renewed = Instant::now();
-                self.held
-                    .values()
-                    .for_each(|(record, ..)| consumer.acknowledge(record, AcknowledgeType::Renew));
+                for held in self.held.values() {
+                    consumer.acknowledge(&held.acquired, AcknowledgeType::Renew);
+                }
             }
+
+            // If the next poll could acquire nothing, wait for a settlement first.
             let is_blocked = self.lend() == 0 || wanted == 0;
             self.settle(consumer, is_blocked).await;
         }
-        // The broker releases the records in any case.
+
+        // Ignore a failure to close, because the broker releases the records in any case.
         _ = member.consumer.close().await;
         member.gaps.check().await;
         Ok(())
@@ -378,7 +439,8 @@ impl Worker {
         !self.held.is_empty() && reserve_memory(&self.share.principal, POLL_BYTES_MAX).is_err()
     }
 
-    /// Keeps the records that belong to the subscription, and accepts and counts the others.
+    /// Keeps the records that belong to the subscription. Accepts the others, and returns their
+    /// number.
     fn hold(
         &mut self,
         consumer: &mut ShareConsumer<Tokio>,
@@ -390,21 +452,28 @@ impl Worker {
         for mut acquired in records {
             let message =
                 Message::from_record(&self.environment.routes, &self.topic, &acquired.record);
-            let is_old =
-                start.is_some_and(|it| acquired.record.offset < it.of(acquired.partition as usize));
+            let is_old = start.is_some_and(|start| {
+                acquired.record.offset < start.of(acquired.partition as usize)
+            });
             if is_old || !matches(self.filter.pattern(), &message.name) {
                 consumer.acknowledge(&acquired, AcknowledgeType::Accept);
                 skipped += 1;
                 continue;
             }
+
+            // The message is a copy, so drop the record's contents to free the fetch's buffer.
             let memory = reserve_memory(&self.share.principal, message.bytes())?;
             acquired.record = Record {
                 offset: acquired.record.offset,
                 ..Record::default()
             };
             self.last_number += 1;
-            self.held
-                .insert(self.last_number, (acquired, Arc::new(message), memory));
+            let held = HeldRecord {
+                acquired,
+                message: Arc::new(message),
+                _memory: memory,
+            };
+            self.held.insert(self.last_number, held);
             self.waiting.push_back(self.last_number);
         }
         Ok(skipped)
@@ -415,55 +484,68 @@ impl Worker {
         let Some(members) = self.members.upgrade() else {
             return 0;
         };
-        let (mut mailboxes, mut full) = (lock(&members.mailboxes), 0);
+        let mut mailboxes = lock(&members.mailboxes);
+
+        // Offer each record to the first member, which then moves to the back. Stop when all members in
+        // a row have had no credit.
+        let mut full_members = 0;
         while let Some(&number) = self.waiting.front() {
-            if full == mailboxes.len() {
+            if full_members == mailboxes.len() {
                 return 0;
             }
-            full += 1;
-            if let Ok(credit) = Arc::clone(&mailboxes[0].credit).try_acquire_owned() {
-                lock(&mailboxes[0].leases).push_back(Lease {
+
+            let mailbox = &mailboxes[0];
+            if let Ok(credit) = Arc::clone(&mailbox.credit).try_acquire_owned() {
+                lock(&mailbox.leases).push_back(Lease {
                     filter: self.filter.clone(),
-                    message: Arc::clone(&self.held[&number].1),
-                    settlement: (number, false),
-                    worker: self.settlements.0.clone(),
+                    message: Arc::clone(&self.held[&number].message),
+                    settlement: Settlement {
+                        number,
+                        is_delivered: false,
+                    },
+                    worker: self.settlement_sender.clone(),
                     credit: Some(credit),
                 });
-                mailboxes[0].changed.notify_one();
+                mailbox.changed.notify_one();
                 self.waiting.pop_front();
-                full = 0;
+                full_members = 0;
+            } else {
+                full_members += 1;
             }
             mailboxes.rotate_left(1);
         }
+
         mailboxes
             .iter()
-            .map(|it| it.credit.available_permits())
+            .map(|mailbox| mailbox.credit.available_permits())
             .sum()
     }
 
-    /// Commits what the members have settled, and forgets the records that the broker will deliver again.
+    /// Commits what the members have settled. With `waits`, first waits briefly for a settlement.
     async fn settle(&mut self, consumer: &mut ShareConsumer<Tokio>, waits: bool) {
-        let receiver = &mut self.settlements.1;
-        let first = if waits {
-            timeout(POLL_WAIT, receiver.recv()).await.ok().flatten()
-        } else {
-            None
-        };
-        for (number, is_delivered) in first
-            .into_iter()
-            .chain(std::iter::from_fn(|| receiver.try_recv().ok()))
-        {
-            if !is_delivered {
-                self.waiting.push_back(number);
-            } else if let Some((record, ..)) = self.held.remove(&number) {
-                consumer.acknowledge(&record, AcknowledgeType::Accept);
-            }
+        if waits && let Ok(Some(settlement)) = timeout(POLL_WAIT, self.settlements.recv()).await {
+            self.apply_settlement(consumer, settlement);
         }
+        while let Ok(settlement) = self.settlements.try_recv() {
+            self.apply_settlement(consumer, settlement);
+        }
+
         if let Err(error) = Box::pin(consumer.commit()).await {
             tracing::debug!(group = &*self.share.group, %error, "cannot acknowledge records");
         }
+
+        // Forget the records whose locks are lost, because the broker will deliver them again.
         self.held
-            .retain(|_, (record, ..)| !consumer.is_lock_lost(record));
+            .retain(|_, held| !consumer.is_lock_lost(&held.acquired));
         self.waiting.retain(|number| self.held.contains_key(number));
+    }
+
+    /// Accepts a delivered record, or queues an undelivered record for the next member.
+    fn apply_settlement(&mut self, consumer: &mut ShareConsumer<Tokio>, settlement: Settlement) {
+        if !settlement.is_delivered {
+            self.waiting.push_back(settlement.number);
+        } else if let Some(held) = self.held.remove(&settlement.number) {
+            consumer.acknowledge(&held.acquired, AcknowledgeType::Accept);
+        }
     }
 }

@@ -1,8 +1,18 @@
-//! The state topic, which every instance follows, and the claims by which they take turns.
+//! The state topic, which every instance follows, and the claims that decide who may write a
+//! session.
 //!
-//! A *claim* is a record that requests a session. The earliest that has no tombstone holds it. A holder that sees a later
-//! claim of a client closes its connection, stores the session, and then writes the tombstone. The topic has one
-//! partition and is read with `read_committed`, so the next holder has seen all writes of the previous one.
+//! A *claim* is a record that requests a session. The earliest claim without a tombstone holds the
+//! session. When a client reconnects to another instance, the topic reads:
+//!
+//! ```text
+//!   A: claim 1       A holds the session.
+//!   B: claim 2       B waits. A reads this record, and closes its connection.
+//!   A: session       A stores the session a last time.
+//!   A: tombstone 1   B reads this record, and now holds the session.
+//! ```
+//!
+//! The topic has one partition and is read with `read_committed`, so the next holder has seen all
+//! writes of the previous holder.
 
 mod record;
 mod table;
@@ -27,9 +37,8 @@ pub(crate) use record::{
     InstanceId, Retained, Share, StateKey, session_name, session_record, share_name,
     split_session_name,
 };
-pub(crate) use table::SHARE_BYTES;
-use table::StateTable;
-pub(crate) use table::TopicKey;
+pub(crate) use table::{SHARE_BYTES, SessionSummary, ShareStatus, TopicKey};
+use table::{StateTable, Takeover};
 
 use crate::error::{MqttError, Result};
 use crate::gateway::Environment;
@@ -47,7 +56,8 @@ const TOPIC_CONFIGS: &[(&str, &str)] = &[
     ("max.message.bytes", "4194304"),
     ("unclean.leader.election.enable", "false"),
 ];
-/// An instance stops if it has not reached the topic's end for this long. Being below the compaction lag, it misses no fence.
+/// An instance stops if it has not reached the topic's end for this long. This is below the
+/// compaction lag, so a running instance misses no fence.
 const LAG_MAX: Duration = Duration::from_secs(30);
 /// The time allowed for a claim or a record to take effect. It covers the fencing of a dead instance.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
@@ -89,14 +99,22 @@ impl Claim {
 impl Drop for Claim {
     fn drop(&mut self) {
         lock(&self.store.claims).remove(&self.serial);
+
+        // The write needs no waiting. If it fails, `repeat_releases` tries again.
         drop(self.store.append(self.key().tombstone()));
     }
 }
 
 /// Fails if the broker could delete records that an instance needs.
 fn check_configs(configs: &[ConfigEntry]) -> Result<()> {
-    let value = |name| configs.iter().find(|it| it.name == name)?.value.as_deref();
-    let lag_ms = value("min.compaction.lag.ms").and_then(|it| it.parse().ok());
+    let value = |name| {
+        configs
+            .iter()
+            .find(|entry| entry.name == name)?
+            .value
+            .as_deref()
+    };
+    let lag_ms = value("min.compaction.lag.ms").and_then(|text| text.parse().ok());
     if value("cleanup.policy") == Some("compact") && lag_ms >= Some(4 * LAG_MAX.as_millis()) {
         Ok(())
     } else {
@@ -119,11 +137,13 @@ impl Store {
         let topic = Box::pin(ensure_topic(&mut client, STATE_TOPIC)).await?;
         let configs = Box::pin(client.configs(STATE_TOPIC)).await?;
         check_configs(&configs)?;
+
         let query = [(Arc::clone(&topic.name), 0, OffsetQuery::Earliest)];
         let start = Box::pin(client.offsets_or_end(&query)).await?[0];
         let mut consumer = Consumer::new(client);
         consumer.poll_bytes_max = POLL_BYTES;
         consumer.assign(&topic.name, 0, start);
+
         let id = InstanceId(u64::from_be_bytes(random_bytes()));
         let store = Arc::new(Self {
             id,
@@ -138,6 +158,8 @@ impl Store {
             next_serial: AtomicU64::new(0),
             caught_up: Mutex::new(Instant::now()),
         });
+
+        // Write a barrier and read up to it, so that the table has everything that came before.
         let end = store.append(StateKey::Barrier.tombstone()).await?.offset;
         while store.table().next_offset <= end {
             store
@@ -145,6 +167,8 @@ impl Store {
                 .await?;
         }
         *lock(&store.caught_up) = Instant::now();
+
+        // Keep following in the background. A failure stops the instance.
         let follower = Arc::clone(&store);
         let environment = Arc::clone(environment);
         tokio::spawn(async move {
@@ -159,6 +183,7 @@ impl Store {
         Ok(store)
     }
 
+    /// Applies new records until the table falls behind by [`LAG_MAX`], or cannot be continued.
     async fn follow(
         &self,
         environment: &Environment,
@@ -168,21 +193,30 @@ impl Store {
             let deadline = *lock(&self.caught_up) + LAG_MAX;
             let polled =
                 tokio::time::timeout_at(deadline, Box::pin(consumer.poll(FETCH_WAIT))).await;
-            // The process may have been suspended with a response in its socket.
-            match polled.ok().filter(|_| Instant::now() < deadline) {
-                None => return Err(MqttError::unavailable(format!("cannot read {STATE_TOPIC}"))),
-                Some(Err(error)) if error.error_code() == Some(ErrorCode::OffsetOutOfRange) => {
+
+            // Check the clock even after a response, because the process may have been suspended with that
+            // response in its socket.
+            let polled = match polled {
+                Ok(polled) if Instant::now() < deadline => polled,
+                _ => return Err(MqttError::unavailable(format!("cannot read {STATE_TOPIC}"))),
+            };
+
+            match polled {
+                Err(error) if error.error_code() == Some(ErrorCode::OffsetOutOfRange) => {
                     return Err(error.into());
                 }
-                Some(Err(error)) => {
+                Err(error) => {
                     tracing::warn!(%error, "cannot read the MQTT state");
                     sleep(RETRY_PAUSE).await;
                 }
-                Some(Ok(fetched)) => {
-                    if fetched.iter().all(|it| it.next_offset >= it.end_offset) {
+                Ok(fetches) => {
+                    if fetches
+                        .iter()
+                        .all(|fetched| fetched.next_offset >= fetched.end_offset)
+                    {
                         *lock(&self.caught_up) = Instant::now();
                     }
-                    self.apply_fetched(fetched).await?;
+                    self.apply_fetched(fetches).await?;
                     environment
                         .metrics
                         .state_bytes
@@ -192,16 +226,18 @@ impl Store {
         }
     }
 
-    async fn apply_fetched(&self, all: Vec<Fetched>) -> Result<()> {
-        for fetched in all {
+    async fn apply_fetched(&self, fetches: Vec<Fetched>) -> Result<()> {
+        for fetched in fetches {
             let now_ms = now_ms();
             for record in fetched.records {
                 self.table().apply(record, now_ms)?;
                 tokio::task::consume_budget().await;
             }
             self.table().next_offset = fetched.next_offset;
+
+            // End the connections whose sessions these records have claimed.
             let taken_over = std::mem::take(&mut self.table().taken_over);
-            for (serial, reason) in taken_over {
+            for Takeover { serial, reason } in taken_over {
                 if let Some(Some(mailbox)) = lock(&self.claims).get(&serial) {
                     mailbox.close(&reason);
                 }
@@ -222,10 +258,10 @@ impl Store {
 
     /// Fails if the table is so old that the instance is about to stop, for example after the process was suspended.
     pub(crate) fn check_lag(&self) -> Result<()> {
-        match lock(&self.caught_up).elapsed() < LAG_MAX {
-            true => Ok(()),
-            false => Err(MqttError::unavailable(format!("cannot read {STATE_TOPIC}"))),
+        if lock(&self.caught_up).elapsed() >= LAG_MAX {
+            return Err(MqttError::unavailable(format!("cannot read {STATE_TOPIC}")));
         }
+        Ok(())
     }
 
     /// Waits until `read` returns a value. Fails when the instance stops.
@@ -260,7 +296,8 @@ impl Store {
         self.apply(StateKey::Barrier.tombstone()).await
     }
 
-    /// Waits for a claim. With a mailbox, that ends an earlier connection. Without one, it fails if there is a connection.
+    /// Waits for a claim. A claim with a mailbox ends an earlier connection. A claim without a
+    /// mailbox fails if there is a connection.
     pub(crate) async fn claim(
         self: &Arc<Self>,
         name: &Arc<str>,
@@ -290,7 +327,12 @@ impl Store {
     ) -> Result<Arc<Claim>> {
         let takes_over = mailbox.is_some();
         let serial = self.next_serial.fetch_add(1, Ordering::Relaxed);
+
+        // Write nothing if the claim is certain to fail.
         self.table().is_granted(name, serial, takes_over)?;
+
+        // From here on, dropping `claim` writes its tombstone, also after an error or a
+        // cancellation.
         lock(&self.claims).insert(serial, mailbox.cloned());
         let claim = Claim {
             store: Arc::clone(self),
@@ -299,8 +341,11 @@ impl Store {
         };
         let record = claim.key().with(&takes_over);
         self.append(Record { headers, ..record }).await?;
-        let decided = self.wait_for(|table| {
-            Some(table.is_granted(name, serial, takes_over)).filter(|it| *it != Ok(false))
+
+        // Wait until the claim is granted, or has failed.
+        let decided = self.wait_for(|table| match table.is_granted(name, serial, takes_over) {
+            Ok(false) => None,
+            decision => Some(decision),
         });
         match timeout(WAIT_TIMEOUT, decided).await {
             Ok(decided) => decided?.map(|_| Arc::new(claim)),
@@ -310,22 +355,21 @@ impl Store {
         }
     }
 
-    /// Releases the dropped claims again whose tombstones have not arrived.
+    /// Writes the tombstones of dropped claims again, if the table still has those claims.
     pub(crate) fn repeat_releases(&self) {
         let in_use = lock(&self.claims);
-        for key in self
+        let dropped = self
             .table()
-            .claims_of(self.id, |serial| !in_use.contains_key(&serial))
-        {
+            .claims_of(self.id, |serial| !in_use.contains_key(&serial));
+        for key in dropped {
             drop(self.append(key.tombstone()));
         }
     }
 
     fn close_connections(&self, reason: &MqttError) {
-        lock(&self.claims)
-            .values()
-            .flatten()
-            .for_each(|it| it.close(reason));
+        for mailbox in lock(&self.claims).values().flatten() {
+            mailbox.close(reason);
+        }
     }
 
     /// Ends all connections, and waits until other instances can take their sessions.

@@ -31,13 +31,15 @@ impl fmt::Display for InstanceId {
 /// The key of a record. Each variant names the type of its value.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum StateKey {
-    /// No value. Its writer waits until it has read it.
+    /// No value. The writer waits until it has read the barrier, and has then read all earlier
+    /// records.
     Barrier,
     /// The [`InstanceId`] of the writer.
     Heartbeat,
     /// The [`InstanceId`] of an instance that must stop.
     Fence,
-    /// Whether it ends the connections with earlier claims. The key has the name and a serial number.
+    /// A `bool`: whether the claim ends the connections with earlier claims. The key has the
+    /// claimed name, the instance, and the instance's serial number for the claim.
     Claim(Arc<str>, InstanceId, u64),
     /// The [`Session`] of a [`session_name`].
     Session(Arc<str>),
@@ -48,6 +50,7 @@ pub(crate) enum StateKey {
 }
 
 impl StateKey {
+    /// Returns the record with this key and a value.
     pub(crate) fn with(&self, value: &impl Serialize) -> Record {
         Record::new(encode(value)).with_key(encode(self))
     }
@@ -70,7 +73,7 @@ pub(crate) struct Retained {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Share {
     pub(crate) group: Arc<str>,
-    /// Where it begins, by topic ID.
+    /// The offsets at which the subscription begins, by topic ID.
     pub(crate) starts: BTreeMap<u128, Offsets>,
     pub(crate) principal: Arc<str>,
 }
@@ -85,7 +88,8 @@ pub(crate) fn split_session_name(name: &str) -> (&str, &str) {
     name.split_once('\0').unwrap_or((name, ""))
 }
 
-/// Returns the name under which a share group is stored and claimed. It is not a [`session_name`].
+/// Returns the name under which a share group is stored and claimed. It never equals a
+/// [`session_name`], whose client ID is not empty.
 pub(crate) fn share_name(group: &str) -> Arc<str> {
     format!("\0{group}").into()
 }
@@ -93,7 +97,7 @@ pub(crate) fn share_name(group: &str) -> Arc<str> {
 /// Returns the record that stores or deletes a session.
 pub(crate) fn session_record(name: &Arc<str>, session: Option<&Session>) -> Record {
     let key = StateKey::Session(Arc::clone(name));
-    session.map_or_else(|| key.tombstone(), |it| key.with(it))
+    session.map_or_else(|| key.tombstone(), |session| key.with(session))
 }
 
 fn encode(value: &impl Serialize) -> Bytes {
@@ -105,7 +109,7 @@ fn encode(value: &impl Serialize) -> Bytes {
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     let decoded = bytes
         .strip_prefix(&[VERSION])
-        .and_then(|it| ciborium::from_reader(it).ok());
+        .and_then(|cbor| ciborium::from_reader(cbor).ok());
     decoded.ok_or_else(|| {
         MqttError::unavailable(format!(
             "{STATE_TOPIC} has a record of a newer version or another program"

@@ -1,4 +1,8 @@
 //! The contents of the state topic, without I/O.
+//!
+//! [`StateTable::apply`] takes the topic's records in order, so all instances arrive at the same
+//! claims, sessions, shares and retained messages. The table also derives the memory that each
+//! principal uses, the instances that seem dead, and the entries that are *due* for the janitor.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
@@ -11,16 +15,16 @@ use super::record::{DELETION_HEADER, InstanceId, Retained, Share, StateKey, deco
 use crate::error::{MqttError, Result};
 use crate::session::Session;
 
-/// The number of own heartbeats after which an instance without one counts as dead. Unlike a clock, this count stands still
-/// while the broker is down.
+/// The number of this instance's heartbeats after which another instance that has sent none counts
+/// as dead. Unlike a clock, this count stands still while the broker is down.
 const SILENT_HEARTBEATS_MAX: u32 = 6;
 /// The time after which a shared subscription without sessions is deleted. Its consumers have left by then.
 const SHARE_LINGER_MS: u64 = 10_000;
 /// The approximate memory of a stored session, without its record.
 const SESSION_BYTES: usize = 512;
-/// The room for the will of a session that resumes at the limit.
+/// The size by which a resumed session may grow without quota, for example for a new will.
 const RESUMPTION_BYTES: usize = 1024;
-/// What a shared subscription counts as, for its consumers and its group.
+/// The memory that a shared subscription counts as, for its consumers and its group.
 pub(crate) const SHARE_BYTES: usize = 256 << 10;
 /// The most connections that wait for one client ID.
 const WAITING_MAX: usize = 64;
@@ -28,32 +32,75 @@ const WAITING_MAX: usize = 64;
 const STATE_QUOTA: MqttError =
     MqttError::Quota("stored sessions and retained messages (--mqtt-state-memory)");
 
-/// The name and the ID of a Kafka topic.
-pub(crate) type TopicKey = (Arc<str>, u128);
+/// A Kafka topic. A recreated topic has the same name and another ID.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct TopicKey {
+    pub(crate) name: Arc<str>,
+    pub(crate) id: u128,
+}
 
+/// A stored session in a list. The order is by name.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SessionSummary {
+    pub(crate) name: Arc<str>,
+    /// The size of the session's record.
+    pub(crate) bytes: usize,
+    pub(crate) is_connected: bool,
+}
+
+/// A stored shared subscription.
+pub(crate) struct ShareStatus {
+    pub(crate) share: Arc<Share>,
+    /// Whether any stored session subscribes to it.
+    pub(crate) has_sessions: bool,
+}
+
+/// A claim of this instance whose connection must end.
+#[derive(Debug, PartialEq)]
+pub(super) struct Takeover {
+    pub(super) serial: u64,
+    pub(super) reason: MqttError,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+struct ClaimId {
+    instance: InstanceId,
+    serial: u64,
+}
+
+/// A claim that holds an entry or waits for it.
 struct QueuedClaim {
-    id: (InstanceId, u64),
+    id: ClaimId,
+    /// Whether the claim ends the connections with earlier claims.
     takes_over: bool,
+    /// Whether an administrator has made the claim, to delete the session.
     is_deletion: bool,
 }
 
+/// A session's record, with the fields that the table needs without decoding it.
 struct StoredSession {
     encoded: Bytes,
     principal: Arc<str>,
     due_ms: u64,
+    /// The [`share_name`] of each shared subscription.
     shares: Vec<Arc<str>>,
+}
+
+/// Returns the memory that a stored session counts as.
+fn session_bytes(name: &str, record_bytes: usize) -> usize {
+    SESSION_BYTES + name.len() + record_bytes
 }
 
 /// The state of a client ID or a share group.
 #[derive(Default)]
 struct Entry {
-    /// In the order of the log. The first is the holder.
+    /// The claims in the order of the log. The first is the holder.
     claims: Vec<QueuedClaim>,
     session: Option<Box<StoredSession>>,
     share: Option<Arc<Share>>,
     /// The number of sessions that subscribe to the share.
     members: usize,
-    /// Its key in [`StateTable::due`].
+    /// The time under which the entry is in [`StateTable::due`].
     due_ms: Option<u64>,
 }
 
@@ -61,6 +108,7 @@ struct Entry {
 #[derive(Default)]
 struct Claimant {
     names_by_serial: HashMap<u64, Arc<str>>,
+    /// The heartbeats that this instance has sent since the claimant's last heartbeat.
     silent_heartbeats: u32,
 }
 
@@ -92,8 +140,8 @@ pub(crate) struct StateTable {
     bytes_max: usize,
     /// The offset up to which the topic is applied.
     pub(crate) next_offset: i64,
-    /// The serial numbers of own claims whose connections must end, with the reason.
-    pub(super) taken_over: Vec<(u64, MqttError)>,
+    /// The connections that the applied records have ended, until the store closes them.
+    pub(super) taken_over: Vec<Takeover>,
     entries: HashMap<Arc<str>, Entry>,
     /// The unclaimed entries, by the time at which they need work.
     due: BTreeSet<(u64, Arc<str>)>,
@@ -124,6 +172,7 @@ impl StateTable {
     pub(super) fn apply(&mut self, record: Record, now_ms: u64) -> Result<()> {
         let value = record.value.as_deref();
         let instance = || decode::<InstanceId>(value.unwrap_or_default());
+
         match decode(record.key.as_deref().unwrap_or_default())? {
             StateKey::Fence if instance()? == self.own_id => {
                 return Err(MqttError::unavailable(
@@ -132,38 +181,51 @@ impl StateTable {
             }
             StateKey::Barrier | StateKey::Fence => {}
             StateKey::Heartbeat => self.apply_heartbeat(instance()?),
-            StateKey::Claim(name, instance, serial) => match value.map(decode).transpose()? {
-                Some(takes_over) => self.add_claim(
-                    &name,
-                    QueuedClaim {
-                        id: (instance, serial),
-                        takes_over,
-                        is_deletion: record.headers.iter().any(|it| it.key == DELETION_HEADER),
-                    },
-                    now_ms,
-                ),
-                None => self.remove_claim(&name, (instance, serial), now_ms),
-            },
+            StateKey::Claim(name, instance, serial) => {
+                let id = ClaimId { instance, serial };
+                if let Some(value) = value {
+                    let claim = QueuedClaim {
+                        id,
+                        takes_over: decode(value)?,
+                        is_deletion: record
+                            .headers
+                            .iter()
+                            .any(|header| header.key == DELETION_HEADER),
+                    };
+                    self.add_claim(&name, claim, now_ms);
+                } else {
+                    self.remove_claim(&name, id, now_ms);
+                }
+            }
             StateKey::Session(name) => self.apply_session(&name, record.value, now_ms)?,
             StateKey::Retained(name) => self.apply_retained(name, value.map(decode).transpose()?),
             StateKey::Share(name) => {
-                let new = value.map(decode::<Arc<Share>>).transpose()?;
-                if let Some(new) = &new {
-                    self.usage.add(&new.principal, SHARE_BYTES);
-                }
-                if let Some(old) =
-                    self.update(&name, now_ms, |it| std::mem::replace(&mut it.share, new))
-                {
-                    self.usage.remove(&old.principal, SHARE_BYTES);
-                }
+                self.apply_share(&name, value.map(decode).transpose()?, now_ms)
             }
         }
         Ok(())
     }
 
+    fn apply_share(&mut self, name: &Arc<str>, new: Option<Arc<Share>>, now_ms: u64) {
+        if let Some(new) = &new {
+            self.usage.add(&new.principal, SHARE_BYTES);
+        }
+        let old = self.update(name, now_ms, |entry| {
+            std::mem::replace(&mut entry.share, new)
+        });
+        if let Some(old) = old {
+            self.usage.remove(&old.principal, SHARE_BYTES);
+        }
+    }
+
+    /// Replaces or deletes the retained message of a name.
     fn apply_retained(&mut self, name: Arc<str>, new: Option<Arc<Retained>>) {
-        let topic = |it: &Retained| (Arc::clone(&it.message.topic), it.topic_id);
-        let expiry = |it: &Retained| (it.message.expires_ms(), Arc::clone(&name));
+        let topic = |retained: &Retained| TopicKey {
+            name: Arc::clone(&retained.message.topic),
+            id: retained.topic_id,
+        };
+        let expiry = |retained: &Retained| (retained.message.expires_ms(), Arc::clone(&name));
+
         if let Some(old) = self.retained.remove(&name) {
             self.usage.remove(&old.principal, old.message.bytes());
             let of_topic = self.expiries.entry(topic(&old)).or_default();
@@ -172,6 +234,7 @@ impl StateTable {
                 self.expiries.remove(&topic(&old));
             }
         }
+
         if let Some(new) = new {
             self.usage.add(&new.principal, new.message.bytes());
             let of_topic = self.expiries.entry(topic(&new)).or_default();
@@ -180,6 +243,7 @@ impl StateTable {
         }
     }
 
+    /// Resets the sender's silence. A heartbeat of this instance adds to the silence of all others.
     fn apply_heartbeat(&mut self, sender: InstanceId) {
         for (id, claimant) in &mut self.claimants {
             if *id == sender {
@@ -191,80 +255,92 @@ impl StateTable {
     }
 
     fn add_claim(&mut self, name: &Arc<str>, claim: QueuedClaim, now_ms: u64) {
-        let claimant = self.claimants.entry(claim.id.0).or_default();
+        let claimant = self.claimants.entry(claim.id.instance).or_default();
         claimant
             .names_by_serial
-            .insert(claim.id.1, Arc::clone(name));
-        for earlier in self
-            .entries
-            .get(name)
-            .into_iter()
-            .flat_map(|it| &it.claims)
-            .take(WAITING_MAX)
+            .insert(claim.id.serial, Arc::clone(name));
+
+        // End this instance's connections with earlier claims on the name.
+        if claim.takes_over
+            && let Some(entry) = self.entries.get(name)
         {
-            if earlier.id.0 == self.own_id && claim.takes_over {
-                let reason = if claim.is_deletion {
-                    MqttError::SessionDeleted
-                } else {
-                    MqttError::TakenOver
-                };
-                self.taken_over.push((earlier.id.1, reason));
+            let reason = if claim.is_deletion {
+                MqttError::SessionDeleted
+            } else {
+                MqttError::TakenOver
+            };
+            for earlier in entry.claims.iter().take(WAITING_MAX) {
+                if earlier.id.instance == self.own_id {
+                    self.taken_over.push(Takeover {
+                        serial: earlier.id.serial,
+                        reason: reason.clone(),
+                    });
+                }
             }
         }
-        self.update(name, now_ms, |it| it.claims.push(claim));
+
+        self.update(name, now_ms, |entry| entry.claims.push(claim));
     }
 
-    fn remove_claim(&mut self, name: &Arc<str>, id: (InstanceId, u64), now_ms: u64) {
-        let names = &mut self.claimants.entry(id.0).or_default().names_by_serial;
-        names.remove(&id.1);
+    fn remove_claim(&mut self, name: &Arc<str>, id: ClaimId, now_ms: u64) {
+        let names = &mut self
+            .claimants
+            .entry(id.instance)
+            .or_default()
+            .names_by_serial;
+        names.remove(&id.serial);
         if names.is_empty() {
-            self.claimants.remove(&id.0);
+            self.claimants.remove(&id.instance);
         }
-        self.update(name, now_ms, |it| it.claims.retain(|claim| claim.id != id));
+        self.update(name, now_ms, |entry| {
+            entry.claims.retain(|claim| claim.id != id)
+        });
     }
 
+    /// Replaces or deletes a stored session.
     fn apply_session(
         &mut self,
         name: &Arc<str>,
         encoded: Option<Bytes>,
         now_ms: u64,
     ) -> Result<()> {
-        if let Some(old) = self.update(name, now_ms, |it| it.session.take()) {
-            self.usage.remove(
-                &old.principal,
-                SESSION_BYTES + name.len() + old.encoded.len(),
-            );
+        // Remove the old session from its principal's usage and from its shares.
+        if let Some(old) = self.update(name, now_ms, |entry| entry.session.take()) {
+            self.usage
+                .remove(&old.principal, session_bytes(name, old.encoded.len()));
             for share in &old.shares {
-                self.update(share, now_ms, |it| it.members -= 1);
+                self.update(share, now_ms, |entry| entry.members -= 1);
             }
         }
         let Some(encoded) = encoded else {
             return Ok(());
         };
+
+        // Add the new session in the same way.
         let session: Session = decode(&encoded)?;
-        let shared = session
-            .subscriptions
-            .iter()
-            .filter(|it| it.filter.is_shared());
-        let shares = Vec::from_iter(shared.map(|it| share_name(&it.filter.group_id())));
-        for share in &shares {
-            self.update(share, now_ms, |it| it.members += 1);
+        self.usage
+            .add(&session.principal, session_bytes(name, encoded.len()));
+        let mut shares = Vec::new();
+        for subscription in &session.subscriptions {
+            if subscription.filter.is_shared() {
+                let share = share_name(&subscription.filter.group_id());
+                self.update(&share, now_ms, |entry| entry.members += 1);
+                shares.push(share);
+            }
         }
-        self.usage.add(
-            &session.principal,
-            SESSION_BYTES + name.len() + encoded.len(),
-        );
+
         let stored = StoredSession {
             encoded,
             due_ms: session.due_ms(),
             principal: session.principal,
             shares,
         };
-        self.update(name, now_ms, |it| it.session = Some(Box::new(stored)));
+        self.update(name, now_ms, |entry| entry.session = Some(Box::new(stored)));
         Ok(())
     }
 
-    /// Changes an entry, and keeps `due` in step.
+    /// Changes an entry, and updates its place in [`Self::due`]. Removes the entry if it becomes
+    /// empty.
     fn update<T>(
         &mut self,
         name: &Arc<str>,
@@ -276,35 +352,47 @@ impl StateTable {
         if let Some(due_ms) = entry.due_ms.take() {
             self.due.remove(&(due_ms, Arc::clone(name)));
         }
+
+        // The janitor has work only for an entry that nobody claims or subscribes to.
         if entry.claims.is_empty() && entry.members == 0 {
-            let of_share = entry.share.as_ref().map(|_| now_ms + SHARE_LINGER_MS);
-            entry.due_ms = entry.session.as_ref().map(|it| it.due_ms).or(of_share);
-            match entry.due_ms {
-                Some(due_ms) => _ = self.due.insert((due_ms, Arc::clone(name))),
-                None => _ = self.entries.remove(name),
+            if let Some(session) = &entry.session {
+                entry.due_ms = Some(session.due_ms);
+            } else if entry.share.is_some() {
+                entry.due_ms = Some(now_ms + SHARE_LINGER_MS);
+            }
+
+            if let Some(due_ms) = entry.due_ms {
+                self.due.insert((due_ms, Arc::clone(name)));
+            } else {
+                self.entries.remove(name);
             }
         }
         output
     }
 
-    /// Returns whether an own claim is the holder. One that does not take over fails rather than wait for a connection.
+    /// Returns whether a claim of this instance is the holder. Fails if too many claims wait before
+    /// it. A claim that does not take over also fails rather than wait for a connection.
     pub(super) fn is_granted(&self, name: &str, serial: u64, takes_over: bool) -> Result<bool> {
         let Some(entry) = self.entries.get(name) else {
             return Ok(false);
         };
-        let id = (self.own_id, serial);
+        let id = ClaimId {
+            instance: self.own_id,
+            serial,
+        };
         let mut earlier = entry
             .claims
             .iter()
-            .take_while(|it| it.id != id)
+            .take_while(|claim| claim.id != id)
             .take(WAITING_MAX);
+
         if takes_over && earlier.clone().count() == WAITING_MAX {
             return Err(MqttError::Quota("connections that wait for one client ID"));
         }
-        if !takes_over && earlier.any(|it| it.takes_over) {
+        if !takes_over && earlier.any(|claim| claim.takes_over) {
             return Err(MqttError::TakenOver);
         }
-        Ok(entry.claims.first().is_some_and(|it| it.id == id))
+        Ok(entry.claims.first().is_some_and(|claim| claim.id == id))
     }
 
     pub(crate) fn has_claims(&self) -> bool {
@@ -317,15 +405,16 @@ impl StateTable {
 
     /// Returns the keys of an instance's claims with the selected serial numbers.
     pub(crate) fn claims_of(&self, id: InstanceId, select: impl Fn(u64) -> bool) -> Vec<StateKey> {
-        let all = self
-            .claimants
-            .get(&id)
-            .into_iter()
-            .flat_map(|it| &it.names_by_serial);
-        let selected = all.filter(|(serial, _)| select(**serial));
-        selected
-            .map(|(serial, name)| StateKey::Claim(Arc::clone(name), id, *serial))
-            .collect()
+        let Some(claimant) = self.claimants.get(&id) else {
+            return Vec::new();
+        };
+        let mut keys = Vec::new();
+        for (serial, name) in &claimant.names_by_serial {
+            if select(*serial) {
+                keys.push(StateKey::Claim(Arc::clone(name), id, *serial));
+            }
+        }
+        keys
     }
 
     /// Returns an instance that has claims and seems to be dead.
@@ -333,7 +422,7 @@ impl StateTable {
         let silent = self
             .claimants
             .iter()
-            .find(|(_, it)| it.silent_heartbeats >= SILENT_HEARTBEATS_MAX);
+            .find(|(_, claimant)| claimant.silent_heartbeats >= SILENT_HEARTBEATS_MAX);
         silent.map(|(id, _)| *id)
     }
 
@@ -345,32 +434,41 @@ impl StateTable {
             .map(|(_, name)| name)
     }
 
+    /// Decodes a stored session.
     pub(crate) fn session(&self, name: &str) -> Result<Option<Session>> {
-        let stored = self.entries.get(name).and_then(|it| it.session.as_ref());
-        stored.map(|it| decode(&it.encoded)).transpose()
+        let stored = self
+            .entries
+            .get(name)
+            .and_then(|entry| entry.session.as_ref());
+        stored.map(|stored| decode(&stored.encoded)).transpose()
     }
 
-    /// Returns the name of each stored session, the size of its record, and whether it is connected.
-    pub(crate) fn sessions(&self) -> impl Iterator<Item = (Arc<str>, usize, bool)> {
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = SessionSummary> {
         self.entries.iter().filter_map(|(name, entry)| {
-            let bytes = entry.session.as_ref()?.encoded.len();
-            Some((
-                Arc::clone(name),
-                bytes,
-                entry.claims.iter().any(|it| it.takes_over),
-            ))
+            let stored = entry.session.as_ref()?;
+            Some(SessionSummary {
+                name: Arc::clone(name),
+                bytes: stored.encoded.len(),
+                is_connected: entry.claims.iter().any(|claim| claim.takes_over),
+            })
         })
     }
 
-    /// Returns a share, and whether any session subscribes to it.
-    pub(crate) fn share(&self, name: &str) -> Option<(Arc<Share>, bool)> {
+    pub(crate) fn share(&self, name: &str) -> Option<ShareStatus> {
         let entry = self.entries.get(name)?;
-        Some((entry.share.clone()?, entry.members > 0))
+        Some(ShareStatus {
+            share: entry.share.clone()?,
+            has_sessions: entry.members > 0,
+        })
     }
 
-    /// Delays this instance's work on an unclaimed entry, until the entry changes at the latest.
+    /// Delays this instance's work on an unclaimed entry. A change to the entry ends the delay.
     pub(crate) fn postpone(&mut self, name: &Arc<str>, until_ms: u64) {
-        if let Some(due_ms) = self.entries.get_mut(name).and_then(|it| it.due_ms.as_mut()) {
+        if let Some(due_ms) = self
+            .entries
+            .get_mut(name)
+            .and_then(|entry| entry.due_ms.as_mut())
+        {
             self.due.remove(&(*due_ms, Arc::clone(name)));
             *due_ms = until_ms.max(*due_ms);
             self.due.insert((*due_ms, Arc::clone(name)));
@@ -397,18 +495,23 @@ impl StateTable {
         self.retained.get(name).cloned()
     }
 
-    /// Returns the next retained message whose name begins like `pattern`. It need not match.
+    /// Returns the first retained message after the name `after` that may match `pattern`. The
+    /// caller must still match it.
     pub(crate) fn next_retained(
         &self,
         pattern: &str,
         after: Option<&str>,
     ) -> Option<(Arc<str>, Arc<Retained>)> {
+        // Every match begins with the part of the pattern before its first wildcard. The slash
+        // before `#` is left out, because `a/#` also matches `a`.
         let literal = pattern.trim_end_matches("/#").split(['+', '#']).next()?;
         let start = after.map_or(Bound::Included(literal), Bound::Excluded);
         let (name, retained) = self
             .retained
             .range::<str, _>((start, Bound::Unbounded))
             .next()?;
+
+        // A pattern without wildcards matches only itself.
         let is_candidate = if literal == pattern {
             **name == *literal
         } else {
@@ -421,7 +524,8 @@ impl StateTable {
         self.usage.total
     }
 
-    /// Fails if a principal is half above its share. Sessions grow without a check while they have messages in flight.
+    /// Fails if a principal exceeds its quarter of the memory by more than half. This bounds the
+    /// sessions, which grow without a check while they have messages in flight.
     pub(crate) fn check_hard_limit(&self, principal: &str) -> Result<()> {
         match self.usage.by_principal.get(principal) {
             Some(own) if *own > self.bytes_max / 8 * 3 => Err(STATE_QUOTA),
@@ -438,20 +542,23 @@ impl StateTable {
     ) -> Result<()> {
         self.check_hard_limit(principal)?;
         let bytes = record.value.as_ref().map_or(0, Bytes::len);
-        let stored = self.entries.get(name).and_then(|it| it.session.as_ref());
-        let growth = stored.map(|it| bytes.saturating_sub(it.encoded.len() + RESUMPTION_BYTES));
-        self.check_quota(
-            principal,
-            growth.unwrap_or(SESSION_BYTES + name.len() + bytes),
-        )
+        let stored = self
+            .entries
+            .get(name)
+            .and_then(|entry| entry.session.as_ref());
+        let growth = match stored {
+            Some(stored) => bytes.saturating_sub(stored.encoded.len() + RESUMPTION_BYTES),
+            None => session_bytes(name, bytes),
+        };
+        self.check_quota(principal, growth)
     }
 
     /// Fails if a principal may not store `bytes` more. Writes that are in flight are not counted yet.
     pub(crate) fn check_quota(&self, principal: &str, bytes: usize) -> Result<()> {
         let own = self.usage.by_principal.get(principal).copied().unwrap_or(0);
-        if bytes == 0
-            || own + bytes <= self.bytes_max / 4 && self.usage.total + bytes <= self.bytes_max
-        {
+        let fits_principal = own + bytes <= self.bytes_max / 4;
+        let fits_total = self.usage.total + bytes <= self.bytes_max;
+        if bytes == 0 || (fits_principal && fits_total) {
             Ok(())
         } else {
             Err(STATE_QUOTA)
@@ -483,7 +590,13 @@ mod tests {
         assert_eq!(table.is_granted("c", 1, true), Ok(true));
         assert!(table.taken_over.is_empty());
         table.apply(claim(OTHER, 3).with(&true), 0).unwrap();
-        assert_eq!(table.taken_over, [(1, MqttError::TakenOver)]);
+        assert_eq!(
+            table.taken_over,
+            [Takeover {
+                serial: 1,
+                reason: MqttError::TakenOver
+            }]
+        );
         for serial in 4..=WAITING_MAX as u64 {
             assert_eq!(table.is_granted("c", 2, true), Ok(false));
             table.apply(claim(OTHER, serial).with(&true), 0).unwrap();

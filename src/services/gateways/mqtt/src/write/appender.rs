@@ -1,4 +1,7 @@
 //! Writes that need no transaction.
+//!
+//! [`Appender::append`] queues a record for its partition's [`PartitionWriter`], which writes one
+//! round at a time. [`Appender::publish`] first finds the partitions of a connection's messages.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -18,13 +21,28 @@ use crate::session::Location;
 /// The size of a round. It fits into one batch, so no record can overtake a rejected one of its partition.
 const ROUND_BYTES_MAX: usize = 900_000;
 const ROUND_RECORDS_MAX: usize = 8192;
-/// The largest buffer of a producer, so that unavailable partitions do not fill it. The connections' memory is the limit.
+/// The largest buffer of a producer. It is so large that unavailable partitions do not fill it,
+/// because the connections' memory is the real limit.
 const BUFFER_BYTES: usize = 1 << 30;
-/// The rejected records of one principal in a round after which its others are not retried. Each retry delays everyone.
+/// The number of one principal's rejected records in a round after which its other records are not
+/// retried. Each retry delays everyone.
 const REJECTIONS_MAX: usize = 8;
 
-/// A record, the channel for its outcome, and its principal, which is empty for the gateway's own records.
-type Append = (Record, oneshot::Sender<Result<Location>>, Arc<str>);
+/// A queued record.
+struct Append {
+    record: Record,
+    outcome: oneshot::Sender<Result<Location>>,
+    /// Empty for the gateway's own records.
+    principal: Arc<str>,
+}
+
+/// A record of [`Appender::publish`] that has no outcome yet.
+struct Unwritten {
+    /// The record's place among the outcomes.
+    index: usize,
+    topic: Arc<str>,
+    record: Record,
+}
 
 /// The producer of a topic, and the queues of the partitions that have been written to.
 #[derive(Default)]
@@ -33,7 +51,7 @@ struct TopicQueues {
     partitions: HashMap<i32, mpsc::UnboundedSender<Append>>,
 }
 
-/// A queue and a task for each partition, so that an unavailable one delays no other.
+/// A queue and a task for each partition, so that an unavailable partition delays no other.
 pub(crate) struct Appender {
     environment: Arc<Environment>,
     topics: Arc<Topics>,
@@ -56,9 +74,12 @@ impl Appender {
         record: Record,
         principal: Arc<str>,
     ) -> impl Future<Output = Result<Location>> + use<> {
+        let (name, index) = &partition;
         let mut queues = lock(&self.queues);
-        let topic = queues.entry(Arc::clone(&partition.0)).or_default();
-        let queue = topic.partitions.entry(partition.1).or_insert_with(|| {
+        let topic = queues.entry(Arc::clone(name)).or_default();
+
+        // The first record for a partition starts its writer.
+        let queue = topic.partitions.entry(*index).or_insert_with(|| {
             let (sender, queue) = mpsc::unbounded_channel();
             let writer = PartitionWriter {
                 environment: Arc::clone(&self.environment),
@@ -68,8 +89,13 @@ impl Appender {
             tokio::spawn(writer.run(queue));
             sender
         });
+
         let (sender, outcome) = outcome_channel();
-        _ = queue.send((record, sender, principal));
+        _ = queue.send(Append {
+            record,
+            outcome: sender,
+            principal,
+        });
         outcome
     }
 
@@ -80,38 +106,50 @@ impl Appender {
         principal: Arc<str>,
     ) -> Vec<Result<()>> {
         let mut outcomes = vec![Ok(()); records.len()];
-        let mut unwritten = Vec::from_iter(records.into_iter().enumerate());
+        let numbered = records.into_iter().enumerate();
+        let mut unwritten = Vec::from_iter(numbered.map(|(index, (topic, record))| Unwritten {
+            index,
+            topic,
+            record,
+        }));
         while !unwritten.is_empty() {
-            let keys =
-                Vec::from_iter(unwritten.iter().map(|(_, (topic, record))| {
-                    (topic, record.key.as_deref().unwrap_or_default())
-                }));
+            // Queue each record for the partition of its key.
+            let keys = unwritten
+                .iter()
+                .map(|item| (&item.topic, item.record.key.as_deref().unwrap_or_default()));
+            let keys = Vec::from_iter(keys);
             let targets = self.topics.locate(keys).await;
             let mut queued = Vec::new();
-            for ((index, item), target) in unwritten.drain(..).zip(targets) {
+            for (item, target) in unwritten.drain(..).zip(targets) {
                 match target {
                     Ok(target) => {
-                        let appended =
-                            self.append(target.position(), item.1.clone(), Arc::clone(&principal));
-                        queued.push((index, item, target, appended));
+                        let appended = self.append(
+                            target.position(),
+                            item.record.clone(),
+                            Arc::clone(&principal),
+                        );
+                        queued.push((item, target, appended));
                     }
-                    Err(error) => outcomes[index] = Err(error),
+                    Err(error) => outcomes[item.index] = Err(error),
                 }
             }
+
+            // Wait for the outcomes. If a record's partition no longer exists, locate the record again.
             let overdue = Instant::now() + METADATA_AGE_MAX;
-            for (index, item, target, appended) in queued {
+            for (item, target, appended) in queued {
                 tokio::select! {
                     biased;
-                    outcome = appended => outcomes[index] = outcome.map(drop),
-                    () = self.until_removed(&target, overdue) => unwritten.push((index, item)),
+                    outcome = appended => outcomes[item.index] = outcome.map(drop),
+                    () = self.until_removed(&target, overdue) => unwritten.push(item),
                 }
             }
         }
         outcomes
     }
 
-    /// Waits until a topic has been recreated without a partition. If the topic is deleted meanwhile, this creates it, and
-    /// the producer's retries reach the remaining partitions.
+    /// Waits until the target's topic has been recreated without the target's partition. If the
+    /// topic is deleted meanwhile, the lookup creates it, and the producer's retries reach the
+    /// partitions that still exist.
     async fn until_removed(&self, target: &Target, first_check: Instant) {
         sleep_until(first_check).await;
         loop {
@@ -126,6 +164,7 @@ impl Appender {
     }
 }
 
+/// The task that writes the records of one partition, in order.
 struct PartitionWriter {
     environment: Arc<Environment>,
     partition: Position,
@@ -136,70 +175,87 @@ impl PartitionWriter {
     async fn run(self, mut queue: mpsc::UnboundedReceiver<Append>) {
         let mut waiting = Vec::new();
         while !waiting.is_empty() || queue.recv_many(&mut waiting, ROUND_RECORDS_MAX).await > 0 {
+            // Take the records that fit into a round, and at least one.
             let mut bytes = 0;
-            let fitting = waiting.iter().take_while(|(record, ..)| {
-                bytes += record_bytes(record);
+            let fitting = waiting.iter().take_while(|append| {
+                bytes += record_bytes(&append.record);
                 bytes <= ROUND_BYTES_MAX
             });
             let count = fitting.count().max(1);
             let mut rounds = vec![Vec::from_iter(waiting.drain(..count))];
+
             if let Err(error) = self.write_all(&mut rounds).await {
                 let (topic, partition) = &self.partition;
                 tracing::warn!(topic = &**topic, partition, %error, "cannot write MQTT records");
-                // These must not overtake the failed records, which their clients will send again.
+
+                // Fail all later records too. They must not overtake the failed records, which their clients
+                // will send again.
                 let queued = std::iter::from_fn(|| queue.try_recv().ok());
-                for (_, outcome, _) in rounds
+                let unwritten = rounds
                     .into_iter()
                     .flatten()
                     .chain(waiting.drain(..))
-                    .chain(queued)
-                {
-                    _ = outcome.send(Err(error.clone()));
+                    .chain(queued);
+                for append in unwritten {
+                    _ = append.outcome.send(Err(error.clone()));
                 }
             }
         }
     }
 
-    /// Writes a stack of rounds. After an error, it has the records whose outcomes are not reported.
+    /// Writes a stack of rounds, and reports each record's outcome. After an error, `rounds` has
+    /// the records whose outcomes are not reported.
     async fn write_all(&self, rounds: &mut Vec<Vec<Append>>) -> Result<()> {
         let mut rejections = HashMap::<Arc<str>, usize>::new();
         while let Some(round) = rounds.last() {
             let results = self.write(round).await?;
             let is_alone = round.len() == 1;
+
+            // Report the outcomes. Keep the records that may be rejected only because of their batch.
             let mut rejected = Vec::new();
             let mut failure = None;
             for (append, mut result) in rounds.pop().into_iter().flatten().zip(results) {
                 match &result {
                     Err(MqttError::Rejected(_)) if is_alone => {
-                        *rejections.entry(append.2).or_default() += 1
-                    }
-                    Err(MqttError::Rejected(_))
-                        if rejections.get(&append.2) >= Some(&REJECTIONS_MAX) =>
-                    {
-                        result = Err(MqttError::Quota("rejected messages of one user"));
+                        *rejections.entry(append.principal).or_default() += 1;
                     }
                     Err(MqttError::Rejected(_)) => {
-                        rejected.push(append);
-                        continue;
+                        let earlier = rejections.get(&append.principal).copied().unwrap_or(0);
+                        if earlier < REJECTIONS_MAX {
+                            rejected.push(append);
+                            continue;
+                        }
+                        result = Err(MqttError::Quota("rejected messages of one user"));
                     }
                     Err(error @ MqttError::Unavailable(_)) => failure = Some(error.clone()),
                     _ => {}
                 }
-                _ = append.1.send(result);
+                _ = append.outcome.send(result);
             }
-            let halves = [rejected.split_off(rejected.len() / 2), rejected];
-            rounds.extend(halves.into_iter().filter(|it| !it.is_empty()));
-            failure.map_or(Ok(()), Err)?;
+
+            // Retry those records in two halves. The first half goes on top of the stack, to keep the order.
+            let second_half = rejected.split_off(rejected.len() / 2);
+            for half in [second_half, rejected] {
+                if !half.is_empty() {
+                    rounds.push(half);
+                }
+            }
+
+            if let Some(error) = failure {
+                return Err(error);
+            }
         }
         Ok(())
     }
 
+    /// Sends one round as a batch, and returns the outcome of each record.
     async fn write(&self, round: &[Append]) -> Result<Vec<Result<Location>>> {
         let producer = self
             .producer
             .get_or_try_init(|| Box::pin(self.connect()))
             .await?;
-        let records = Vec::from_iter(round.iter().map(|(record, ..)| record.clone()));
+        let records = Vec::from_iter(round.iter().map(|append| append.record.clone()));
+
         let mut results = Vec::with_capacity(round.len());
         for delivery in producer.send_batch(&self.partition, records).await? {
             results.push(

@@ -1,4 +1,7 @@
-//! The deletion of retained messages that have expired or whose topic is deleted. Every instance attempts it.
+//! The deletion of retained messages that have expired or whose topic is deleted.
+//!
+//! Every instance attempts it, without a claim. A client may replace a message at the same time, so
+//! the tombstones are written in a transaction, which is aborted if a new message has come first.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -14,9 +17,17 @@ use crate::gateway::Environment;
 use crate::store::{StateKey, Store, TopicKey};
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// The limits of one transaction.
+/// The most names in one transaction.
 const NAMES_MAX: usize = 1024;
+/// The total length of the names in one transaction.
 const NAMES_BYTES: usize = 256 << 10;
+
+/// The tombstones for one transaction.
+struct Deletion {
+    tombstones: Vec<Record>,
+    /// The offset up to which the table was applied when the messages were selected.
+    selected_at: i64,
+}
 
 /// The task that deletes obsolete retained messages. It sends no requests while nothing is retained.
 pub(crate) struct RetainedCleaner {
@@ -41,36 +52,44 @@ impl RetainedCleaner {
             sleep(INTERVAL).await;
             let topics = self.store.table().retained_topics();
             for topic in topics {
+                // All messages of a deleted topic count as expired.
                 let expiring_by_ms = match Box::pin(self.is_deleted(&topic)).await {
                     Ok(true) => {
                         tracing::info!(
-                            topic = &*topic.0,
+                            topic = &*topic.name,
                             "deleting the retained MQTT messages of a deleted topic"
                         );
                         u64::MAX
                     }
                     Ok(false) | Err(_) => now_ms(),
                 };
+
                 if let Err(error) = Box::pin(self.delete(&topic, expiring_by_ms)).await {
-                    tracing::warn!(topic = &*topic.0, %error, "cannot delete retained MQTT messages");
+                    tracing::warn!(topic = &*topic.name, %error, "cannot delete retained MQTT messages");
                     self.producer.abandon();
                 }
             }
         }
     }
 
-    /// Returns whether all brokers agree that a topic ID is gone. One alone may not know of the topic yet. The broker that
-    /// once reported the ID is among them, or they know of its later removal, and so of the topic's creation.
+    /// Returns whether all brokers agree that a topic ID is gone.
+    ///
+    /// A single broker may not know of the topic yet. But the broker that once reported the ID is
+    /// either among those asked, or they know of its later removal, and so also of the topic's
+    /// creation.
     async fn is_deleted(&mut self, topic: &TopicKey) -> Result<bool> {
         let client = match &mut self.client {
             Some(client) => client,
             none => none.insert(self.environment.connect().await?),
         };
-        let names = [&*topic.0];
+
+        let names = [&*topic.name];
         let first = client.describe(Some(&names)).await?;
         if !lacks(&first, topic) {
             return Ok(false);
         }
+
+        // Confirm with every broker. They must also agree on who the brokers are.
         for broker in first.brokers.keys() {
             let view = client.describe_at(*broker, &names).await?;
             if !lacks(&view, topic) || view.brokers != first.brokers {
@@ -83,19 +102,30 @@ impl RetainedCleaner {
     /// Deletes a topic's messages that expire by a Unix time. Stops early if one of them is being replaced.
     async fn delete(&mut self, topic: &TopicKey, expiring_by_ms: u64) -> Result<()> {
         loop {
-            let (tombstones, start) = self.select(topic, expiring_by_ms);
+            let Deletion {
+                tombstones,
+                selected_at,
+            } = self.select(topic, expiring_by_ms);
             if tombstones.is_empty() {
                 return Ok(());
             }
-            let keys: HashSet<_> = tombstones.iter().map(|it| it.key.as_deref()).collect();
+            let keys: HashSet<_> = tombstones
+                .iter()
+                .map(|record| record.key.as_deref())
+                .collect();
             self.producer.begin().await?;
             let end = self.producer.write_state(tombstones.clone()).await?;
-            // A tombstone would also delete a new message that precedes it and was not in the table yet.
-            let is_new = |it: &Record| it.value.is_some() && keys.contains(&it.key.as_deref());
-            if self.producer.has_record(start, end, is_new).await? {
+
+            // Abort if a new message for one of the names was written after the selection. Its tombstone
+            // would delete the new message.
+            let is_new =
+                |record: &Record| record.value.is_some() && keys.contains(&record.key.as_deref());
+            if self.producer.has_record(selected_at, end, is_new).await? {
                 self.producer.abort().await;
                 return Ok(());
             }
+
+            // Commit, and wait for the table, so that the next selection does not find the same messages.
             self.producer.commit().await?;
             self.store
                 .wait_for(|table| (table.next_offset > end).then_some(()))
@@ -103,8 +133,8 @@ impl RetainedCleaner {
         }
     }
 
-    /// Returns the tombstones for one transaction, and the offset up to which the table was applied.
-    fn select(&self, topic: &TopicKey, expiring_by_ms: u64) -> (Vec<Record>, i64) {
+    /// Selects the expiring messages that fit into one transaction.
+    fn select(&self, topic: &TopicKey, expiring_by_ms: u64) -> Deletion {
         let table = self.store.table();
         let mut bytes = 0;
         let names = table
@@ -115,18 +145,26 @@ impl RetainedCleaner {
             bytes <= NAMES_BYTES
         });
         let tombstones = fitting.map(|name| StateKey::Retained(Arc::clone(name)).tombstone());
-        (tombstones.collect(), table.next_offset)
+        Deletion {
+            tombstones: tombstones.collect(),
+            selected_at: table.next_offset,
+        }
     }
 }
 
-/// Returns whether a broker states that it has no topic with this name and ID. Brokers without topic IDs report 0.
-fn lacks(view: &Cluster, (name, id): &TopicKey) -> bool {
-    *id != 0
-        && view
-            .topics
-            .get(name)
-            .is_some_and(|topic| match topic.error {
-                0 => ![0, *id].contains(&topic.id.as_u128()),
-                code => code == ErrorCode::UnknownTopicOrPartition.code(),
-            })
+/// Returns whether a broker states that it has no topic with this name and ID.
+fn lacks(view: &Cluster, key: &TopicKey) -> bool {
+    // Brokers without topic IDs report 0, which proves nothing.
+    if key.id == 0 {
+        return false;
+    }
+    let Some(topic) = view.topics.get(&key.name) else {
+        return false;
+    };
+    if topic.error != 0 {
+        return topic.error == ErrorCode::UnknownTopicOrPartition.code();
+    }
+
+    let current_id = topic.id.as_u128();
+    current_id != 0 && current_id != key.id
 }

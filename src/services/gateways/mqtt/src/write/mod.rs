@@ -1,7 +1,11 @@
 //! Writing, with one request or one transaction for all clients that are waiting.
 //!
-//! The queues have no limit of their own: each connection has at most one batch in them, which counts as its memory. The broker
-//! rejects a batch as a whole, so a rejected one is halved until the responsible write is alone.
+//! `appender` writes plain messages, and `transactions` writes those that must be atomic with a
+//! record in the state topic. Both take a *round* of writes from their queue at a time. The broker
+//! rejects a batch as a whole, so a rejected round is halved until the responsible write is alone.
+//!
+//! The queues have no limit of their own: each connection has at most one batch in them, which
+//! counts as its memory.
 
 mod appender;
 mod cleaner;
@@ -20,14 +24,18 @@ pub(crate) use transactions::{AtomicWrite, Transactions};
 use crate::error::{MqttError, Result};
 use crate::session::Location;
 
+/// An upper bound of the bytes that a batch adds to each key, value, header name and header value.
+const FIELD_OVERHEAD_BYTES: usize = 16;
+
 /// Returns a channel for the outcome of a write.
 fn outcome_channel<T>() -> (oneshot::Sender<Result<T>>, impl Future<Output = Result<T>>) {
     let (sender, receiver) = oneshot::channel();
-    (sender, async {
+    let outcome = async {
         receiver
             .await
             .unwrap_or_else(|_| Err(MqttError::unavailable("the writer has stopped")))
-    })
+    };
+    (sender, outcome)
 }
 
 fn location_of(written: RecordMetadata) -> Result<Location> {
@@ -42,12 +50,10 @@ fn location_of(written: RecordMetadata) -> Result<Location> {
 
 /// Returns an upper bound of a record's size in a batch.
 fn record_bytes(record: &Record) -> usize {
-    let headers = record
-        .headers
-        .iter()
-        .flat_map(|it| [Some(&it.key), it.value.as_ref()]);
-    let fields = headers.chain([record.key.as_ref(), record.value.as_ref()]);
-    fields
-        .map(|it| 16 + it.map_or(0, |bytes| bytes.len()))
-        .sum()
+    let field_bytes = |field: Option<&[u8]>| FIELD_OVERHEAD_BYTES + field.map_or(0, <[u8]>::len);
+    let mut bytes = field_bytes(record.key.as_deref()) + field_bytes(record.value.as_deref());
+    for header in &record.headers {
+        bytes += field_bytes(Some(&header.key)) + field_bytes(header.value.as_deref());
+    }
+    bytes
 }

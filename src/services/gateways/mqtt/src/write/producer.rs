@@ -1,8 +1,16 @@
 //! The transactional producer, and its fencing through the state topic.
 //!
-//! A transaction commits only if no fence of its instance precedes its first record in the state topic. A later fence
-//! becomes readable only after the transaction has ended. So whoever has read a fence has read all that the instance will
-//! ever commit. InitProducerId cannot ensure that: it fails for as long as a marker waits for an unavailable partition.
+//! An instance commits a transaction only if no fence of that instance precedes the transaction's
+//! first record in the state topic. A later fence becomes readable only after the transaction has
+//! ended:
+//!
+//! ```text
+//!   fence of A, record of A           A finds the fence, and does not commit.
+//!   record of A, fence of A, commit   Readers see the fence only after the commit.
+//! ```
+//!
+//! So whoever has read a fence has read all that the instance will ever commit. InitProducerId
+//! cannot ensure that: it fails for as long as a marker waits for an unavailable partition.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,9 +38,10 @@ const FETCH_WAIT: Duration = Duration::from_millis(100);
 pub(super) struct StateProducer {
     environment: Arc<Environment>,
     store: Arc<Store>,
-    /// A transactional ID is this prefix and a number.
+    /// The beginning of each transactional ID, which a number follows.
     prefix: String,
     ids_used: u64,
+    /// The transactional ID of `producer`.
     id: Option<String>,
     /// The aborts of abandoned transactions. Each returns its ID if that is usable again.
     aborts: JoinSet<Option<String>>,
@@ -64,30 +73,37 @@ impl StateProducer {
     /// Begins a transaction. Unless it commits, [`Self::abort`] or [`Self::abandon`] must follow.
     pub(super) async fn begin(&mut self) -> Result<&mut TransactionalProducer> {
         self.store.check()?;
+
         if self.reader.is_none() {
-            let connect = self.environment.connect_with(|it| {
-                it.reads_uncommitted = true;
-                it.request_timeout = READ_TIMEOUT;
+            let connect = self.environment.connect_with(|config| {
+                config.reads_uncommitted = true;
+                config.request_timeout = READ_TIMEOUT;
             });
             self.reader = Some(Consumer::new(connect.await?));
         }
+
         if self.producer.is_none() || self.last_used.elapsed() > IDLE_MAX {
             let id = self.id.take().unwrap_or_else(|| self.free_id());
             self.producer = Some(init(&self.environment, self.id.insert(id)).await?);
         }
+
         self.last_used = Instant::now();
         self.open().begin()?;
         Ok(self.open())
     }
 
+    /// Returns an ID whose abandoned transaction has been aborted, or else a new ID.
     fn free_id(&mut self) -> String {
-        let mut ended = std::iter::from_fn(|| self.aborts.try_join_next());
-        ended.find_map(|it| it.ok().flatten()).unwrap_or_else(|| {
-            self.ids_used += 1;
-            format!("{}{}", self.prefix, self.ids_used)
-        })
+        while let Some(aborted) = self.aborts.try_join_next() {
+            if let Ok(Some(id)) = aborted {
+                return id;
+            }
+        }
+        self.ids_used += 1;
+        format!("{}{}", self.prefix, self.ids_used)
     }
 
+    /// Returns the producer of the open transaction.
     fn open(&mut self) -> &mut TransactionalProducer {
         self.producer.as_mut().expect("a transaction has begun")
     }
@@ -103,9 +119,12 @@ impl StateProducer {
         }
         let first = offsets[0];
         let last = offsets[offsets.len() - 1];
+
+        // Search for a fence before the first record. Skip what the table or an earlier search has
+        // covered.
         let start = self.unfenced_before.max(self.store.table().next_offset);
         let fence = StateKey::Fence.with(&self.store.id);
-        let is_fence = |it: &Record| it.key == fence.key && it.value == fence.value;
+        let is_fence = |record: &Record| record.key == fence.key && record.value == fence.value;
         if self.has_record(start, first, is_fence).await? {
             return Err(MqttError::unavailable(
                 "another gateway has fenced this one",
@@ -136,7 +155,9 @@ impl StateProducer {
                 start = fetched.next_offset;
             }
         }
-        // Otherwise compaction may have removed the record.
+
+        // Trust the search only if the instance is current. Otherwise compaction may have removed the
+        // record.
         self.store.check_lag().map(|()| false)
     }
 
@@ -154,14 +175,17 @@ impl StateProducer {
         }
     }
 
-    /// Aborts the transaction in the background. The next has another ID, as this one is blocked until all markers are written.
+    /// Aborts the transaction in the background. The next transaction uses another ID, because this
+    /// ID is blocked until all markers are written.
     pub(super) fn abandon(&mut self) {
-        let (Some(mut producer), Some(id)) = (self.producer.take(), self.id.take()) else {
-            return;
-        };
+        let producer = self.producer.take();
+        let Some(id) = self.id.take() else { return };
+        let Some(mut producer) = producer else { return };
+
         let environment = Arc::clone(&self.environment);
         self.aborts.spawn(async move {
-            // The first discards the unsent records. The second does not wait for the responses of a silent leader.
+            // Abort in two ways. `abort` discards the unsent records, and `init` ends the
+            // transaction without waiting for the responses of a silent leader.
             let (_, successor) = tokio::join!(producer.abort(), init(&environment, &id));
             successor.is_ok().then_some(id)
         });

@@ -1,4 +1,7 @@
 //! The metadata of the routes' topics, and which of their partitions transactions must avoid.
+//!
+//! [`Topics`] caches metadata and maps keys to partitions. [`StalledPartitions`] keeps one
+//! unavailable partition from holding up the transactions that all clients share.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -39,24 +42,34 @@ impl Target {
 #[derive(Default)]
 struct Lookup {
     client: AsyncMutex<Option<Client<Tokio>>>,
-    /// Metadata with the time of its request, or an error with the time of the failure.
-    last: Mutex<Option<(Instant, Result<Arc<Topic>>)>>,
+    last: Mutex<Option<LookupResult>>,
+}
+
+struct LookupResult {
+    /// The time of the request if it has succeeded, and otherwise the time of the failure.
+    at: Instant,
+    topic: Result<Arc<Topic>>,
 }
 
 impl Lookup {
+    /// Returns metadata that is recent enough for a caller, or an error from after its call.
     fn cached(&self, called: Instant, age_max: Duration) -> Option<Result<Arc<Topic>>> {
-        match &*lock(&self.last) {
-            Some((at, Ok(topic))) if *at + age_max > called => Some(Ok(Arc::clone(topic))),
-            Some((at, Err(error))) if *at > called => Some(Err(error.clone())),
-            _ => None,
-        }
+        let last = lock(&self.last);
+        let last = last.as_ref()?;
+        let valid_until = if last.topic.is_ok() {
+            last.at + age_max
+        } else {
+            last.at
+        };
+        (valid_until > called).then(|| last.topic.clone())
     }
 }
 
 /// The cached metadata of the topics that messages are written to.
 pub(crate) struct Topics {
     environment: Arc<Environment>,
-    /// A stored will can name a topic that no longer has a route.
+    /// The lookups by topic. They are not limited to the routes, because a stored will can name a
+    /// topic that no longer has a route.
     lookups: Mutex<HashMap<Arc<str>, Arc<Lookup>>>,
 }
 
@@ -75,10 +88,13 @@ impl Topics {
         if let Some(cached) = lookup.cached(called, age_max) {
             return cached;
         }
+
+        // Check again under the lock, because another caller may have made the request meanwhile.
         let mut client = lookup.client.lock().await;
         if let Some(cached) = lookup.cached(called, age_max) {
             return cached;
         }
+
         let requested = Instant::now();
         let found = Box::pin(self.request(&mut client, name)).await;
         let at = if found.is_ok() {
@@ -86,7 +102,10 @@ impl Topics {
         } else {
             Instant::now()
         };
-        *lock(&lookup.last) = Some((at, found.clone()));
+        *lock(&lookup.last) = Some(LookupResult {
+            at,
+            topic: found.clone(),
+        });
         found
     }
 
@@ -96,10 +115,11 @@ impl Topics {
             None => {
                 let connect = self
                     .environment
-                    .connect_with(|it| it.request_timeout = LOOKUP_TIMEOUT);
+                    .connect_with(|config| config.request_timeout = LOOKUP_TIMEOUT);
                 client.insert(connect.await?)
             }
         };
+
         let topic = ensure_topic(client, name).await?;
         if name != STATE_TOPIC {
             check_not_compacted(client, name).await?;
@@ -126,16 +146,21 @@ impl Topics {
 
     /// Like [`Self::locate`], for messages that are written all or not at all.
     pub(super) async fn locate_all(&self, messages: &[Message]) -> Result<Vec<Target>> {
-        let keys = Vec::from_iter(messages.iter().map(|it| (&it.topic, it.name.as_bytes())));
+        let keys = Vec::from_iter(
+            messages
+                .iter()
+                .map(|message| (&message.topic, message.name.as_bytes())),
+        );
         self.locate(keys).await.into_iter().collect()
     }
 }
 
-/// The partitions that have stalled a transaction. None joins another before it has passed a probe.
+/// The partitions that have stalled a transaction. Such a partition joins no further transaction
+/// until a *probe*, a transaction of its own, has succeeded.
 pub(super) struct StalledPartitions {
     environment: Arc<Environment>,
     instance: InstanceId,
-    /// With whether a probe is running.
+    /// The stalled partitions, each with whether its probe is running.
     partitions: Mutex<HashMap<Position, bool>>,
     probes: Semaphore,
 }
@@ -151,9 +176,10 @@ impl StalledPartitions {
     }
 
     pub(super) fn insert(&self, partition: Position) {
+        let (topic, index) = &partition;
         tracing::warn!(
-            topic = &*partition.0,
-            partition = partition.1,
+            topic = &**topic,
+            partition = *index,
             "a partition has stalled an MQTT transaction"
         );
         lock(&self.partitions).entry(partition).or_default();
@@ -161,22 +187,24 @@ impl StalledPartitions {
 
     /// Fails if a partition has no leader or is stalled. Starts probes for the stalled ones.
     pub(super) fn check(self: &Arc<Self>, targets: &[Target]) -> Result<()> {
-        let (mut stalled, mut unavailable) = (lock(&self.partitions), None);
+        let mut stalled = lock(&self.partitions);
+        let mut unavailable = None;
         for target in targets {
             let leader = target
                 .topic
                 .partition(target.index)
-                .and_then(|it| it.leader);
-            if leader.is_some() {
-                let Some(is_probed) = stalled.get_mut(&target.position()) else {
-                    continue;
-                };
-                if !std::mem::replace(is_probed, true) {
+                .and_then(|partition| partition.leader);
+            if leader.is_none() {
+                unavailable = Some(target.position());
+            } else if let Some(is_probing) = stalled.get_mut(&target.position()) {
+                if !*is_probing {
+                    *is_probing = true;
                     tokio::spawn(Arc::clone(self).probe(target.position()));
                 }
+                unavailable = Some(target.position());
             }
-            unavailable = Some(target.position());
         }
+
         match unavailable {
             Some((topic, index)) => Err(MqttError::unavailable(format!(
                 "partition {topic}-{index} accepts no writes"
@@ -194,8 +222,10 @@ impl StalledPartitions {
             Ok::<_, MqttError>(client.probe_partition(&id, &partition).await?)
         };
         let probed = Box::pin(probe).await;
+
         match probed {
-            // A rejection stalls nothing, and the publishers must learn of it.
+            // A rejection stalls nothing, so admit the partition and let the publishers learn of
+            // it.
             Ok(()) | Err(MqttError::Rejected(_)) => lock(&self.partitions).remove(&partition),
             Err(_) => lock(&self.partitions).insert(partition, false),
         };

@@ -1,7 +1,12 @@
 //! Writes of messages together with a session or with their retained copies.
 //!
-//! A transaction writes to the state topic only after all its messages are acknowledged. If a partition stalls it before,
-//! it is abandoned and its writes are repeated. Those for that partition then wait outside of any transaction.
+//! [`Transactions::submit`] queues a write, and a [`TransactionWriter`] commits the queued writes
+//! of all clients as one *round*: first the messages, then the records of the state topic.
+//!
+//! An open transaction in the state topic holds up all instances, so that topic is written only
+//! after all messages are acknowledged. If a partition stalls the transaction before that, the
+//! transaction is abandoned and its writes are repeated. The writes for the stalled partition then
+//! wait outside of any transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +23,7 @@ use crate::error::{MqttError, Result};
 use crate::gateway::{Environment, KAFKA_TIMEOUT};
 use crate::message::Message;
 use crate::session::Location;
-use crate::store::{Claim, Retained, StateKey, Store, split_session_name};
+use crate::store::{Claim, Retained, StateKey, Store, TopicKey, split_session_name};
 
 const TRANSACTION_BYTES: usize = 4 << 20;
 /// The time after which a partition counts as stalled. It doubles with each attempt, so that a slow cluster makes progress.
@@ -27,9 +32,9 @@ const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 /// The interval at which a write checks whether its partitions are available again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// What one client writes atomically. It has a session or a retained message.
+/// What one client writes atomically. It includes a session or a retained message.
 pub(crate) struct AtomicWrite {
-    /// Kept until the transaction has ended.
+    /// The client's claim, which is kept until the transaction has ended.
     pub(crate) claim: Arc<Claim>,
     /// The principal whose quota the retained messages use.
     pub(crate) principal: Arc<str>,
@@ -48,7 +53,7 @@ enum Outcome {
 /// A queued write.
 struct Attempt {
     write: Arc<AtomicWrite>,
-    /// One for each message.
+    /// The partition of each message.
     targets: Vec<Target>,
     stall_timeout: Duration,
     outcome: oneshot::Sender<Result<Outcome>>,
@@ -56,13 +61,12 @@ struct Attempt {
 
 impl Attempt {
     fn bytes(&self) -> usize {
-        let messages = self.write.messages.iter().map(Message::bytes);
-        messages
-            .chain(self.write.session.iter().map(record_bytes))
-            .sum()
+        let messages: usize = self.write.messages.iter().map(Message::bytes).sum();
+        messages + self.write.session.as_ref().map_or(0, record_bytes)
     }
 
     fn finish(self, outcome: Result<Outcome>) {
+        // Let go of the claim before the caller learns the outcome.
         drop(self.write);
         _ = self.outcome.send(outcome);
     }
@@ -74,7 +78,8 @@ pub(crate) struct Transactions {
     topics: Arc<Topics>,
     stalled: Arc<StalledPartitions>,
     with_messages: mpsc::UnboundedSender<Attempt>,
-    /// These have their own producer, so that CONNECT, SUBSCRIBE and delivery depend on the state topic alone.
+    /// Writes without messages have their own producer, so that CONNECT, SUBSCRIBE and delivery
+    /// depend on the state topic alone.
     without_messages: mpsc::UnboundedSender<Attempt>,
 }
 
@@ -95,6 +100,7 @@ impl Transactions {
             tokio::spawn(writer.run(queue));
             sender
         };
+
         Self {
             with_messages: start("messages"),
             without_messages: start("sessions"),
@@ -116,20 +122,23 @@ impl Transactions {
         };
         let deadline = Instant::now() + KAFKA_TIMEOUT;
         let mut stall_timeout = STALL_TIMEOUT_MIN;
+
         loop {
+            // Wait until all partitions of the write are available.
             let targets = self.topics.locate_all(&write.messages).await?;
             let available = self.stalled.check(&targets);
             if Instant::now() >= deadline {
-                tracing::debug!(
-                    client_id = split_session_name(write.claim.name()).0,
-                    "an MQTT write has timed out"
-                );
-                return available.and(Err(MqttError::unavailable("the write has timed out")));
+                let (client_id, _) = split_session_name(write.claim.name());
+                tracing::debug!(client_id, "an MQTT write has timed out");
+                available?;
+                return Err(MqttError::unavailable("the write has timed out"));
             }
             if available.is_err() {
                 sleep(RETRY_PAUSE).await;
                 continue;
             }
+
+            // Take part in a round. After a stall, try again with more patience.
             let (outcome, finished) = outcome_channel();
             _ = queue.send(Attempt {
                 write: Arc::clone(&write),
@@ -175,6 +184,7 @@ impl From<MqttError> for Failure {
 /// The locations of a round's messages, in order within each partition.
 type Locations = BTreeMap<Position, std::vec::IntoIter<Location>>;
 
+/// The task that commits the writes of one queue.
 struct TransactionWriter {
     topics: Arc<Topics>,
     stalled: Arc<StalledPartitions>,
@@ -184,6 +194,7 @@ struct TransactionWriter {
 impl TransactionWriter {
     async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Attempt>) {
         while let Some(first) = queue.recv().await {
+            // Add the writes that are already waiting to the round.
             let mut bytes = first.bytes();
             let mut round = vec![first];
             while bytes < TRANSACTION_BYTES
@@ -192,6 +203,7 @@ impl TransactionWriter {
                 bytes += next.bytes();
                 round.push(next);
             }
+
             let mut rounds = vec![round];
             if let Err(error) = self.commit_all(&mut rounds).await {
                 tracing::warn!(%error, "cannot commit an MQTT transaction");
@@ -203,27 +215,36 @@ impl TransactionWriter {
         }
     }
 
-    /// Commits a stack of rounds. After an error, it has the writes whose outcomes are not reported.
+    /// Commits a stack of rounds, and reports each write's outcome. After an error, `rounds` has
+    /// the writes whose outcomes are not reported.
     async fn commit_all(&mut self, rounds: &mut Vec<Vec<Attempt>>) -> Result<()> {
         while let Some(mut round) = rounds.pop() {
-            // Their partitions have stalled since they were queued.
-            for attempt in round.extract_if(.., |it| self.stalled.check(&it.targets).is_err()) {
+            // Send back the writes whose partitions have stalled since they were queued.
+            for attempt in
+                round.extract_if(.., |attempt| self.stalled.check(&attempt.targets).is_err())
+            {
                 attempt.finish(Ok(Outcome::Retry));
             }
             if round.is_empty() {
                 continue;
             }
+
+            // Commit. After a failure, wait for the abort only if the brokers are responsive.
             let committed = Box::pin(self.commit(&round)).await;
             match &committed {
                 Ok(()) => {}
                 Err(Failure::Stalled | Failure::OfAll(_)) => self.producer.abandon(),
                 Err(Failure::Recreated | Failure::OfWrite(_)) => self.producer.abort().await,
             }
+
             let outcome = match committed {
                 Ok(()) => Ok(Outcome::Committed),
                 Err(Failure::Stalled | Failure::Recreated) => Ok(Outcome::Retry),
+                // Halve the round to find the responsible write. The first half goes on top of the stack.
                 Err(Failure::OfWrite(_)) if round.len() > 1 => {
-                    rounds.extend([round.split_off(round.len() / 2), round]);
+                    let second_half = round.split_off(round.len() / 2);
+                    rounds.push(second_half);
+                    rounds.push(round);
                     continue;
                 }
                 Err(Failure::OfWrite(error)) => Err(error),
@@ -232,20 +253,27 @@ impl TransactionWriter {
                     return Err(error);
                 }
             };
-            round.into_iter().for_each(|it| it.finish(outcome.clone()));
+            for attempt in round {
+                attempt.finish(outcome.clone());
+            }
         }
         Ok(())
     }
 
+    /// Writes a round in one transaction.
     async fn commit(&mut self, round: &[Attempt]) -> Result<(), Failure> {
         let written = write_messages(self.producer.begin().await?, &self.stalled, round).await;
         let locations = written.map_err(Failure::OfWrite)?.ok_or(Failure::Stalled)?;
-        for (name, id) in retained_topics(round) {
+
+        // A retained copy records its topic's ID. Check that the messages have gone to that topic, and
+        // not to a recreated topic of the same name.
+        for TopicKey { name, id } in retained_topics(round) {
             let current = self.topics.get(&name, Duration::ZERO).await;
             if current.map_err(Failure::OfWrite)?.id.as_u128() != id {
                 return Err(Failure::Recreated);
             }
         }
+
         self.producer
             .write_state(state_records(round, locations))
             .await?;
@@ -253,12 +281,14 @@ impl TransactionWriter {
     }
 }
 
-/// Writes the messages of a round. Returns `None` if it has added partitions to `stalled`.
+/// Writes the messages of a round, and returns their locations. Returns `None` if partitions have
+/// not responded in time, and adds those to `stalled`.
 async fn write_messages(
     producer: &mut TransactionalProducer,
     stalled: &StalledPartitions,
     round: &[Attempt],
 ) -> Result<Option<Locations>> {
+    // Group the messages by partition.
     let mut batches = BTreeMap::<_, Vec<_>>::new();
     let mut stall_timeout = Duration::ZERO;
     for attempt in round {
@@ -270,13 +300,16 @@ async fn write_messages(
                 .push(message.to_record());
         }
     }
+
     let mut sent = Vec::with_capacity(batches.len());
     for (partition, records) in batches {
         sent.push((producer.send_batch(&partition, records).await?, partition));
     }
+
+    // Wait for the acknowledgements of all partitions, with one deadline.
     let deadline = Instant::now() + stall_timeout;
     let count = sent.len();
-    let mut all = Locations::new();
+    let mut written = Locations::new();
     for (deliveries, partition) in sent {
         let acknowledged = async {
             let mut locations = Vec::with_capacity(deliveries.len());
@@ -285,23 +318,31 @@ async fn write_messages(
             }
             Ok::<_, MqttError>(locations.into_iter())
         };
-        // After the deadline, yielding to other tasks would look like a stall.
+
+        // Do not yield to other tasks while the results are ready. After the deadline, yielding would
+        // look like a stall.
         match timeout_at(deadline, tokio::task::unconstrained(acknowledged)).await {
-            Ok(locations) => _ = all.insert(partition, locations?),
+            Ok(locations) => _ = written.insert(partition, locations?),
             Err(_) => stalled.insert(partition),
         }
     }
-    Ok((all.len() == count).then_some(all))
+    Ok((written.len() == count).then_some(written))
 }
 
 /// Returns the names and IDs of the topics of a round's retained messages.
-fn retained_topics(round: &[Attempt]) -> BTreeSet<(Arc<str>, u128)> {
-    let all = round
-        .iter()
-        .flat_map(|it| it.write.messages.iter().zip(&it.targets));
-    all.filter(|(message, _)| message.retain)
-        .map(|(_, it)| (Arc::clone(&it.topic.name), it.topic.id.as_u128()))
-        .collect()
+fn retained_topics(round: &[Attempt]) -> BTreeSet<TopicKey> {
+    let mut topics = BTreeSet::new();
+    for attempt in round {
+        for (message, Target { topic, .. }) in attempt.write.messages.iter().zip(&attempt.targets) {
+            if message.retain {
+                topics.insert(TopicKey {
+                    name: Arc::clone(&topic.name),
+                    id: topic.id.as_u128(),
+                });
+            }
+        }
+    }
+    topics
 }
 
 /// Returns the sessions and retained copies of a round.
@@ -310,12 +351,16 @@ fn state_records(round: &[Attempt], mut locations: Locations) -> Vec<Record> {
     for Attempt { write, targets, .. } in round {
         records.extend(write.session.clone());
         for (message, target) in write.messages.iter().zip(targets) {
+            // Take a location for every message, retained or not, to stay in step with the
+            // partition.
             let location = locations
                 .get_mut(&target.position())
                 .and_then(Iterator::next);
             if !message.retain {
                 continue;
             }
+
+            // An empty payload deletes the retained message (MQTT 5, section 3.3.1.3).
             let key = StateKey::Retained(message.name.as_str().into());
             records.push(if message.payload.is_empty() {
                 key.tombstone()
