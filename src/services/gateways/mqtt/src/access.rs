@@ -18,12 +18,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::{MqttError, Result};
 use crate::gateway::Environment;
-use crate::session::{Filter, Session};
+use crate::session::{Filter, Session, Subscription};
 use crate::user_limits::{RateClock, UserLimits};
 
 /// The shortest time between two checks of the same credentials.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(5);
-/// The time between two checks grows by this much with each login, which limits the load on the
+/// The time between two checks is at least this much for each login, which limits the load on the
 /// broker.
 const CHECK_INTERVAL_PER_LOGIN: Duration = Duration::from_millis(10);
 const CONCURRENT_CHECKS_MAX: usize = 32;
@@ -392,11 +392,7 @@ impl Device {
             return Err(error);
         }
 
-        for filter in session
-            .subscriptions
-            .iter()
-            .map(|subscription| &subscription.filter)
-        {
+        for Subscription { filter, .. } in &session.subscriptions {
             self.authorize_read(filter.pattern())?;
             if filter.is_shared() && !lock(&self.access.groups).contains(&filter.group_id()) {
                 return Err(self.deny_group(&filter.group_id()));

@@ -10,7 +10,6 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
