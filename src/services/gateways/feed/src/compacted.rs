@@ -89,3 +89,6 @@ fn scan_headers(mut batches: &[u8], offsets: &mut Range<i64>) -> Option<Vec<Rang
     }
     Some(compacted)
 }
+
+#[cfg(test)]
+mod tests;

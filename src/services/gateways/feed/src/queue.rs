@@ -318,3 +318,6 @@ impl QueueMember {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

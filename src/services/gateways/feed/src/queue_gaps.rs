@@ -383,3 +383,6 @@ impl GapDetector {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
