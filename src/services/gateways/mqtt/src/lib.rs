@@ -36,6 +36,8 @@ mod readiness;
 mod service;
 mod session;
 mod store;
+#[cfg(test)]
+mod testing;
 mod transport;
 mod user_limits;
 mod write;

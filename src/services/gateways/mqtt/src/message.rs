@@ -272,3 +272,6 @@ impl Message {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -577,43 +577,4 @@ impl Session {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn packet_ids_wrap_around_and_skip_those_in_use() {
-        let mut session = Session {
-            last_packet_id: u16::MAX,
-            ..Session::default()
-        };
-        session.in_flight.push_back(InFlight {
-            id: NonZeroU16::MIN,
-            delivery: None,
-            is_sent: true,
-        });
-        assert_eq!(session.next_packet_id(|id| id.get() == 2).get(), 3);
-    }
-
-    #[test]
-    fn will_is_due_after_its_delay_or_at_the_end_of_the_session() {
-        for (delay_s, expiry_s) in [(2, 5), (5, 2)] {
-            let will = Some(Box::new(Will {
-                message: Message::default(),
-                delay_s,
-            }));
-            let mut session = Session {
-                will,
-                expiry_s,
-                ..Session::default()
-            };
-            for now_ms in [1000, 2999] {
-                let settled = session.settle(now_ms);
-                assert!(settled.will.is_none() && !settled.has_expired);
-            }
-            assert_eq!(session.due_ms(), 3000);
-            let settled = session.settle(3000);
-            assert_eq!(settled.will.unwrap().timestamp_ms, 3000);
-            assert_eq!(settled.has_expired, expiry_s == 2);
-        }
-    }
-}
+mod tests;

@@ -458,24 +458,4 @@ pub fn fuzz_decoder(bytes: &[u8]) {
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(4000))]
-
-        #[test]
-        fn survives_mutated_packets(
-            packet in prop::sample::select(FUZZ_SEEDS),
-            changes in prop::collection::vec((any::<prop::sample::Index>(), prop_oneof![0..16_u8, any::<u8>()]), 0..4),
-        ) {
-            let mut bytes = packet.to_vec();
-            for (index, byte) in changes {
-                *index.get_mut(&mut bytes) = byte;
-            }
-            fuzz_decoder(&bytes);
-        }
-    }
-}
+mod tests;

@@ -616,3 +616,6 @@ impl Connection {
         transport.close(outbox.ready).await;
     }
 }
+
+#[cfg(test)]
+mod tests;
