@@ -14,7 +14,8 @@
 //! Nearly all batches finish in the first stage, which needs no await and no allocation.
 //!
 //! Schema ID validation is an option of the same sequence. The stage that validates the batch also
-//! collects its schema IDs, and the validator then looks them up.
+//! collects its schema IDs, and the validator then looks them up. Such a batch skips the stage in
+//! steps.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -104,14 +105,22 @@ impl StageResult {
 }
 
 impl Stage {
-    fn next(self) -> Self {
+    /// Returns the stage that follows this one for a batch of `topic`.
+    fn next(self, topic: &Topic) -> Self {
         match self {
+            Self::Inline(Attempt::Quick) if scans_schema_ids(topic) => Self::Inline(Attempt::Usual),
             Self::Inline(Attempt::Quick) => Self::InSteps,
             Self::InSteps => Self::Inline(Attempt::Usual),
             Self::Inline(Attempt::Usual) => Self::Inline(Attempt::WholeSlice),
             Self::Inline(Attempt::WholeSlice) | Self::Worker => Self::Worker,
         }
     }
+}
+
+/// Returns whether validation also collects the batch's schema IDs. That scan cannot yield.
+#[inline]
+fn scans_schema_ids(topic: &Topic) -> bool {
+    topic.config.schema_validation.is_some()
 }
 
 impl BatchValidator {
@@ -141,7 +150,7 @@ impl BatchValidator {
         };
 
         // The lookup of schema IDs may have to wait.
-        if topic.config.schema_validation.is_some() {
+        if scans_schema_ids(topic) {
             return None;
         }
 
@@ -180,7 +189,7 @@ impl BatchValidator {
                 StageResult::Checked(scanned) => break (topic, scanned),
                 // The steps had a whole slice, so the inline stages would not finish either.
                 StageResult::TooLarge if stage == Stage::InSteps => Stage::Worker,
-                StageResult::TooLarge | StageResult::Skipped => stage.next(),
+                StageResult::TooLarge | StageResult::Skipped => stage.next(&topic),
             };
         };
 
@@ -227,8 +236,8 @@ impl BatchValidator {
         topic: &Topic,
         batch: &UncheckedBatch,
     ) -> StageResult {
-        // The scan for schema IDs cannot yield.
-        if topic.config.schema_validation.is_some() {
+        // The topic may have turned on schema ID validation during the yield.
+        if scans_schema_ids(topic) {
             return StageResult::Skipped;
         }
         // Do not queue for a workspace. That would bypass the fair scheduling of connections.
@@ -278,7 +287,11 @@ impl BatchValidator {
         batch: &UncheckedBatch,
         attempt: Attempt,
     ) -> Option<Limits> {
-        if attempt == Attempt::Quick && self.would_delay_others(topic, batch) {
+        // Leave a slow batch to the next stage, unless it cannot be checked in steps anyway.
+        if attempt == Attempt::Quick
+            && !scans_schema_ids(topic)
+            && self.would_delay_others(topic, batch)
+        {
             return None;
         }
         self.budget.reserve(&batch.records, &topic.config, attempt)

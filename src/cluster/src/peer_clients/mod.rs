@@ -213,6 +213,11 @@ impl SchemaLogClient for PeerClients {
         request: SchemaLogRead,
     ) -> LocalBoxFuture<'_, Result<Option<SchemaLogChunk>, String>> {
         Box::pin(async move {
+            // Only the current leader of `_schemas` is read, so close a connection to a former one.
+            self.idle
+                .borrow_mut()
+                .retain(|(node_id, lane), _| *lane != Lane::SchemaLog || *node_id == broker_id);
+
             let body = RequestBody::SchemaLog(request);
             let sent = self.send(broker_id, Lane::SchemaLog, body, &[]);
             let (response, _) = sent.await.map_err(|error| error.to_string())?;

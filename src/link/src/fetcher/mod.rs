@@ -319,7 +319,7 @@ impl Fetcher {
         }
     }
 
-    /// Makes a partition truncation off after `problem`. If the source's later records could hide the
+    /// Makes a partition back off after `problem`. If the source's later records could hide the
     /// problem, also *holds* the topic, which stops its mirroring until an operator decides.
     async fn fail(&mut self, fetch: &PartitionFetch, problem: LinkError) {
         let fetch_state = &fetch.fetch_state;
@@ -473,7 +473,7 @@ impl<'a> FetchedBatches<'a> {
             validate::verify_crc(header, &batch).await?;
 
             // If the source's log starts inside this batch, restart the empty log at the batch's
-            // start, and move the log start offset truncation afterwards.
+            // start, and move the log start offset back afterwards.
             let holds_start = header.base_offset < end.offset;
             if holds_start {
                 let restart = Truncation::RestartAt(header.base_offset);

@@ -232,7 +232,7 @@ impl Log {
         inner.epochs.record_batch(stamp.epoch, stamp.base_offset);
 
         let mut segments = inner.segments.borrow_mut();
-        let active_base = segments.active().map_or(0, |active_base| active_base.base);
+        let active_base = segments.active().map_or(0, |segment| segment.base);
         if segments.must_roll(&inner.config.borrow(), end, len, now_ms)
             || inner.txn_index.must_roll(active_base)
         {

@@ -239,7 +239,7 @@ impl SegmentList {
         let next_base = self
             .segments
             .get(end)
-            .map_or(i64::MAX, |next_base| next_base.base);
+            .map_or(i64::MAX, |segment| segment.base);
         let removed = self.segments.drain(begin..end);
         let obsolete = removed.map(ObsoleteSegment::from).collect();
         if let Some(new) = new {
