@@ -88,12 +88,14 @@ impl Subscription {
     pub fn decode(bytes: &[u8], budget: &mut ElementBudget) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let version = read_version(&mut reader)?;
+
         let count = budgeted_count(&mut reader, NAME_BYTES_MIN, &mut budget.names)?;
         let mut subscription = Self::default();
         subscription.topics.reserve_exact(count);
         for _ in 0..count {
             subscription.topics.push(reader.str(Fixed)?.into());
         }
+
         let _user_data = reader.nullable_bytes(Fixed)?;
         if version >= 1 {
             subscription.owned = read_partitions(&mut reader, budget)?;
@@ -113,12 +115,13 @@ impl Subscription {
         buffer.put_array(Fixed, &self.topics, |buffer, topic| {
             buffer.put_str(Fixed, topic)
         });
-        buffer.put_null_array(Fixed);
+        buffer.put_null_array(Fixed); // No user data.
+
         if version >= 1 {
             put_partitions(&mut buffer, &self.owned);
         }
         if version >= 2 {
-            buffer.put_i32(-1);
+            buffer.put_i32(-1); // No generation.
         }
         if version >= 3 {
             buffer.put_nullable_str(Fixed, self.rack.as_deref());
@@ -145,6 +148,7 @@ impl Assignment {
         if bytes.is_empty() {
             return Ok(Self::default());
         }
+
         let mut reader = Reader::new(bytes);
         read_version(&mut reader)?;
         let partitions = read_partitions(&mut reader, budget)?;
@@ -159,7 +163,7 @@ impl Assignment {
     pub fn encode(version: i16, partitions: &NamedPartitions) -> Bytes {
         let mut buffer = versioned_buffer(version);
         put_partitions(&mut buffer, partitions);
-        buffer.put_null_array(Fixed);
+        buffer.put_null_array(Fixed); // No user data.
         buffer.into()
     }
 }
@@ -189,10 +193,11 @@ fn read_partitions(
 ) -> Result<NamedPartitions, DecodeError> {
     let topic_bytes_min = NAME_BYTES_MIN + Fixed.array_bytes_min();
     let count = budgeted_count(reader, topic_bytes_min, &mut budget.names)?;
+
     let mut topics = Vec::with_capacity(count);
     for _ in 0..count {
         let topic = reader.str(Fixed)?.into();
-        let count = budgeted_count(reader, 4, &mut budget.partitions)?;
+        let count = budgeted_count(reader, size_of::<i32>(), &mut budget.partitions)?;
         let mut partitions = Vec::with_capacity(count);
         for _ in 0..count {
             partitions.push(reader.i32()?);
@@ -202,6 +207,7 @@ fn read_partitions(
     Ok(topics)
 }
 
+/// Returns a buffer that starts with `version`, clamped to the known versions.
 fn versioned_buffer(version: i16) -> Vec<u8> {
     let mut buffer = Vec::with_capacity(64);
     buffer.put_i16(version.clamp(0, VERSION_MAX));

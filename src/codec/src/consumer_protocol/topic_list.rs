@@ -23,11 +23,14 @@ impl<'a> TopicList<'a> {
         let mut reader = Reader::new(subscription);
         let _version = reader.i16()?;
         let count = reader.count(Fixed, NAME_BYTES_MIN, 0)?;
+
+        // Skip the names to find where the list ends.
         let mut start = reader.clone();
         for _ in 0..count {
             reader.non_null(|reader| reader.nullable_str_bytes(Fixed))?;
         }
         let encoded = start.take(reader.position() - start.position())?;
+
         let _user_data = reader.nullable_bytes(Fixed)?;
         Ok(Self { count, encoded })
     }

@@ -124,6 +124,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a list of key and value strings.
     pub fn string_map(&mut self) -> Result<BTreeMap<String, String>, DecodeError> {
+        // An entry takes at least the four-byte lengths of its two strings.
         (0..self.count(8)?)
             .map(|_| Ok((self.str()?.to_owned(), self.str()?.to_owned())))
             .collect()

@@ -1,4 +1,9 @@
-//! Structures in Kafka's flexible encoding (KIP-482), for the messages and records that no library implements.
+//! Structures in Kafka's flexible encoding (KIP-482), for the messages and records that no library
+//! implements.
+//!
+//! The [`Field`] trait reads and writes one value, and is implemented here for the primitive types,
+//! arrays and nullable values. [`flexible_structs!`](crate::flexible_structs) defines a structure
+//! and implements the trait for it, field by field.
 
 use std::sync::Arc;
 
@@ -41,12 +46,13 @@ pub trait Field: Sized {
     /// # Errors
     /// Like [`Field::read`].
     fn read_nullable(from: &mut Reader<'_>, version: i16) -> Result<Option<Self>, DecodeError> {
-        (from.i8()? >= 0)
-            .then(|| Self::read(from, version))
-            .transpose()
+        if from.i8()? < 0 {
+            return Ok(None);
+        }
+        Self::read(from, version).map(Some)
     }
 
-    /// Appends what precedes a nullable value, or stands for null.
+    /// Appends the marker that precedes a present value, or the encoding of null.
     fn write_presence(is_present: bool, out: &mut Output) {
         out.buffer.put_i8(if is_present { 1 } else { -1 });
     }
@@ -102,8 +108,8 @@ impl Field for Text {
     }
 
     fn read_nullable(from: &mut Reader<'_>, _: i16) -> Result<Option<Self>, DecodeError> {
-        // The default does not allocate.
         Ok(from.nullable_str(Compact)?.map(|text| {
+            // The default, an empty `Arc<str>`, needs no allocation.
             if text.is_empty() {
                 Self::default()
             } else {
@@ -113,6 +119,7 @@ impl Field for Text {
     }
 
     fn write_presence(is_present: bool, out: &mut Output) {
+        // A null string is encoded like a null array.
         Vec::<i8>::write_presence(is_present, out);
     }
 }
@@ -124,7 +131,9 @@ impl<T: Field> Field for Vec<T> {
 
     fn write(&self, out: &mut Output, version: i16) {
         out.buffer.put_count(Compact, self.len());
-        self.iter().for_each(|element| element.write(out, version));
+        for element in self {
+            element.write(out, version);
+        }
     }
 
     fn read_nullable(from: &mut Reader<'_>, version: i16) -> Result<Option<Self>, DecodeError> {
@@ -145,19 +154,25 @@ impl<T: Field> Field for Option<T> {
 
     fn write(&self, out: &mut Output, version: i16) {
         T::write_presence(self.is_some(), out);
-        self.iter().for_each(|value| value.write(out, version));
+        if let Some(value) = self {
+            value.write(out, version);
+        }
     }
 }
 
 impl Field for RecordSlices {
     fn read(from: &mut Reader<'_>, _: i16) -> Result<Self, DecodeError> {
-        let bytes = from.nullable_bytes(Compact)?.filter(|it| !it.is_empty());
-        Ok(Self(Vec::from_iter(bytes.map(Bytes::copy_from_slice))))
+        match from.nullable_bytes(Compact)? {
+            None | Some([]) => Ok(Self::default()),
+            Some(bytes) => Ok(Self(vec![Bytes::copy_from_slice(bytes)])),
+        }
     }
 
     fn write(&self, out: &mut Output, _: i16) {
         out.buffer
             .put_count(Compact, self.0.iter().map(Bytes::len).sum());
+
+        // End the current piece, so that the slices can follow it without being copied.
         if !self.0.is_empty() {
             out.pieces.push(out.buffer.split().freeze());
             out.pieces.extend_from_slice(&self.0);

@@ -115,6 +115,9 @@ impl<'a> Reader<'a> {
     pub fn varint(&mut self) -> Result<u32, DecodeError> {
         let start = self.position();
         let mut value: u32 = 0;
+
+        // Each byte has 7 bits of the value, lowest first. Its high bit is set if more bytes
+        // follow.
         for shift in [0, 7, 14, 21, 28] {
             let [byte] = self.cursor.take_array()?;
             value |= u32::from(byte & 0x7f) << shift;
@@ -271,9 +274,11 @@ impl<'a> Reader<'a> {
         if count == 0 {
             return Ok(());
         }
+
         // Each field needs at least a tag and a size.
         self.cursor.check_count(count, 2)?;
         self.charge(count * TAGGED_FIELD_BYTES)?;
+
         for _ in 0..count {
             let tag = self.varint()?;
             let size = self.varint()? as usize;

@@ -90,9 +90,13 @@ crate::flexible_structs! {
         partitions: Vec<i32>,
     }
 
-    /// The request of ShareFetch. With Tailwater's `waive_delivery_limit`, the acquired records are not archived at the
-    /// delivery limit unless the group has a dead-letter topic, and only committed records are acquired.
-    /// With `reported_gaps`, which is sorted by partition and has at most one for each, the fetch stops at any other gap.
+    /// The request of ShareFetch, with two tagged fields that only Tailwater has.
+    ///
+    /// With `waive_delivery_limit`, only committed records are acquired, and they are not archived
+    /// at the delivery limit unless the group has a dead-letter topic.
+    ///
+    /// With `reported_gaps`, the fetch stops at any gap that is not in this list. The list is
+    /// sorted by partition, and has at most one gap for each partition.
     pub struct ShareFetchRequest {
         group_id: Option<Text>,
         member_id: Option<Text>,
@@ -133,7 +137,8 @@ crate::flexible_structs! {
         acknowledgement_batches: Vec<AcknowledgementBatch>,
     }
 
-    /// A range of offsets with one type for all, or one for each: 0 gap, 1 accept, 2 release, 3 reject, 4 renew.
+    /// A range of offsets with either one acknowledge type for the whole range or one for each
+    /// offset. The types are 0 (gap), 1 (accept), 2 (release), 3 (reject) and 4 (renew).
     pub struct AcknowledgementBatch {
         first_offset: i64,
         last_offset: i64,
@@ -178,13 +183,13 @@ crate::flexible_structs! {
         delivery_count: i16,
     }
 
-    /// The leader to which a client should turn (KIP-951).
+    /// A partition's current leader, to which the client is redirected (KIP-951).
     pub struct LeaderIdAndEpoch {
         leader_id: i32,
         leader_epoch: i32,
     }
 
-    /// The address of such a leader.
+    /// The address of a leader that a [`LeaderIdAndEpoch`] names.
     pub struct LeaderEndpoint {
         node_id: i32,
         host: Text,

@@ -144,7 +144,7 @@ crate::flexible_structs! {
         subtopologies: Option<Vec<DescribedSubtopology>>,
     }
 
-    /// A part of such a topology.
+    /// A subtopology of a [`DescribedTopology`].
     pub struct DescribedSubtopology {
         subtopology_id: Text,
         source_topics: Vec<Text>,
