@@ -132,6 +132,8 @@ impl BatchBuilder {
     /// Appends a record. Like [`BatchBuilder::record`], but takes `&mut self` for use in loops.
     pub fn push(&mut self, record: NewRecord<'_>) {
         let header = &mut self.header;
+
+        // The first record's timestamp is the base for all timestamp deltas.
         if header.record_count == 0 {
             header.base_timestamp = record.timestamp;
         }
@@ -141,6 +143,7 @@ impl BatchBuilder {
             .expect("the caller limits the number of records");
         header.last_offset_delta = header.record_count - 1;
         header.max_timestamp = header.max_timestamp.max(record.timestamp);
+
         let timestamp_delta = record.timestamp.wrapping_sub(header.base_timestamp);
         put_record(
             &mut self.records,
@@ -167,11 +170,13 @@ impl BatchBuilder {
 
     /// Like [`BatchBuilder::build`], but reuses the codec contexts in `workspace`.
     pub fn build_with(mut self, workspace: &mut Workspace) -> Bytes {
+        // Leave space for the header, which depends on the compressed records.
         let mut out = Vec::with_capacity(self.uncompressed_bytes());
         out.resize(HEADER_BYTES, 0);
         let mut sink = Compressor::new(self.compression, &mut out, &mut workspace.encoding);
         sink.write(&self.records);
         sink.finish();
+
         finish(&mut out, &mut self.header);
         out.into()
     }
@@ -179,6 +184,7 @@ impl BatchBuilder {
 
 /// Appends one record with its length prefix.
 fn put_record(out: &mut Vec<u8>, record: &NewRecord<'_>, timestamp_delta: i64, offset_delta: i32) {
+    // The length comes first, so compute it before writing. The attributes take one byte.
     let headers: usize = record
         .headers
         .iter()
@@ -191,9 +197,10 @@ fn put_record(out: &mut Vec<u8>, record: &NewRecord<'_>, timestamp_delta: i64, o
         + bytes_len(record.value)
         + varlong_bytes(record.headers.len() as i64)
         + headers;
+
     put_varlong(out, len as i64);
     let at = out.len();
-    out.push(0);
+    out.push(0); // The record's attributes are unused.
     put_varlong(out, timestamp_delta);
     put_varlong(out, i64::from(offset_delta));
     put_bytes(out, record.key);
@@ -206,12 +213,14 @@ fn put_record(out: &mut Vec<u8>, record: &NewRecord<'_>, timestamp_delta: i64, o
     debug_assert_eq!(out.len() - at, len);
 }
 
+/// Returns the number of bytes that [`put_bytes`] appends.
 fn bytes_len(bytes: Option<&[u8]>) -> usize {
     bytes.map_or(varlong_bytes(-1), |bytes| {
         varlong_bytes(bytes.len() as i64) + bytes.len()
     })
 }
 
+/// Appends a nullable byte field: its length, or -1 for null, and then its contents.
 fn put_bytes(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
     match bytes {
         None => put_varlong(out, -1),

@@ -46,16 +46,21 @@ pub async fn crc_is_valid_in_steps<F: Future<Output = ()>>(
     batch: &[u8],
     pause: impl Fn() -> F,
 ) -> bool {
-    let (Ok(header), Some(covered)) = (BatchHeader::parse(batch), batch.get(AT_ATTRIBUTES..))
-    else {
+    let Ok(header) = BatchHeader::parse(batch) else {
         return false;
     };
+    let Some(covered) = batch.get(AT_ATTRIBUTES..) else {
+        return false;
+    };
+
+    // Pause only between steps, so that a small batch is checked without yielding.
     let mut steps = covered.chunks(STEP_BYTES);
     let mut crc = steps.next().map_or(0, crc32c);
     for step in steps {
         pause().await;
         crc = crc32c_append(crc, step);
     }
+
     header.total_bytes() == batch.len() && crc == header.crc
 }
 

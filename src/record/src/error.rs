@@ -273,13 +273,14 @@ impl RecordProblem {
 pub struct RecordProblems {
     described: Vec<RecordProblem>,
     count: u32,
-    timestamps: bool,
+    /// Whether any record has a timestamp error, including records that were only counted.
+    has_timestamp_problem: bool,
 }
 
 impl RecordProblems {
     pub(crate) fn push(&mut self, problem: RecordProblem) {
         self.count = self.count.saturating_add(1);
-        self.timestamps |= match problem.kind {
+        self.has_timestamp_problem |= match problem.kind {
             ProblemKind::KeyMissing => false,
             ProblemKind::TimestampOutOfRange { .. } | ProblemKind::TimestampTypeNotAllowed => true,
         };
@@ -304,7 +305,7 @@ impl RecordProblems {
 
     /// Returns the error category for the batch. As in Kafka, any invalid timestamp makes it INVALID_TIMESTAMP.
     pub fn kind(&self) -> ErrorKind {
-        if self.timestamps {
+        if self.has_timestamp_problem {
             ErrorKind::InvalidTimestamp
         } else {
             ErrorKind::InvalidRecord
@@ -313,9 +314,10 @@ impl RecordProblems {
 
     /// Returns Kafka's text for the partition's `error_message`.
     pub fn message(&self, partition: &str) -> String {
-        if self.timestamps {
+        if self.has_timestamp_problem {
             return "One or more records have been rejected due to invalid timestamp".into();
         }
+
         let first: Vec<String> = self
             .described
             .iter()

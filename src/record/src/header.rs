@@ -1,4 +1,17 @@
 //! The 61-byte record batch header, and functions that patch its fields in place.
+//!
+//! [`BatchHeader::parse`] reads these big-endian fields, shown with their byte positions:
+//!
+//! ```text
+//!    0 base offset     21 attributes          43 producer ID
+//!    8 batch length    23 last offset delta   51 producer epoch
+//!   12 leader epoch    27 base timestamp      53 base sequence
+//!   16 magic           35 max timestamp       57 record count
+//!   17 CRC
+//! ```
+//!
+//! The CRC covers only the bytes from the attributes on, so the broker can set the base offset and
+//! the leader epoch without computing it again.
 
 use crate::codec::Codec;
 use crate::crc;
@@ -21,6 +34,7 @@ pub const NO_SEQUENCE: i32 = -1;
 /// The partition leader epoch in batches sent by producers.
 pub const NO_LEADER_EPOCH: i32 = -1;
 
+/// The batch length of a batch without records.
 const LENGTH_MIN: i32 = (HEADER_BYTES - LENGTH_PREFIX_BYTES) as i32;
 /// The length of the shortest legacy message. Kafka treats shorter lengths as corrupt regardless of the magic byte.
 const LEGACY_LENGTH_MIN: i32 = 14;
@@ -191,6 +205,9 @@ impl BatchHeader {
         if bytes.is_empty() {
             return Err(RecordError::Empty);
         }
+
+        // Check the length and the magic byte first. Legacy messages have both at the same
+        // positions, and may be shorter than a v2 header.
         let truncated = RecordError::Truncated {
             have: bytes.len(),
             need: HEADER_BYTES,
@@ -211,6 +228,7 @@ impl BatchHeader {
         if length < LENGTH_MIN {
             return Err(RecordError::InvalidLength { length });
         }
+
         bytes
             .first_chunk()
             .ok_or(truncated)
@@ -341,6 +359,7 @@ pub fn set_max_timestamp_and_attributes(
     crc
 }
 
+/// Overwrites the header field that starts at byte `at`.
 fn patch<const N: usize>(batch: &mut [u8], at: usize, value: [u8; N]) {
     assert!(
         batch.len() >= HEADER_BYTES,

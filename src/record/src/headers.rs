@@ -33,6 +33,8 @@ impl<'a> Headers<'a> {
         Some(Header { key, value })
     }
 
+    /// Consumes a nullable byte field. Returns `None` if it is truncated, and `Some(None)` if it is
+    /// null.
     fn take_bytes(&mut self) -> Option<Option<&'a [u8]>> {
         let Ok(len) = usize::try_from(take_varint(&mut self.rest)?) else {
             return Some(None);

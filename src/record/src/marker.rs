@@ -12,7 +12,8 @@ use crate::workspace::Workspace;
 const ABORT: i16 = 0;
 const COMMIT: i16 = 1;
 
-/// A marker that commits or aborts a producer's transaction, on its way from the coordinator to a partition.
+/// A marker that commits or aborts a producer's transaction, as the coordinator sends it to a
+/// partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TxnMarker {
     /// The producer ID.
@@ -65,6 +66,7 @@ pub struct EndTxnMarker {
 impl EndTxnMarker {
     /// Builds the control batch that ends the given producer's transaction. `timestamp` is in Unix ms.
     pub fn batch(self, producer_id: i64, producer_epoch: i16, timestamp: i64) -> Bytes {
+        // The key and the value each start with a 16-bit version, which is 0.
         let kind = if self.commits { COMMIT } else { ABORT };
         let key = [[0; 2], kind.to_be_bytes()].concat();
         let value = [&[0; 2][..], &self.coordinator_epoch.to_be_bytes()].concat();
@@ -74,6 +76,7 @@ impl EndTxnMarker {
             value: Some(&value),
             headers: &[],
         };
+
         let batch = BatchBuilder::new()
             .producer(producer_id, producer_epoch, crate::header::NO_SEQUENCE)
             .transactional(true)
@@ -87,10 +90,13 @@ impl EndTxnMarker {
         if !header.attributes.is_control() || header.record_count != 1 {
             return None;
         }
+
         let mut workspace = Workspace::new();
         let limits = Limits::default();
         let mut records = RecordStream::new(batch, header, &limits, &mut workspace).ok()?;
         let record = records.next().ok()??;
+
+        // The key holds the control record's type, and the value holds the coordinator epoch.
         let (_version, kind) = record.key?.split_first_chunk::<2>()?;
         let (_version, rest) = record.value?.split_first_chunk::<2>()?;
         let commits = match i16::from_be_bytes(*kind.first_chunk()?) {

@@ -1,8 +1,10 @@
 //! Record parsing, and iteration over uncompressed records.
 //!
-//! One parser handles both slices, from which it borrows the fields, and streams, of which it buffers nothing. It
-//! requires that every length lies within the record, that the header count fits in the remaining bytes, and that the
-//! record ends with its last header.
+//! A record is a varint length followed by a body: attributes, timestamp delta, offset delta, key,
+//! value and headers. [`parse`] reads a body through the [`Body`] trait, so one parser handles both
+//! slices, from which it borrows the fields, and streams, of which it buffers nothing. The parser
+//! requires that every length lies within the record, that the header count fits in the remaining
+//! bytes, and that the record ends with its last header.
 
 use crate::error::RecordError;
 use crate::headers::Headers;
@@ -27,7 +29,7 @@ impl<'a> Record<'a> {
     /// Parses a record from `body`, the bytes after its length prefix. The error describes the defect.
     pub(crate) fn parse(body: &'a [u8]) -> Result<Record<'a>, &'static str> {
         let mut input = body;
-        let parts = parse(&mut input).map_err(|stop| match stop {
+        let parts = parse(&mut input).map_err(|error| match error {
             ParseError::Malformed(reason) => reason,
             ParseError::Failed(_) => unreachable!("reading from a slice does not fail"),
         })?;
@@ -52,7 +54,9 @@ pub(crate) enum ParseError {
 pub(crate) trait Body {
     /// The result of reading a byte field: a slice, or `()` for a stream, which discards the bytes.
     type Bytes;
+    /// Returns the number of unread bytes in the record.
     fn left(&self) -> usize;
+    /// Consumes one byte.
     fn byte(&mut self) -> Result<u8, ParseError>;
     /// Consumes `len` bytes, which must not exceed the remaining length.
     fn bytes(&mut self, len: usize) -> Result<Self::Bytes, ParseError>;
@@ -72,13 +76,15 @@ pub(crate) trait Body {
 
 pub(crate) const BAD_VARINT: ParseError = ParseError::Malformed("overlong or truncated varint");
 
-/// Collects a varint's bytes, at most `N`.
+/// Collects a varint's bytes, at most `N`. Returns the buffer and the number of bytes in it.
 pub(crate) fn varint_bytes<const N: usize>(
     mut byte: impl FnMut() -> Result<u8, ParseError>,
 ) -> Result<([u8; N], usize), ParseError> {
     let mut bytes = [0; N];
     for (index, slot) in bytes.iter_mut().enumerate() {
         *slot = byte()?;
+
+        // The last byte of a varint has no continuation bit.
         if *slot < 0x80 {
             return Ok((bytes, index + 1));
         }
@@ -142,6 +148,7 @@ pub(crate) fn parse<B: Body>(body: &mut B) -> Result<Parts<B::Bytes>, ParseError
     let offset_delta = body.varint()?;
     let key = nullable(body)?;
     let value = nullable(body)?;
+
     let count = body.varint()?;
     let header_count =
         u32::try_from(count).map_err(|_| ParseError::Malformed("negative header count"))?;
@@ -151,11 +158,14 @@ pub(crate) fn parse<B: Body>(body: &mut B) -> Result<Parts<B::Bytes>, ParseError
             "header count is too large for the record size",
         ));
     }
+
+    // Validate the headers now, so that iterating over them later cannot fail.
     let headers = body.rest();
     for _ in 0..header_count {
         nullable(body)?.ok_or(ParseError::Malformed("null header key"))?;
         nullable(body)?;
     }
+
     if body.left() != 0 {
         return Err(ParseError::Malformed(
             "bytes remain after the record's last field",
@@ -217,6 +227,7 @@ impl<'a> Iterator for RecordIter<'a> {
     type Item = Result<Record<'a>, RecordError>;
 
     fn next(&mut self) -> Option<Self::Item> {
+        // All declared records have been read, so the payload must end here.
         if self.index == self.record_count {
             if self.rest.is_empty() {
                 return None;
@@ -226,9 +237,12 @@ impl<'a> Iterator for RecordIter<'a> {
                 record_count: self.record_count,
             }));
         }
+
         let index = self.index;
         self.index += 1;
         let read = self.read();
+
+        // Nothing after a malformed record can be located, so end the iteration.
         if read.is_err() {
             self.rest = &[];
             self.index = self.record_count;

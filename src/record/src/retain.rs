@@ -22,12 +22,15 @@ pub struct BatchFilter<'a> {
     header: BatchHeader,
     records: RecordStream<'a>,
     out: Compressor<'a>,
+    /// The delete horizon to set, in Unix ms.
     horizon: Option<i64>,
-    /// The encoded record being compressed. The field below counts how many of its bytes the compressor has already
-    /// received.
+    /// The encoded record that is being compressed.
     staged: Vec<u8>,
+    /// The number of bytes of `staged` that the compressor has received.
     compressed: usize,
+    /// The number of records retained so far.
     kept: i32,
+    /// The largest timestamp of the retained records.
     max_timestamp: i64,
 }
 
@@ -58,6 +61,7 @@ impl<'a> BatchFilter<'a> {
             record,
         } = workspace;
         let records = RecordStream::over(batch, header, limits, decoding, record)?;
+
         out.clear();
         out.resize(HEADER_BYTES, 0);
         Ok(BatchFilter {
@@ -85,6 +89,7 @@ impl<'a> BatchFilter<'a> {
             self.staged.len(),
             "the previous record must be fully compressed first"
         );
+
         let header = &self.header;
         let body = self.records.next_body()?;
         let body = body.expect("the caller knows how many records there are");
@@ -93,20 +98,27 @@ impl<'a> BatchFilter<'a> {
         if !retain {
             return Ok(body.len());
         }
+
+        // Read only the timestamp delta, which follows the attributes byte.
         let mut rest = body.get(1..).unwrap_or_default();
         let delta = take_varlong(&mut rest).unwrap_or_default();
         let timestamp = match header.attributes.timestamp_type() {
             TimestampType::CreateTime => header.base_timestamp.saturating_add(delta),
             TimestampType::LogAppendTime => header.max_timestamp,
         };
+
         self.max_timestamp = self.max_timestamp.max(timestamp);
         self.kept += 1;
+
+        // Stage the record for `compress_pending`.
         match self.horizon {
             None => {
                 put_length(&mut self.staged, body.len());
                 self.staged.extend_from_slice(body);
             }
             Some(horizon) => {
+                // The horizon replaces the base timestamp, so encode the delta relative to the
+                // horizon. The delta's size may change, and with it the record's length.
                 let mut head = vec![body.first().copied().unwrap_or_default()];
                 put_varlong(&mut head, timestamp.saturating_sub(horizon));
                 put_length(&mut self.staged, head.len() + rest.len());
@@ -120,10 +132,8 @@ impl<'a> BatchFilter<'a> {
     /// Compresses at most `bytes` bytes of the current record. Returns whether any of the record remains.
     pub fn compress_pending(&mut self, bytes: usize) -> bool {
         let end = self.staged.len().min(self.compressed.saturating_add(bytes));
-        if let Some(part) = self
-            .staged
-            .get(self.compressed..end)
-            .filter(|part| !part.is_empty())
+        if let Some(part) = self.staged.get(self.compressed..end)
+            && !part.is_empty()
         {
             self.out.write(part);
         }
@@ -135,6 +145,7 @@ impl<'a> BatchFilter<'a> {
     pub fn finish(self) -> FilteredBatch {
         let mut header = self.header;
         self.out.finish();
+
         if let Some(horizon) = self.horizon {
             header.base_timestamp = horizon;
             header.attributes = header.attributes.with_delete_horizon();

@@ -42,6 +42,7 @@ pub fn rewrite(
     rules: &ValidationRules,
     workspace: &mut Workspace,
 ) -> Result<Rewritten, RecordError> {
+    // The pause is always ready, so a single poll runs the future to completion.
     let steps = pin!(rewrite_in_steps(batch, validated, rules, workspace, || {
         ready(())
     }));
@@ -70,6 +71,7 @@ pub async fn rewrite_in_steps<F: Future<Output = ()>>(
         validated.header.total_bytes(),
         "the batch must be the one that was validated"
     );
+
     let mut header = validated.header;
     header.max_timestamp = validated.max_timestamp;
     if rules.timestamp_type == TimestampType::LogAppendTime {
@@ -77,6 +79,7 @@ pub async fn rewrite_in_steps<F: Future<Output = ()>>(
             .attributes
             .with_timestamp_type(TimestampType::LogAppendTime);
     }
+
     let mut out = match validated.rewrite {
         Rewrite::None => {
             return Ok(Rewritten {
@@ -87,6 +90,7 @@ pub async fn rewrite_in_steps<F: Future<Output = ()>>(
         Rewrite::Header => batch.to_vec(),
         Rewrite::Recompress => recompress(batch, &mut header, rules, workspace, pause).await?,
     };
+
     finish(&mut out, &mut header);
     Ok(Rewritten {
         header,
@@ -106,47 +110,54 @@ async fn recompress<F: Future<Output = ()>>(
         .compression
         .expect("recompression requires a topic-level codec");
     let bytes_max = rules.batch_bytes_max;
+
+    // Connect a decompressor to a compressor that writes after the space for the header.
     workspace.trim();
     let mut out = Vec::with_capacity(batch.len());
     out.resize(HEADER_BYTES, 0);
-    let mut from = Decompressor::over(
+    let mut decompressor = Decompressor::over(
         header.codec(),
         payload(batch, header)?,
         Origin::Log,
         &rules.limits,
         &mut workspace.decoding,
     )?;
-    let mut to = Compressor::new(compression, &mut out, &mut workspace.encoding);
+    let mut compressor = Compressor::new(compression, &mut out, &mut workspace.encoding);
+
     loop {
-        let chunk = from.fill()?;
+        let chunk = decompressor.fill()?;
         if chunk.is_empty() {
             break;
         }
+
         // An uncompressed batch arrives as a single chunk. Compress it in parts so that exceeding the size limit is
         // detected early.
         let part = chunk.len().min(PART_BYTES);
-        to.write(chunk.get(..part).expect("the part is within the chunk"));
-        from.consume(part);
+        compressor.write(chunk.get(..part).expect("the part is within the chunk"));
+        decompressor.consume(part);
         pause().await;
-        if to.out_len() > bytes_max {
+        if compressor.out_len() > bytes_max {
             return Err(RecordError::TooLarge {
-                bytes: to.out_len(),
+                bytes: compressor.out_len(),
                 bytes_max,
             });
         }
     }
-    to.finish();
+
+    // Finishing flushes the codec's buffer, so check the size once more.
+    compressor.finish();
     if out.len() > bytes_max {
         return Err(RecordError::TooLarge {
             bytes: out.len(),
             bytes_max,
         });
     }
+
     header.attributes = header.attributes.with_codec(compression.codec());
     Ok(out)
 }
 
-/// What gzip compresses in about 100 µs.
+/// The number of bytes to recompress between two pauses. Gzip takes about 100 µs for this many.
 const PART_BYTES: usize = 4 << 10;
 
 /// Computes the batch's length and checksum and writes the header.
@@ -154,6 +165,8 @@ pub(crate) fn finish(batch: &mut [u8], header: &mut BatchHeader) {
     header.batch_length = i32::try_from(batch.len() - LENGTH_PREFIX_BYTES)
         .map(i32::cast_unsigned)
         .expect("batch size limits are far below i32::MAX");
+
+    // The checksum covers part of the header, so write the header before and after computing it.
     put_header(batch, header);
     header.crc = computed_crc(batch).expect("a batch is no shorter than its header");
     put_header(batch, header);

@@ -1,4 +1,9 @@
 //! Streaming access to the records of a batch with any codec.
+//!
+//! A [`Decompressor`] yields the records section in chunks, and a record may span several chunks.
+//! [`RecordStream`] returns whole records, and copies a record only if it spans chunks. Validation
+//! needs only a few fields, so it uses [`scan_record`], which skips keys and values without copying
+//! them.
 
 use crate::codec::{Codec, Decompressor, Limits, Origin};
 use crate::error::RecordError;
@@ -14,9 +19,11 @@ use crate::workspace::{Decoding, Workspace};
 #[derive(Debug)]
 pub struct RecordStream<'a> {
     bytes: Decompressor<'a>,
+    /// The buffer in which a record that spans chunks is assembled.
     scratch: &'a mut Vec<u8>,
     record_bytes_max: usize,
     record_count: u32,
+    /// The index of the next record.
     index: u32,
 }
 
@@ -85,6 +92,7 @@ impl<'a> RecordStream<'a> {
         if self.index == self.record_count {
             return expect_end(&mut self.bytes, self.record_count).map(|()| None);
         }
+
         let index = self.index;
         self.index += 1;
         let len = take_length(&mut self.bytes, index)?;
@@ -95,25 +103,28 @@ impl<'a> RecordStream<'a> {
                 bytes_max: self.record_bytes_max as u64,
             });
         }
+
+        // Borrow a record that lies within the current chunk.
         if self.bytes.buffered().len() >= len {
-            Ok(Some(self.bytes.take(len)))
-        } else {
-            self.scratch.clear();
-            while self.scratch.len() < len {
-                let chunk = self.bytes.fill()?;
-                if chunk.is_empty() {
-                    return Err(RecordError::MalformedRecord {
-                        index,
-                        reason: "truncated record",
-                    });
-                }
-                let part = chunk.len().min(len - self.scratch.len());
-                self.scratch
-                    .extend_from_slice(chunk.get(..part).expect("the part is within the chunk"));
-                self.bytes.consume(part);
-            }
-            Ok(Some(&*self.scratch))
+            return Ok(Some(self.bytes.take(len)));
         }
+
+        // Assemble any other record. The length is untrusted, so the buffer grows only as bytes arrive.
+        self.scratch.clear();
+        while self.scratch.len() < len {
+            let chunk = self.bytes.fill()?;
+            if chunk.is_empty() {
+                return Err(RecordError::MalformedRecord {
+                    index,
+                    reason: "truncated record",
+                });
+            }
+            let part = chunk.len().min(len - self.scratch.len());
+            self.scratch
+                .extend_from_slice(chunk.get(..part).expect("the part is within the chunk"));
+            self.bytes.consume(part);
+        }
+        Ok(Some(&*self.scratch))
     }
 }
 
@@ -130,6 +141,7 @@ pub(crate) fn payload<'a>(batch: &'a [u8], header: &BatchHeader) -> Result<&'a [
 /// Reads a record's length prefix.
 pub(crate) fn take_length(bytes: &mut Decompressor<'_>, index: u32) -> Result<usize, RecordError> {
     let malformed = |reason| RecordError::MalformedRecord { index, reason };
+
     let chunk = bytes.fill()?;
     let mut rest = chunk;
     let len = if let Some(len) = take_varint(&mut rest) {
@@ -139,8 +151,9 @@ pub(crate) fn take_length(bytes: &mut Decompressor<'_>, index: u32) -> Result<us
     } else if chunk.len() >= VARINT_BYTES_MAX {
         return Err(malformed("overlong length prefix"));
     } else {
-        let (prefix, consumed) =
-            varint_bytes::<VARINT_BYTES_MAX>(|| byte(bytes)).map_err(|stop| failed(stop, index))?;
+        // The prefix may continue in the next chunk, so read it byte by byte.
+        let (prefix, consumed) = varint_bytes::<VARINT_BYTES_MAX>(|| byte(bytes))
+            .map_err(|failure| record_error(failure, index))?;
         let mut prefix = prefix.get(..consumed).unwrap_or_default();
         take_varint(&mut prefix).ok_or_else(|| malformed("overlong length prefix"))?
     };
@@ -159,6 +172,7 @@ pub(crate) fn expect_end(
     }
 }
 
+/// Consumes one byte, decompressing the next chunk if necessary.
 fn byte(bytes: &mut Decompressor<'_>) -> Result<u8, ParseError> {
     let byte = *bytes
         .fill()
@@ -169,8 +183,9 @@ fn byte(bytes: &mut Decompressor<'_>) -> Result<u8, ParseError> {
     Ok(byte)
 }
 
-fn failed(stop: ParseError, index: u32) -> RecordError {
-    match stop {
+/// Converts a failure to parse the record at `index` into the batch's error.
+fn record_error(failure: ParseError, index: u32) -> RecordError {
+    match failure {
         ParseError::Malformed(reason) => RecordError::MalformedRecord { index, reason },
         ParseError::Failed(error) => error,
     }
@@ -193,8 +208,10 @@ pub(crate) fn scan_record(
     if let Some(record) = scan_within_chunk(bytes, index)? {
         return Ok(record);
     }
+
+    // The record spans chunks.
     let len = take_length(bytes, index)?;
-    summarize(&mut Streamed { bytes, left: len }).map_err(|stop| failed(stop, index))
+    summarize(&mut Streamed { bytes, left: len }).map_err(|failure| record_error(failure, index))
 }
 
 /// Like [`scan_record`], but assembles a record that spans chunks in memory, and awaits `pause` between steps.
@@ -209,6 +226,8 @@ pub(crate) async fn scan_record_in_steps<F: Future<Output = ()>>(
     if let Some(record) = scan_within_chunk(bytes, index)? {
         return Ok(record);
     }
+
+    // The record spans chunks. The parser cannot pause, so collect the whole body first.
     let len = take_length(bytes, index)?;
     let mut body = Vec::new();
     while body.len() < len {
@@ -216,11 +235,17 @@ pub(crate) async fn scan_record_in_steps<F: Future<Output = ()>>(
             pause().await;
         }
         match bytes.fill()?.len().min(len - body.len()) {
-            0 => return Err(failed(ParseError::Malformed("truncated record"), index)),
+            0 => {
+                return Err(record_error(
+                    ParseError::Malformed("truncated record"),
+                    index,
+                ));
+            }
             part => body.extend_from_slice(bytes.take(part)),
         }
     }
-    summarize(&mut body.as_slice()).map_err(|stop| failed(stop, index))
+
+    summarize(&mut body.as_slice()).map_err(|failure| record_error(failure, index))
 }
 
 /// Parses the next record, unless it extends beyond the current chunk.
@@ -236,10 +261,13 @@ fn scan_within_chunk(
     else {
         return Ok(None);
     };
+
     let found = summarize(&mut body);
     let consumed = chunk.len() - rest.len();
     bytes.consume(consumed);
-    found.map(Some).map_err(|stop| failed(stop, index))
+    found
+        .map(Some)
+        .map_err(|failure| record_error(failure, index))
 }
 
 #[inline]

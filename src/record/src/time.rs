@@ -63,19 +63,21 @@ pub fn max_timestamp(
     )
 }
 
+/// Reads the next record and returns its absolute offset and timestamp.
 fn next(
     records: &mut RecordStream<'_>,
     header: &BatchHeader,
 ) -> Result<Option<TimestampedOffset>, RecordError> {
-    Ok(records.next()?.map(|record| TimestampedOffset {
-        offset: header
-            .base_offset
-            .saturating_add(i64::from(record.offset_delta)),
-        timestamp: match header.attributes.timestamp_type() {
-            TimestampType::CreateTime => {
-                header.base_timestamp.saturating_add(record.timestamp_delta)
-            }
-            TimestampType::LogAppendTime => header.max_timestamp,
-        },
-    }))
+    let Some(record) = records.next()? else {
+        return Ok(None);
+    };
+
+    let offset = header
+        .base_offset
+        .saturating_add(i64::from(record.offset_delta));
+    let timestamp = match header.attributes.timestamp_type() {
+        TimestampType::CreateTime => header.base_timestamp.saturating_add(record.timestamp_delta),
+        TimestampType::LogAppendTime => header.max_timestamp,
+    };
+    Ok(Some(TimestampedOffset { offset, timestamp }))
 }

@@ -1,9 +1,14 @@
 //! Validation of produced batches, following Kafka's `LogValidator`.
 //!
-//! Validation is stricter than Kafka's for input that no standard client sends and that could break consumers. These
-//! are rejected with INVALID_RECORD: bytes after the batch, unknown attribute bits, a delete horizon, offset deltas
-//! that do not count up from 0, varints that overflow, lengths below -1, the LogAppendTime timestamp type, and
-//! compression variants that some client cannot read ([`Origin::Producer`]).
+//! [`validate`] checks the framing and the checksum, then the header's fields, and then each record
+//! as it is decompressed. It changes nothing; its result says which [`Rewrite`] the batch needs
+//! before it is appended.
+//!
+//! Validation is stricter than Kafka's for input that no standard client sends and that could break
+//! consumers. These are rejected with INVALID_RECORD: bytes after the batch, unknown attribute
+//! bits, a delete horizon, offset deltas that do not count up from 0, varints that overflow,
+//! lengths below -1, the LogAppendTime timestamp type, and compression variants that some client
+//! cannot read ([`Origin::Producer`]).
 
 use crate::codec::{Codec, Compression, Decompressor, Limits, Origin};
 use crate::crc::computed_crc;
@@ -107,6 +112,8 @@ pub fn validate(
 ) -> Result<Validated, RecordError> {
     let header = check_frame(bytes, rules)?;
     let record_count = check_header(&header)?;
+
+    // Check the records, and find their largest timestamp.
     let timestamps = TimestampRange::new(rules, now_ms);
     let found = match rules.walk {
         ValidationMode::Records => {
@@ -119,6 +126,7 @@ pub fn validate(
         }
         ValidationMode::HeaderOnly => check_header_timestamps(&header, &timestamps)?,
     };
+
     Ok(conclude(header, record_count, found, rules, now_ms))
 }
 
@@ -137,9 +145,11 @@ pub async fn validate_in_steps<F: Future<Output = ()>>(
     if rules.walk == ValidationMode::HeaderOnly {
         return validate(bytes, rules, now_ms, workspace);
     }
+
     let header = check_frame(bytes, rules)?;
     let record_count = check_header(&header)?;
     let timestamps = TimestampRange::new(rules, now_ms);
+
     let mut walk = RecordWalk::new(bytes, &header, rules, &timestamps, workspace)?;
     for index in 0..record_count {
         let record = scan_record_in_steps(&mut walk.bytes, index, &pause).await?;
@@ -148,13 +158,9 @@ pub async fn validate_in_steps<F: Future<Output = ()>>(
             pause().await;
         }
     }
-    Ok(conclude(
-        header,
-        record_count,
-        walk.finish(record_count)?,
-        rules,
-        now_ms,
-    ))
+
+    let found = walk.finish(record_count)?;
+    Ok(conclude(header, record_count, found, rules, now_ms))
 }
 
 /// Decides how a valid batch must be rewritten.
@@ -166,25 +172,33 @@ fn conclude(
     rules: &ValidationRules,
     now_ms: i64,
 ) -> Validated {
-    let (max_timestamp, offset_delta_of_max_timestamp) = match rules.timestamp_type {
+    // With LogAppendTime all records get the broker's time, so the first record has the maximum.
+    let max = match rules.timestamp_type {
         TimestampType::CreateTime => found,
-        TimestampType::LogAppendTime => (now_ms, Some(0)),
+        TimestampType::LogAppendTime => MaxTimestamp {
+            timestamp: now_ms,
+            offset_delta: Some(0),
+        },
     };
-    let recompress = rules
+
+    let changes_codec = rules
         .compression
         .is_some_and(|compression| compression.codec() != header.codec());
-    let patch = rules.timestamp_type == TimestampType::LogAppendTime
-        || header.max_timestamp != max_timestamp;
-    let rewrite = match (recompress, patch) {
-        (true, _) => Rewrite::Recompress,
-        (false, true) => Rewrite::Header,
-        (false, false) => Rewrite::None,
+    let changes_header = rules.timestamp_type == TimestampType::LogAppendTime
+        || header.max_timestamp != max.timestamp;
+    let rewrite = if changes_codec {
+        Rewrite::Recompress
+    } else if changes_header {
+        Rewrite::Header
+    } else {
+        Rewrite::None
     };
+
     Validated {
         header,
         record_count,
-        max_timestamp,
-        offset_delta_of_max_timestamp,
+        max_timestamp: max.timestamp,
+        offset_delta_of_max_timestamp: max.offset_delta,
         rewrite,
     }
 }
@@ -200,6 +214,7 @@ fn check_frame(bytes: &[u8], rules: &ValidationRules) -> Result<BatchHeader, Rec
             need,
         });
     };
+
     if header.codec() == Codec::Zstd && !rules.zstd_allowed {
         return Err(RecordError::CodecNotAllowed { codec: Codec::Zstd });
     }
@@ -217,6 +232,7 @@ fn check_frame(bytes: &[u8], rules: &ValidationRules) -> Result<BatchHeader, Rec
             bytes_max: rules.batch_bytes_max,
         });
     }
+
     let computed = computed_crc(bytes).expect("a parsed batch is no shorter than its header");
     if computed != header.crc {
         return Err(RecordError::ChecksumMismatch {
@@ -235,6 +251,8 @@ fn check_header(header: &BatchHeader) -> Result<u32, RecordError> {
             attributes: attributes.bits(),
         });
     }
+
+    // A produced batch has at least one record and no gaps between its offsets.
     let mismatch = RecordError::CountMismatch {
         record_count: header.record_count,
         last_offset_delta: header.last_offset_delta,
@@ -242,9 +260,12 @@ fn check_header(header: &BatchHeader) -> Result<u32, RecordError> {
     if header.record_count <= 0 || header.last_offset_delta != header.record_count - 1 {
         return Err(mismatch);
     }
+
     if attributes.is_control() {
         return Err(RecordError::ControlBatch);
     }
+
+    // An idempotent producer needs an epoch and a sequence, or duplicates cannot be detected.
     if header.has_producer_id() && (header.base_sequence < 0 || header.producer_epoch < 0) {
         return Err(RecordError::ProducerFields {
             producer_id: header.producer_id,
@@ -278,19 +299,28 @@ impl TimestampRange {
         if batch_type == TimestampType::LogAppendTime {
             return Some(ProblemKind::TimestampTypeNotAllowed);
         }
+
         let uses_record_timestamp =
             self.topic_type == TimestampType::CreateTime && timestamp != NO_TIMESTAMP;
         let accepted = (self.earliest..=self.latest).contains(&timestamp);
-        (uses_record_timestamp && !accepted).then_some(ProblemKind::TimestampOutOfRange {
-            timestamp,
-            earliest: self.earliest,
-            latest: self.latest,
-        })
+        if uses_record_timestamp && !accepted {
+            return Some(ProblemKind::TimestampOutOfRange {
+                timestamp,
+                earliest: self.earliest,
+                latest: self.latest,
+            });
+        }
+        None
     }
 }
 
-/// The largest timestamp and the index of the first record that has it.
-type MaxTimestamp = (i64, Option<u32>);
+/// The largest timestamp in a batch.
+#[derive(Clone, Copy)]
+struct MaxTimestamp {
+    timestamp: i64,
+    /// The offset delta of the first record with that timestamp, if it is known.
+    offset_delta: Option<u32>,
+}
 
 /// The validation of a batch's records, one at a time.
 struct RecordWalk<'a> {
@@ -324,7 +354,10 @@ impl<'a> RecordWalk<'a> {
             rules,
             timestamps,
             problems: RecordProblems::default(),
-            max: (NO_TIMESTAMP, None),
+            max: MaxTimestamp {
+                timestamp: NO_TIMESTAMP,
+                offset_delta: None,
+            },
         })
     }
 
@@ -339,6 +372,8 @@ impl<'a> RecordWalk<'a> {
             max,
             ..
         } = self;
+
+        // A structural defect rejects the batch at once.
         if i64::from(record.offset_delta) != i64::from(index) {
             return Err(RecordError::OffsetDelta {
                 index,
@@ -352,6 +387,8 @@ impl<'a> RecordWalk<'a> {
                 index,
                 reason: "timestamp overflow",
             })?;
+
+        // Violations of the topic's rules are collected, because the response lists them by record.
         let problem = if rules.key_required && !record.has_key {
             Some(ProblemKind::KeyMissing)
         } else {
@@ -363,8 +400,12 @@ impl<'a> RecordWalk<'a> {
                 kind,
             });
         }
-        if timestamp > max.0 {
-            *max = (timestamp, Some(index));
+
+        if timestamp > max.timestamp {
+            *max = MaxTimestamp {
+                timestamp,
+                offset_delta: Some(index),
+            };
         }
         Ok(())
     }
@@ -387,17 +428,22 @@ fn check_header_timestamps(
     timestamps: &TimestampRange,
 ) -> Result<MaxTimestamp, RecordError> {
     let batch_type = header.attributes.timestamp_type();
-    let mut problems = RecordProblems::default();
-    let kinds =
-        [header.base_timestamp, header.max_timestamp].map(|at| timestamps.problem(batch_type, at));
-    if let Some(kind) = kinds.into_iter().flatten().next() {
+    let base_problem = timestamps.problem(batch_type, header.base_timestamp);
+    let max_problem = timestamps.problem(batch_type, header.max_timestamp);
+
+    // The offending record is unknown, so report the problem for the first record.
+    if let Some(kind) = base_problem.or(max_problem) {
+        let mut problems = RecordProblems::default();
         problems.push(RecordProblem {
             batch_index: 0,
             kind,
         });
         return Err(RecordError::Records(problems));
     }
-    Ok((header.max_timestamp, None))
+    Ok(MaxTimestamp {
+        timestamp: header.max_timestamp,
+        offset_delta: None,
+    })
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ pub(crate) fn take_varint(input: &mut &[u8]) -> Option<i32> {
         *input = rest;
         return Some(unzigzag32(u32::from(low & 0x7f) | u32::from(*high) << 7));
     }
+
     let raw = take_raw(input, VARINT_BYTES_MAX)?;
     u32::try_from(raw).ok().map(unzigzag32)
 }
@@ -38,6 +39,7 @@ pub(crate) fn take_varlong(input: &mut &[u8]) -> Option<i64> {
     take_raw(input, VARLONG_BYTES_MAX).map(unzigzag64)
 }
 
+/// Consumes an unsigned varint of at most `bytes_max` bytes.
 fn take_raw(input: &mut &[u8], bytes_max: usize) -> Option<u64> {
     let mut value = 0u64;
     for (index, &byte) in input.iter().take(bytes_max).enumerate() {
@@ -56,6 +58,7 @@ fn take_raw(input: &mut &[u8], bytes_max: usize) -> Option<u64> {
     None
 }
 
+/// Undoes the zigzag encoding, which maps 0, -1, 1, -2 to 0, 1, 2, 3.
 fn unzigzag32(raw: u32) -> i32 {
     (raw >> 1) as i32 ^ -((raw & 1) as i32)
 }
@@ -77,6 +80,8 @@ pub(crate) fn put_varlong(out: &mut Vec<u8>, value: i64) {
 /// Returns the number of bytes that [`put_varlong`] appends for `value`.
 pub(crate) fn varlong_bytes(value: i64) -> usize {
     let raw = ((value << 1) ^ (value >> 63)) as u64;
+
+    // Each byte holds 7 significant bits. Setting the lowest bit makes 0 take one byte.
     (64 - (raw | 1).leading_zeros() as usize).div_ceil(7)
 }
 

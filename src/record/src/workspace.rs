@@ -32,10 +32,10 @@ pub(crate) struct Encoding {
     pub(crate) zstd: Option<CCtx<'static>>,
 }
 
-/// The size limits for a buffer and for a codec context that are kept for the next batch. The buffer limit fits the
-/// largest lz4 block. The context limit is twice the size of an 8 MiB zstd window, to leave space for the context's
-/// overhead.
+/// The largest buffer that is kept for the next batch. It fits the largest lz4 block.
 const KEPT_BUFFER_BYTES_MAX: usize = 4 << 20;
+/// The largest codec context that is kept for the next batch. This is twice the size of an 8 MiB
+/// zstd window, to leave space for the context's overhead.
 const KEPT_CONTEXT_BYTES_MAX: usize = 16 << 20;
 
 impl Workspace {
@@ -56,19 +56,14 @@ impl Workspace {
                 *buffer = Vec::new();
             }
         }
-        if self
-            .decoding
-            .zstd
-            .as_ref()
-            .is_some_and(|context| context.sizeof() > KEPT_CONTEXT_BYTES_MAX)
+
+        if let Some(context) = &self.decoding.zstd
+            && context.sizeof() > KEPT_CONTEXT_BYTES_MAX
         {
             self.decoding.zstd = None;
         }
-        if self
-            .encoding
-            .zstd
-            .as_ref()
-            .is_some_and(|context| context.sizeof() > KEPT_CONTEXT_BYTES_MAX)
+        if let Some(context) = &self.encoding.zstd
+            && context.sizeof() > KEPT_CONTEXT_BYTES_MAX
         {
             self.encoding.zstd = None;
         }

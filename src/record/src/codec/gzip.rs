@@ -21,6 +21,8 @@ const CHUNK_BYTES: usize = 16 << 10;
 
 const MAGIC: [u8; 2] = [0x1f, 0x8b];
 const DEFLATE: u8 = 8;
+
+// The bits of a member header's flags byte (RFC 1952, section 2.3.1).
 const HEADER_CHECKSUM: u8 = 1 << 1;
 const EXTRA_FIELD: u8 = 1 << 2;
 const NAME: u8 = 1 << 3;
@@ -56,8 +58,10 @@ impl<'a> GzipSource<'a> {
         }
     }
 
+    /// Decompresses the next chunk and returns its length, or 0 at the end of the input.
     pub(super) fn advance(&mut self) -> Result<usize, RecordError> {
         loop {
+            // Between members, either finish or read the next member's header.
             let Some(inflate) = &mut self.inflate else {
                 if self.rest.is_empty() && self.member_ended {
                     return Ok(0);
@@ -65,14 +69,17 @@ impl<'a> GzipSource<'a> {
                 self.begin_member()?;
                 continue;
             };
-            let read = inflate.total_in();
-            let written = inflate.total_out();
+
+            // Inflate into the chunk. The library reports only running totals.
+            let read_before = inflate.total_in();
+            let written_before = inflate.total_out();
             let status = inflate
                 .decompress(self.rest, self.chunk, FlushDecompress::None)
                 .map_err(|error| Codec::Gzip.error(error.to_string()))?;
-            let read = (inflate.total_in() - read) as usize;
-            let written = (inflate.total_out() - written) as usize;
+            let read = (inflate.total_in() - read_before) as usize;
+            let written = (inflate.total_out() - written_before) as usize;
             let total = inflate.total_out();
+
             self.rest = self
                 .rest
                 .get(read..)
@@ -82,9 +89,11 @@ impl<'a> GzipSource<'a> {
                 .get(..written)
                 .expect("inflate writes no more than the chunk size");
             self.checksum = crc32_ieee_append(self.checksum, output);
+
             if status == Status::StreamEnd {
                 self.end_member(total)?;
             } else if read == 0 && written == 0 {
+                // The member is incomplete, and the remaining input allows no progress.
                 return Err(truncated());
             }
             if written > 0 {
@@ -116,6 +125,7 @@ impl<'a> GzipSource<'a> {
         if size != bytes as u32 {
             return Err(Codec::Gzip.error("content length does not match the trailer"));
         }
+
         self.inflate = None;
         self.member_ended = true;
         Ok(())
@@ -136,6 +146,9 @@ fn skip_header(rest: &mut &[u8]) -> Result<(), RecordError> {
     if flags & RESERVED != 0 {
         return Err(Codec::Gzip.error("reserved flags are set"));
     }
+
+    // Skip the optional fields. The extra field has a length; the name and the comment end with a
+    // zero byte.
     if flags & EXTRA_FIELD != 0 {
         let len = usize::from(u16::from_le_bytes(take(rest)?));
         *rest = rest.get(len..).ok_or_else(truncated)?;
@@ -147,6 +160,8 @@ fn skip_header(rest: &mut &[u8]) -> Result<(), RecordError> {
             *rest = after.ok_or_else(truncated)?;
         }
     }
+
+    // The header checksum is the low 16 bits of the CRC-32 of the bytes before it.
     if flags & HEADER_CHECKSUM != 0 {
         let checked = header
             .get(..header.len() - rest.len())
@@ -173,6 +188,7 @@ pub(crate) struct GzipSink<'a>(GzEncoder<&'a mut Vec<u8>>);
 
 impl<'a> GzipSink<'a> {
     pub(super) fn new(level: i32, out: &'a mut Vec<u8>) -> GzipSink<'a> {
+        // Kafka's level -1 selects the library's default.
         let level = u32::try_from(level)
             .map_or_else(|_| flate2::Compression::default(), flate2::Compression::new);
         GzipSink(GzEncoder::new(out, level))

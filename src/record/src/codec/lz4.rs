@@ -28,21 +28,38 @@ const HISTORY_BYTES: usize = 64 << 10;
 const BLOCK_BYTES: usize = 64 << 10;
 /// The maximum number of output bytes per LZ4 input byte.
 const EXPANSION_MAX: usize = 255;
+/// The bit of a block's length field that marks the block as uncompressed.
 const STORED: u32 = 1 << 31;
+/// The block length field that ends a frame.
+const END_MARK: u32 = 0;
+
+// The bits of a frame descriptor's flags byte. The two highest bits are the version.
+const FLAG_DICTIONARY: u8 = 0x01;
+const FLAG_RESERVED: u8 = 0x02;
+const FLAG_CONTENT_CHECKSUM: u8 = 0x04;
+const FLAG_CONTENT_SIZE: u8 = 0x08;
+const FLAG_BLOCK_CHECKSUMS: u8 = 0x10;
+const FLAG_INDEPENDENT_BLOCKS: u8 = 0x20;
+/// The reserved bits of a frame descriptor's block size byte.
+const BLOCK_SIZE_RESERVED: u8 = 0x8f;
 
 /// A parsed frame descriptor and the decoding progress of its frame.
 #[derive(Clone)]
 struct Frame {
+    /// Whether a block may refer to the output of earlier blocks.
     linked: bool,
     block_checksums: bool,
     block_bytes_max: usize,
+    /// The declared size of the frame's output, if the descriptor has one.
     content_bytes: Option<u64>,
+    /// The hash of the output so far, if the frame ends with a content checksum.
     content_hash: Option<xxhash32::Hasher>,
     produced: u64,
 }
 
 /// The location of the current output chunk.
 enum Chunk<'a> {
+    /// A block of this length in the output buffer.
     Decompressed(usize),
     /// An uncompressed block, borrowed from the input.
     Stored(&'a [u8]),
@@ -82,8 +99,10 @@ impl<'a> Lz4Source<'a> {
         }
     }
 
+    /// Decodes the next non-empty block and returns its length, or 0 at the end of the input.
     pub(super) fn advance(&mut self) -> Result<usize, RecordError> {
         loop {
+            // Between frames, either finish or read the next descriptor.
             let Some(frame) = &mut self.frame else {
                 if self.rest.is_empty() {
                     return Ok(0);
@@ -92,14 +111,16 @@ impl<'a> Lz4Source<'a> {
                 self.history.clear();
                 continue;
             };
-            let word = take_u32(&mut self.rest)?;
-            if word == 0 {
+
+            let length_field = take_u32(&mut self.rest)?;
+            if length_field == END_MARK {
                 frame.end(&mut self.rest)?;
                 self.frame = None;
                 self.frame_ended = true;
                 continue;
             }
-            self.chunk = read_block(frame, word, &mut self.rest, self.out, self.history)?;
+
+            self.chunk = read_block(frame, length_field, &mut self.rest, self.out, self.history)?;
             let len = self.chunk().len();
             if len > 0 {
                 return Ok(len);
@@ -115,6 +136,8 @@ impl<'a> Lz4Source<'a> {
         if self.origin == Origin::Log {
             return read_descriptor(&mut self.rest);
         }
+
+        // A producer may send only one frame, of independent blocks.
         if self.frame_ended {
             return Err(
                 Codec::Lz4.error("data after the first frame is not supported by all clients")
@@ -151,14 +174,16 @@ fn read_descriptor(rest: &mut &[u8]) -> Result<Option<Frame>, RecordError> {
         *rest = rest.get(len..).ok_or_else(truncated)?;
         return Ok(None);
     }
+
     let descriptor = *rest;
     let [flags, block_size] = take::<2>(rest)?;
-    if flags >> 6 != 1 || flags & 0x02 != 0 || block_size & 0x8f != 0 {
+    if flags >> 6 != 1 || flags & FLAG_RESERVED != 0 || block_size & BLOCK_SIZE_RESERVED != 0 {
         return Err(Codec::Lz4.error("unknown version or reserved bits in the frame's descriptor"));
     }
-    if flags & 0x01 != 0 {
+    if flags & FLAG_DICTIONARY != 0 {
         return Err(Codec::Lz4.error("frames that need a dictionary are not supported"));
     }
+
     let block_bytes_max = match block_size >> 4 {
         4 => 64 << 10,
         5 => 256 << 10,
@@ -166,11 +191,13 @@ fn read_descriptor(rest: &mut &[u8]) -> Result<Option<Frame>, RecordError> {
         7 => 4 << 20,
         _ => return Err(Codec::Lz4.error("unknown block size")),
     };
-    let content_bytes = if flags & 0x08 == 0 {
+    let content_bytes = if flags & FLAG_CONTENT_SIZE == 0 {
         None
     } else {
         Some(u64::from_le_bytes(take(rest)?))
     };
+
+    // The descriptor ends with the second-lowest byte of its own hash.
     let described = descriptor
         .get(..descriptor.len() - rest.len())
         .expect("rest is the end of the descriptor");
@@ -178,17 +205,19 @@ fn read_descriptor(rest: &mut &[u8]) -> Result<Option<Frame>, RecordError> {
     if check != (xxhash32::Hasher::oneshot(0, described) >> 8) as u8 {
         return Err(Codec::Lz4.error("frame descriptor checksum mismatch"));
     }
+
     Ok(Some(Frame {
-        linked: flags & 0x20 == 0,
-        block_checksums: flags & 0x10 != 0,
+        linked: flags & FLAG_INDEPENDENT_BLOCKS == 0,
+        block_checksums: flags & FLAG_BLOCK_CHECKSUMS != 0,
         block_bytes_max,
         content_bytes,
-        content_hash: (flags & 0x04 != 0).then(|| xxhash32::Hasher::with_seed(0)),
+        content_hash: (flags & FLAG_CONTENT_CHECKSUM != 0).then(|| xxhash32::Hasher::with_seed(0)),
         produced: 0,
     }))
 }
 
 impl Frame {
+    /// Verifies the content checksum and the content size after the frame's last block.
     fn end(&self, rest: &mut &[u8]) -> Result<(), RecordError> {
         if let Some(hash) = &self.content_hash
             && take_u32(rest)? != hash.finish_32()
@@ -205,15 +234,16 @@ impl Frame {
     }
 }
 
-/// Reads the block whose length field is `word`. A compressed block is decompressed into `out`.
+/// Reads the block whose length field is `length_field`. A compressed block is decompressed into `out`.
 fn read_block<'a>(
     frame: &mut Frame,
-    word: u32,
+    length_field: u32,
     rest: &mut &'a [u8],
     out: &mut Vec<u8>,
     history: &mut Vec<u8>,
 ) -> Result<Chunk<'a>, RecordError> {
-    let len = (word & !STORED) as usize;
+    // Take the block from the input, and verify its checksum.
+    let len = (length_field & !STORED) as usize;
     if len > frame.block_bytes_max {
         return Err(Codec::Lz4.error("block exceeds the frame's maximum block size"));
     }
@@ -222,9 +252,12 @@ fn read_block<'a>(
     if frame.block_checksums && take_u32(rest)? != xxhash32::Hasher::oneshot(0, block) {
         return Err(Codec::Lz4.error("block checksum mismatch"));
     }
-    let chunk = if word & STORED != 0 {
+
+    let chunk = if length_field & STORED != 0 {
         Chunk::Stored(block)
     } else {
+        // Size the buffer by what this block can expand to, so that a tiny block cannot cause a
+        // large allocation.
         let output_bytes_max = frame
             .block_bytes_max
             .min(block.len().saturating_mul(EXPANSION_MAX));
@@ -241,6 +274,8 @@ fn read_block<'a>(
         };
         Chunk::Decompressed(len.map_err(|error| Codec::Lz4.error(error.to_string()))?)
     };
+
+    // Record the output for the checks at the end of the frame, and for the next linked block.
     let produced = match chunk {
         Chunk::Decompressed(len) => out.get(..len).expect("just decompressed"),
         Chunk::Stored(block) => block,
@@ -257,6 +292,7 @@ fn read_block<'a>(
 
 /// Updates `history` to hold the last 64 KiB of output.
 fn update_history(history: &mut Vec<u8>, produced: &[u8]) {
+    // Drop the oldest bytes to make room, then append the new output.
     let history_bytes = HISTORY_BYTES.saturating_sub(produced.len());
     history.drain(..history.len().saturating_sub(history_bytes));
     let from = produced.len().saturating_sub(HISTORY_BYTES);
@@ -317,24 +353,27 @@ impl<'a> Lz4Sink<'a> {
         if !self.pending.is_empty() {
             put_block(&mut self.table, self.pending, self.out);
         }
-        self.out.extend_from_slice(&0u32.to_le_bytes());
+        self.out.extend_from_slice(&END_MARK.to_le_bytes());
     }
 }
 
+/// Appends one block, preceded by its four-byte length field.
 fn put_block(table: &mut CompressTable, block: &[u8], out: &mut Vec<u8>) {
     let at = out.len();
     out.resize(at + 4 + get_maximum_output_size(block.len()), 0);
-    let (word, body) = out
+    let (length_field, body) = out
         .get_mut(at..)
         .and_then(|slot| slot.split_first_chunk_mut::<4>())
         .expect("the buffer was just resized");
     let len = compress_into_with_table(block, body, table)
         .expect("the buffer fits the worst-case output");
+
+    // Store the block uncompressed if compression did not shrink it.
     if len < block.len() {
-        *word = (len as u32).to_le_bytes();
+        *length_field = (len as u32).to_le_bytes();
         out.truncate(at + 4 + len);
     } else {
-        *word = (block.len() as u32 | STORED).to_le_bytes();
+        *length_field = (block.len() as u32 | STORED).to_le_bytes();
         out.truncate(at + 4);
         out.extend_from_slice(block);
     }

@@ -191,7 +191,8 @@ pub enum Origin {
     Log,
 }
 
-/// The least output between two pauses. A pause after every chunk would let tiny chunks cause millions of them.
+/// The minimum output between two pauses. Pausing after every chunk would let tiny chunks cause
+/// millions of pauses.
 const STEP_BYTES_MIN: u64 = 16 << 10;
 
 /// Returns the first `len` bytes of `buffer`, growing it if needed. Another codec may have left the buffer larger.
@@ -215,8 +216,11 @@ enum Source<'a> {
 /// A streaming decompressor for the records section of a batch.
 pub struct Decompressor<'a> {
     source: Source<'a>,
+    /// The position of the first unconsumed byte in the current chunk.
     at: usize,
+    /// The length of the current chunk.
     len: usize,
+    /// The total size of all chunks so far, in bytes.
     produced: u64,
     /// The value of `produced` when the current step began.
     step_began: u64,
@@ -239,6 +243,7 @@ impl<'a> Decompressor<'a> {
         Decompressor::over(codec, payload, origin, limits, &mut workspace.decoding)
     }
 
+    /// Like [`Decompressor::new`], but borrows only the decoding part of a workspace.
     pub(crate) fn over(
         codec: Codec,
         payload: &'a [u8],
@@ -253,6 +258,7 @@ impl<'a> Decompressor<'a> {
             Codec::Lz4 => Source::Lz4(lz4::Lz4Source::new(payload, origin, decoding)),
             Codec::Zstd => Source::Zstd(zstd::ZstdSource::new(payload, limits, decoding)?),
         };
+
         // An uncompressed payload is a single chunk, whose size is limited by the frame it arrived in.
         let len = if codec == Codec::None {
             payload.len()
@@ -286,6 +292,8 @@ impl<'a> Decompressor<'a> {
     #[inline(never)]
     fn next_chunk(&mut self) -> Result<(), RecordError> {
         let left = self.bytes_max - self.produced;
+
+        // Discard the old chunk first, so that nothing is readable after an error.
         self.at = 0;
         self.len = 0;
         let len = match &mut self.source {
@@ -295,6 +303,7 @@ impl<'a> Decompressor<'a> {
             Source::Lz4(source) => source.advance()?,
             Source::Zstd(source) => source.advance()?,
         };
+
         if len as u64 > left {
             return Err(RecordError::DecompressedTooLarge {
                 bytes_max: self.bytes_max,
@@ -319,7 +328,8 @@ impl<'a> Decompressor<'a> {
             .expect("the chunk has the length that the decoder reported")
     }
 
-    /// Returns true once for every 16 KiB of output or so, when the current chunk is used up.
+    /// Returns whether the caller should pause: the current chunk is used up, and at least
+    /// [`STEP_BYTES_MIN`] bytes were produced in this step. If so, starts the next step.
     pub(crate) fn has_finished_step(&mut self) -> bool {
         let has_finished = self.at == self.len && self.produced >= self.step_began + STEP_BYTES_MIN;
         if has_finished {
@@ -442,6 +452,7 @@ fn in_blocks<const N: usize>(
     mut bytes: &[u8],
     mut block: impl FnMut(&[u8]),
 ) {
+    // Complete the partial block from the previous call.
     if !pending.is_empty() {
         let (head, rest) = bytes.split_at(bytes.len().min(N - pending.len()));
         pending.extend_from_slice(head);
@@ -452,7 +463,11 @@ fn in_blocks<const N: usize>(
         block(pending);
         pending.clear();
     }
-    let (whole, rest) = bytes.as_chunks::<N>();
-    whole.iter().for_each(|chunk| block(chunk));
+
+    // Pass whole blocks straight from the input, without copying them.
+    let (whole_blocks, rest) = bytes.as_chunks::<N>();
+    for whole_block in whole_blocks {
+        block(whole_block);
+    }
     pending.extend_from_slice(rest);
 }

@@ -25,6 +25,7 @@ const EXPANSION_MAX: usize = 22;
 pub(super) struct SnappySource<'a> {
     rest: &'a [u8],
     origin: Origin,
+    /// Whether the payload has Java's framing. Otherwise it is a single block.
     framed: bool,
     decoder: snap::raw::Decoder,
     chunk: &'a mut Vec<u8>,
@@ -51,6 +52,7 @@ impl<'a> SnappySource<'a> {
         } else {
             payload
         };
+
         Ok(SnappySource {
             rest,
             origin,
@@ -65,6 +67,8 @@ impl<'a> SnappySource<'a> {
     pub(super) fn advance(&mut self, bytes_max: u64) -> Result<usize, RecordError> {
         while !self.rest.is_empty() {
             let block = self.take_block()?;
+
+            // Check the declared output length before allocating for it.
             let len = snap::raw::decompress_len(block).map_err(error)?;
             if len as u64 > bytes_max {
                 // The caller rejects the oversized length and reports the limit.
@@ -74,6 +78,7 @@ impl<'a> SnappySource<'a> {
                 return Err(Codec::Snappy
                     .error("declared block length exceeds the maximum expansion ratio"));
             }
+
             if self.chunk.len() < len {
                 self.chunk.resize(len, 0);
             }
@@ -85,6 +90,7 @@ impl<'a> SnappySource<'a> {
         Ok(0)
     }
 
+    /// Consumes the next compressed block from the input.
     fn take_block(&mut self) -> Result<&'a [u8], RecordError> {
         if !self.framed {
             return Ok(std::mem::take(&mut self.rest));
@@ -97,6 +103,7 @@ impl<'a> SnappySource<'a> {
             self.rest = rest;
             return Ok(EMPTY_BLOCK);
         }
+
         let truncated = || Codec::Snappy.error("truncated block");
         let (len, rest) = self.rest.split_first_chunk().ok_or_else(truncated)?;
         let len = usize::try_from(i32::from_be_bytes(*len))
@@ -153,7 +160,9 @@ impl<'a> SnappySink<'a> {
     }
 }
 
+/// Appends one compressed block, preceded by its four-byte length.
 fn put_block(encoder: &mut snap::raw::Encoder, block: &[u8], out: &mut Vec<u8>) {
+    // Compress into space for the worst case, then truncate to the actual size.
     let at = out.len();
     out.resize(at + 4 + snap::raw::max_compress_len(block.len()), 0);
     let (prefix, body) = out

@@ -45,6 +45,7 @@ impl<'a> ZstdSource<'a> {
         })
     }
 
+    /// Decompresses the next chunk and returns its length, or 0 at the end of the input.
     pub(super) fn advance(&mut self) -> Result<usize, RecordError> {
         loop {
             if self.frame_ended && self.input.pos() == self.input_len {
@@ -54,16 +55,21 @@ impl<'a> ZstdSource<'a> {
             if self.frame_ended && self.input.src.get(at..).is_some_and(is_legacy_frame) {
                 return Err(Codec::Zstd.error("frame in a format from before zstd 0.8"));
             }
+
+            // The library returns a hint of 0 once a frame is completely decoded and flushed.
             let mut output = OutBuffer::around(&mut *self.chunk);
             let hint = self
                 .context
                 .decompress_stream(&mut output, &mut self.input)
                 .map_err(error)?;
             self.frame_ended = hint == 0;
+
             let produced = output.pos();
             if produced > 0 {
                 return Ok(produced);
             }
+
+            // Neither output nor progress in the input means that the frame is incomplete.
             if self.input.pos() == at {
                 return Err(Codec::Zstd.error("truncated frame"));
             }
@@ -122,19 +128,22 @@ impl<'a> ZstdSink<'a> {
         self.run(&[], ZSTD_EndDirective::ZSTD_e_end);
     }
 
+    /// Feeds `bytes` to the encoder, growing the output as needed. With `ZSTD_e_end`, also flushes
+    /// the frame.
     fn run(&mut self, bytes: &[u8], directive: ZSTD_EndDirective) {
         let mut input = InBuffer::around(bytes);
         loop {
             self.out.reserve(CHUNK_BYTES);
             let at = self.out.len();
             let mut output = OutBuffer::around_pos(&mut *self.out, at);
-            let left = self
+            let unflushed_bytes = self
                 .context
                 .compress_stream2(&mut output, &mut input, directive)
                 .expect("compressing into memory does not fail");
+
             let done = match directive {
                 ZSTD_EndDirective::ZSTD_e_continue => input.pos() == bytes.len(),
-                _ => left == 0,
+                _ => unflushed_bytes == 0,
             };
             if done {
                 return;
