@@ -35,11 +35,20 @@ pub const PREAMBLE_BYTES: usize = 8;
 /// The start of the preamble, which ends with its version. A Kafka broker reads it as an oversized frame.
 const PREAMBLE_MAGIC: [u8; 6] = *b"TWCL\0\x01";
 
+/// The size of a request frame without its payload: length, request header and payload length.
+const REQUEST_OVERHEAD_BYTES: usize = 18;
+
+/// The size of a response frame without its payload: length, correlation ID, error code and payload length.
+const RESPONSE_OVERHEAD_BYTES: usize = 14;
+
 /// Encodes the preamble: the first bytes on a connection to a cluster listener, before TLS. It names the shard that is
 /// to serve the connection.
 pub fn preamble(shard: u16) -> [u8; PREAMBLE_BYTES] {
-    let ([a, b, c, d, e, f], [high, low]) = (PREAMBLE_MAGIC, shard.to_be_bytes());
-    [a, b, c, d, e, f, high, low]
+    let mut bytes = [0; PREAMBLE_BYTES];
+    let [magic @ .., high, low] = &mut bytes;
+    *magic = PREAMBLE_MAGIC;
+    [*high, *low] = shard.to_be_bytes();
+    bytes
 }
 
 /// Returns the shard that a preamble names, or `None` if the bytes are not a preamble.
@@ -50,14 +59,15 @@ pub fn parse_preamble(bytes: [u8; PREAMBLE_BYTES]) -> Option<u16> {
 
 /// Encodes a request frame without a client ID. The payload must not exceed [`PAYLOAD_BYTES_MAX`].
 pub fn encode_request(correlation_id: i32, payload: &[u8]) -> Bytes {
-    let mut frame = BytesMut::with_capacity(18 + payload.len());
-    frame.put_u32(0);
+    let mut frame = BytesMut::with_capacity(REQUEST_OVERHEAD_BYTES + payload.len());
+    frame.put_u32(0); // The frame length is set below.
     frame.put_i16(KEY);
     frame.put_i16(VERSIONS.max);
     frame.put_i32(correlation_id);
-    frame.put_i16(-1);
+    frame.put_i16(-1); // The client ID is null.
     frame.put_count(LengthEncoding::Fixed, payload.len());
     frame.put_slice(payload);
+
     let total_bytes = frame.len();
     set_length(&mut frame, total_bytes);
     frame.freeze()
@@ -69,10 +79,11 @@ pub(crate) fn decode_request(body: &Bytes) -> Result<Bytes, WireError> {
 
 /// Encodes a response without copying its payload, which must not exceed [`PAYLOAD_BYTES_MAX`].
 pub fn encode_response(header: &RequestHeader, error_code: i16, payload: Bytes) -> Encoded {
-    let mut start = BytesMut::with_capacity(14);
+    let mut start = BytesMut::with_capacity(RESPONSE_OVERHEAD_BYTES);
     header.begin_response(&mut start);
     start.put_i16(error_code);
     start.put_count(LengthEncoding::Fixed, payload.len());
+
     let total_bytes = start.len() + payload.len();
     set_length(&mut start, total_bytes);
     Encoded {
@@ -87,9 +98,12 @@ pub fn encode_response(header: &RequestHeader, error_code: i16, payload: Bytes) 
 /// The frame is truncated.
 pub fn decode_response(frame: &Bytes) -> Result<(i32, i16, Bytes), WireError> {
     let mut reader = Reader::new(frame);
-    Ok((reader.i32()?, reader.i16()?, payload(&mut reader, frame)?))
+    let correlation_id = reader.i32()?;
+    let error_code = reader.i16()?;
+    Ok((correlation_id, error_code, payload(&mut reader, frame)?))
 }
 
+/// Reads a payload as a slice of `source`, the buffer being read. Null is read as empty.
 fn payload(reader: &mut Reader<'_>, source: &Bytes) -> Result<Bytes, WireError> {
     let payload = reader.nullable_bytes(LengthEncoding::Fixed)?;
     Ok(source.slice_ref(payload.unwrap_or_default()))

@@ -1,7 +1,9 @@
-//! The comparison of a SCRAM credential with a password, as private tagged fields of DescribeUserScramCredentials.
+//! The comparison of a SCRAM credential with a password, as private tagged fields of
+//! DescribeUserScramCredentials.
 //!
-//! The request has a candidate for the `StoredKey` of RFC 5802. Each credential in the response has its salt, and says
-//! whether its key is that one. A first request with an empty candidate therefore yields the salts.
+//! The request carries a candidate for the `StoredKey` of RFC 5802. Each credential in the response
+//! carries its salt, and says whether the candidate equals its key. A client needs the salt to
+//! derive the candidate, so it first sends a request with an empty candidate.
 
 use bytes::Bytes;
 

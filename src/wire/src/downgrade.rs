@@ -41,9 +41,15 @@ pub(crate) fn downgrade(version: i16, mut response: Response) -> Response {
                 .topics
                 .iter_mut()
                 .flat_map(|topic| &mut topic.partitions);
-            let replicas =
-                partitions.flat_map(|of| of.current_voters.iter_mut().chain(&mut of.observers));
-            replicas.for_each(|replica| replica.replica_directory_id = Default::default());
+            for partition in partitions {
+                for replica in partition
+                    .current_voters
+                    .iter_mut()
+                    .chain(&mut partition.observers)
+                {
+                    replica.replica_directory_id = Default::default();
+                }
+            }
         }
         _ => downgrade_groups(version, &mut response),
     }
@@ -64,11 +70,11 @@ fn downgrade_groups(version: i16, response: &mut Response) {
         }
         Response::LeaveGroup(response) if version < 3 => {
             // These versions have a single member, whose error becomes the top-level error.
-            let error = response.members.drain(..).map(|member| member.error_code);
-            let error = error.fold(response.error_code, |first, member_error| {
-                if first == 0 { member_error } else { first }
-            });
-            response.error_code = error;
+            for member in response.members.drain(..) {
+                if response.error_code == 0 {
+                    response.error_code = member.error_code;
+                }
+            }
         }
         Response::DescribeGroups(response) if version < 6 => {
             for group in &mut response.groups {
@@ -83,13 +89,16 @@ fn downgrade_groups(version: i16, response: &mut Response) {
                 .groups
                 .iter_mut()
                 .flat_map(|group| &mut group.members);
-            members.for_each(|member| member.member_type = -1);
+            for member in members {
+                member.member_type = -1;
+            }
         }
         _ => {}
     }
 }
 
 fn metadata(version: i16, response: &mut MetadataResponse) {
+    // Only versions 8 to 10 have the cluster's authorized operations.
     if !(8..=10).contains(&version) {
         response.cluster_authorized_operations = OPERATIONS_UNKNOWN;
     }

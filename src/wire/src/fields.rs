@@ -75,6 +75,8 @@ pub(crate) fn read_nullable_str(
     let Some(bytes) = reader.nullable_str_bytes(lengths)? else {
         return Ok(None);
     };
+
+    // Valid UTF-8 needs no copy.
     if let Ok(text) = StrBytes::from_utf8(frame.slice_ref(bytes)) {
         return Ok(Some(text));
     }

@@ -57,13 +57,17 @@ pub(crate) fn encode_without_copying<T: Field>(
     response: Flexible<T>,
     header: &RequestHeader,
 ) -> Result<Encoded, WireError> {
+    // Keep the header in its own mutable buffer, because the length prefix is known only at the
+    // end.
     let mut out = Output::default();
     out.buffer.reserve(256);
     header.begin_response(&mut out.buffer);
     let mut start = out.buffer.split();
+
     response.0.write(&mut out, header.version);
     out.pieces.push(out.buffer.freeze());
-    let total_bytes = start.len() + out.pieces.iter().map(|it| it.len()).sum::<usize>();
+
+    let total_bytes = start.len() + out.pieces.iter().map(|piece| piece.len()).sum::<usize>();
     set_length(&mut start, total_bytes);
     Ok(Encoded {
         pieces: [start.freeze()].into_iter().chain(out.pieces).collect(),
@@ -71,6 +75,8 @@ pub(crate) fn encode_without_copying<T: Field>(
     })
 }
 
+/// Implements the traits of `kafka-protocol` for each API's messages. Flexible requests have header
+/// version 2, and flexible responses header version 1.
 macro_rules! messages {
     ($($api:ident($request:ident, $response:ident);)*) => {$(
         messages!($api, $request, 2);

@@ -1,20 +1,25 @@
-//! A private tagged field of ApiVersions, with which a service names the client for which it makes requests.
+//! A private tagged field of ApiVersions, with which a service names the client for which it makes
+//! requests.
 //!
-//! The broker then allows only what the ACLs allow from both that address and the connection's own. The field cannot add a
-//! permission, so its sender need not be trusted. Other brokers ignore it (KIP-482).
+//! The broker then allows a request only if the ACLs allow it from both the client's address and
+//! the connection's address. The field cannot add a permission, so its sender need not be trusted.
+//! Other brokers ignore the field (KIP-482).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crate::messages::{ApiVersionsRequest, ApiVersionsResponse};
 
-/// The tag of the field. A request has an address as text, and a response a list with spaces, or `*`.
+/// The tag of the field. In a request, the value is the client's address as text. In a response, it
+/// is the [`AclHosts`]: addresses separated by spaces, or `*`.
 pub(crate) const FORWARDING_TAG: u16 = 10_003;
 /// The first version with tagged fields.
 pub const FORWARDING_VERSION: i16 = 3;
+/// The most addresses that a response lists.
 const HOSTS_MAX: usize = 1024;
 
-/// The addresses that a principal's ACLs name. It has the same permissions at all others.
+/// The addresses that a principal's ACLs name. The principal has the same permissions from all
+/// other addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AclHosts {
     /// These addresses.
@@ -33,7 +38,11 @@ impl FromIterator<IpAddr> for AclHosts {
     fn from_iter<I: IntoIterator<Item = IpAddr>>(hosts: I) -> Self {
         let mut hosts = hosts.into_iter().fuse();
         let listed = hosts.by_ref().take(HOSTS_MAX).collect();
-        hosts.next().map_or(Self::Listed(listed), |_| Self::Any)
+        if hosts.next().is_some() {
+            Self::Any
+        } else {
+            Self::Listed(listed)
+        }
     }
 }
 
@@ -59,6 +68,8 @@ impl AclHosts {
     pub fn from_response(response: &ApiVersionsResponse) -> Option<Self> {
         let field = response.unknown_tagged_fields.get(&FORWARDING_TAG.into())?;
         let text = String::from_utf8_lossy(field);
+
+        // `*` does not parse as an address, so it becomes `Any`, like any other invalid list.
         let hosts: Result<Self, _> = text.split_whitespace().map(str::parse::<IpAddr>).collect();
         Some(hosts.unwrap_or(Self::Any))
     }

@@ -43,11 +43,13 @@ impl<'a> RequestFrame<'a> {
         if !api.row().served.contains(version) && api != ApiKey::ApiVersions {
             return Err(WireError::UnsupportedVersion { api, version });
         }
+
         // The client ID has a 16-bit length in every header version, including the flexible one.
         let client_id = reader.nullable_str_bytes(LengthEncoding::Fixed)?;
         if api.is_flexible(version) {
             reader.tagged(|_, _| Ok(false))?;
         }
+
         Ok(RequestFrame {
             header: RequestHeader {
                 api,

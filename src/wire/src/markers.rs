@@ -63,49 +63,65 @@ pub(crate) fn write_txn_markers(
     let count = reader.count(lengths, 1, 0)?;
     let mut markers = Vec::with_capacity(count);
     for _ in 0..count {
-        let producer_id = reader.i64()?;
-        let producer_epoch = reader.i16()?;
-        let commits = reader.i8()? != 0;
-        let mut topics = Vec::new();
-        for _ in 0..reader.count(lengths, 1, 0)? {
-            let name = read_str(&mut reader, lengths, &body)?;
-            let mut partitions = Vec::new();
-            for _ in 0..reader.count(lengths, 4, 0)? {
-                partitions.push(reader.i32()?);
-            }
-            reader.skip_tagged(lengths)?;
-            topics.push((name, partitions));
-        }
-        let coordinator_epoch = reader.i32()?;
-        let transaction_version = if header.version >= TRANSACTION_VERSION_FROM {
-            reader.i8()?
-        } else {
-            0
-        };
-        let mut marker = TxnMarker {
-            producer_id,
-            producer_epoch,
-            commits,
-            coordinator_epoch,
-            transaction_version,
-            decision_end: 0,
-        };
-        let mut leader_epochs = Vec::new();
-        reader.tagged(|reader, tag| {
-            if tag != u32::from(FENCING_TAG) {
-                return Ok(false);
-            }
-            (marker.transaction_version, marker.decision_end) = (reader.i8()?, reader.i64()?);
-            leader_epochs = reader.array(lengths, 4, Reader::i32)?;
-            Ok(true)
-        })?;
-        markers.push(WritableTxnMarker {
-            marker,
-            topics,
-            leader_epochs,
-        });
+        markers.push(read_marker(&mut reader, header.version, &body)?);
     }
     Ok(WriteTxnMarkersRequest { markers })
+}
+
+/// Reads one marker with its partitions. `body` must be the buffer being read.
+fn read_marker(
+    reader: &mut Reader<'_>,
+    version: i16,
+    body: &Bytes,
+) -> Result<WritableTxnMarker, WireError> {
+    let lengths = LengthEncoding::Compact;
+    let producer_id = reader.i64()?;
+    let producer_epoch = reader.i16()?;
+    let commits = reader.i8()? != 0;
+
+    let mut topics = Vec::new();
+    for _ in 0..reader.count(lengths, 1, 0)? {
+        let name = read_str(reader, lengths, body)?;
+        let mut partitions = Vec::new();
+        for _ in 0..reader.count(lengths, size_of::<i32>(), 0)? {
+            partitions.push(reader.i32()?);
+        }
+        reader.skip_tagged(lengths)?;
+        topics.push((name, partitions));
+    }
+
+    let coordinator_epoch = reader.i32()?;
+    let transaction_version = if version >= TRANSACTION_VERSION_FROM {
+        reader.i8()?
+    } else {
+        0
+    };
+    let mut marker = TxnMarker {
+        producer_id,
+        producer_epoch,
+        commits,
+        coordinator_epoch,
+        transaction_version,
+        decision_end: 0,
+    };
+
+    // A marker from another node has the private field that `encode_fencing` wrote.
+    let mut leader_epochs = Vec::new();
+    reader.tagged(|reader, tag| {
+        if tag != u32::from(FENCING_TAG) {
+            return Ok(false);
+        }
+        marker.transaction_version = reader.i8()?;
+        marker.decision_end = reader.i64()?;
+        leader_epochs = reader.array(lengths, size_of::<i32>(), Reader::i32)?;
+        Ok(true)
+    })?;
+
+    Ok(WritableTxnMarker {
+        marker,
+        topics,
+        leader_epochs,
+    })
 }
 
 #[cfg(test)]

@@ -1,4 +1,8 @@
-//! Versions that are one newer than those of `kafka-protocol`, and differ from them by at most a final boolean.
+//! Support for API versions that are one newer than the newest in `kafka-protocol`.
+//!
+//! Each of these versions has the layout of its predecessor, except for at most one final boolean.
+//! The functions here therefore call `kafka-protocol` with the older version, and remove or insert
+//! that boolean in the encoded bytes.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use kafka_protocol::messages::{AddRaftVoterRequest, DescribeLogDirsResponse};
@@ -9,6 +13,7 @@ use crate::{Encoded, RequestHeader, WireError, prevalidate, request, response};
 /// The tag with which a handler marks a log directory as cordoned (KIP-1066). It is sent as the field of version 5.
 pub const CORDONED_TAG: i32 = 10_001;
 
+/// Returns `header` with its version lowered to the newest that `kafka-protocol` has for `T`.
 fn clamped<T: Message>(header: &RequestHeader) -> RequestHeader {
     RequestHeader {
         version: header.version.min(T::VERSIONS.max),
@@ -37,12 +42,15 @@ pub(crate) fn measure<T: Message + Encodable>(
     response::measure(response, &clamped::<T>(header))
 }
 
-/// Ignores `ack_when_committed` (KIP-1186): the response always waits for the commit.
+/// Decodes an AddRaftVoter request. Ignores `ack_when_committed` (KIP-1186), because the response
+/// always waits for the commit.
 pub(crate) fn decode_add_voter(
     header: &RequestHeader,
     mut body: Bytes,
 ) -> Result<AddRaftVoterRequest, WireError> {
     if header.version > 0 {
+        // A canonical body ends with the boolean and an empty tagged-field section. Replace both
+        // with the empty section, which gives a version 0 body.
         let mut canonical =
             BytesMut::from(prevalidate::canonical(header.api, header.version, body)?);
         canonical.truncate(canonical.len() - 2);
@@ -52,7 +60,8 @@ pub(crate) fn decode_add_voter(
     decode(header, body)
 }
 
-/// Encodes a response with at most one log directory, whose flag precedes two empty lists of tagged fields.
+/// Encodes a DescribeLogDirs response with at most one log directory. In version 5, the directory's
+/// [`CORDONED_TAG`] becomes its cordoned flag.
 pub(crate) fn encode_log_dirs(
     mut response: DescribeLogDirsResponse,
     header: &RequestHeader,
@@ -61,14 +70,22 @@ pub(crate) fn encode_log_dirs(
         response.results.len() <= 1,
         "a broker has one log directory"
     );
-    let is_cordoned = response
-        .results
-        .first_mut()
-        .map(|it| it.unknown_tagged_fields.remove(&CORDONED_TAG).is_some());
-    let mut encoded = encode(response, header)?;
-    let Some(is_cordoned) = is_cordoned.filter(|_| header.version >= 5) else {
-        return Ok(encoded);
+
+    // Remove the tag in every version, so that it never reaches the client.
+    let Some(log_dir) = response.results.first_mut() else {
+        return encode(response, header);
     };
+    let is_cordoned = log_dir
+        .unknown_tagged_fields
+        .remove(&CORDONED_TAG)
+        .is_some();
+    let mut encoded = encode(response, header)?;
+    if header.version < 5 {
+        return Ok(encoded);
+    }
+
+    // Insert the flag before the last two bytes, which are the empty tagged-field sections of the
+    // directory and of the response.
     let mut buffer = BytesMut::from(encoded.pieces.remove(0));
     buffer.truncate(buffer.len() - 2);
     buffer.put_slice(&[is_cordoned.into(), 0, 0]);

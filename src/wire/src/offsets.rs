@@ -36,6 +36,7 @@ pub(crate) fn offset_commit(
     if header.version < IDS_FROM {
         return by_codec(header, body);
     }
+
     let body = prevalidate::check(header.api, header.version, body)?;
     let mut reader = Reader::with_limit(&body, decoded_bytes_max(body.len()));
     let request = m::OffsetCommitRequest::default()
@@ -43,6 +44,7 @@ pub(crate) fn offset_commit(
         .with_generation_id_or_member_epoch(reader.i32()?)
         .with_member_id(read_str(&mut reader, COMPACT, &body)?)
         .with_group_instance_id(read_nullable_str(&mut reader, COMPACT, &body)?);
+
     let topics = reader.array(COMPACT, TOPIC_BYTES_MIN, |reader| {
         let id: Uuid = reader.uuid()?;
         let partitions = reader.array(COMPACT, COMMIT_PARTITION_BYTES_MIN, |reader| {
@@ -58,6 +60,7 @@ pub(crate) fn offset_commit(
         let topic = OffsetCommitRequestTopic::default().with_topic_id(id);
         Ok(topic.with_partitions(partitions))
     })?;
+
     reader.skip_tagged(COMPACT)?;
     Ok(request.with_topics(topics))
 }
@@ -70,13 +73,17 @@ pub(crate) fn offset_fetch(
     if header.version < IDS_FROM {
         return by_codec(header, body);
     }
+
     let body = prevalidate::check(header.api, header.version, body)?;
     let mut reader = Reader::with_limit(&body, decoded_bytes_max(body.len()));
+
     let groups = reader.array(COMPACT, FETCH_GROUP_BYTES_MIN, |reader| {
         let group = OffsetFetchRequestGroup::default()
             .with_group_id(read_str(reader, COMPACT, &body)?.into())
             .with_member_id(read_nullable_str(reader, COMPACT, &body)?)
             .with_member_epoch(reader.i32()?);
+
+        // A null topic list asks for all of the group's offsets.
         let topics = reader.nullable_array(COMPACT, TOPIC_BYTES_MIN, |reader| {
             let id: Uuid = reader.uuid()?;
             let partitions = reader.array(COMPACT, 4, Reader::i32)?;
@@ -87,6 +94,7 @@ pub(crate) fn offset_fetch(
         reader.skip_tagged(COMPACT)?;
         Ok(group.with_topics(topics))
     })?;
+
     let require_stable = reader.i8()? != 0;
     reader.skip_tagged(COMPACT)?;
     Ok(m::OffsetFetchRequest::default()

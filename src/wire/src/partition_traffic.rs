@@ -1,6 +1,7 @@
-//! The recent traffic of partitions, which Tailwater adds to a DescribeLogDirs response if the request asks for it.
+//! The recent traffic of partitions, which Tailwater adds to a DescribeLogDirs response if the
+//! request asks for it.
 //!
-//! Both use a private tagged field, which other brokers ignore (KIP-482).
+//! The request and the response use a private tagged field, which other brokers ignore (KIP-482).
 
 use bytes::{Buf, BufMut, Bytes};
 

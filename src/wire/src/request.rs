@@ -32,7 +32,10 @@ impl Request {
         let api = header.api;
         let version = header.version;
         let is_small = match api {
+            // `decode` handles an unsupported version without reading the body.
             _ if !api.row().served.contains(version) => true,
+            // Decode with a small memory limit. Exceeding that limit means that the request is not
+            // small.
             ApiKey::Produce => {
                 let limit = prevalidate::DECODED_BYTES_FLOOR;
                 return match ProduceRequest::decode_within(version, body, limit) {
@@ -50,8 +53,11 @@ impl Request {
             ApiKey::Fetch => true,
             _ => prevalidate::working_bytes(api, version, body, SMALL_WORKING_BYTES_MAX).is_ok(),
         };
-        let decoded = is_small.then(|| Request::decode(header, body.clone()));
-        decoded.transpose()
+
+        if !is_small {
+            return Ok(None);
+        }
+        Request::decode(header, body.clone()).map(Some)
     }
 
     /// Decodes a request body. `body` must be the complete body, without the header.

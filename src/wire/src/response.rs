@@ -1,4 +1,8 @@
 //! Encoding of responses into buffers for one vectored write.
+//!
+//! [`encode_response`] clears the fields that the request's version lacks, and then calls the
+//! encoder that the API table names. [`MeasuredResponse`] splits this into two steps, so that the
+//! caller can reserve memory in between.
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::protocol::Encodable;
@@ -72,6 +76,7 @@ impl MeasuredResponse {
     }
 }
 
+/// Returns the buffer size that [`by_codec`] needs for `response`, in bytes.
 pub(crate) fn measure<T: Encodable>(
     response: &T,
     header: &RequestHeader,
@@ -80,6 +85,7 @@ pub(crate) fn measure<T: Encodable>(
     Ok(HEADER_BYTES_MAX + body_bytes.map_err(|error| encode_error(header, &error))?)
 }
 
+/// Encodes a response into a single buffer with `kafka-protocol`.
 pub(crate) fn by_codec<T: Encodable>(
     response: T,
     header: &RequestHeader,
@@ -133,6 +139,7 @@ mod tests {
     use crate::{ApiKey, messages as m};
 
     /// Returns a default response for `api`.
+    #[expect(clippy::too_many_lines, reason = "one exhaustive match over the APIs")]
     fn empty(api: ApiKey) -> Response {
         match api {
             ApiKey::ClusterRpc => unreachable!("it is not in the API table"),

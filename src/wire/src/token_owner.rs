@@ -1,7 +1,9 @@
-//! The owner of a delegation token, which Tailwater adds to the last SaslAuthenticate response as a private tagged field.
+//! The owner of a delegation token, which Tailwater adds to the last SaslAuthenticate response as a
+//! private tagged field.
 //!
-//! Kafka gives a token's holder no way to learn it, and its clients ignore the field (KIP-482). The services need it to
-//! count all tokens of one user against the same limits.
+//! The services need the owner in order to count all tokens of one user against the same limits.
+//! Kafka gives a token's holder no way to learn the owner, and Kafka's clients ignore the field
+//! (KIP-482).
 
 use crate::messages::SaslAuthenticateResponse;
 

@@ -84,7 +84,9 @@ pub(super) const TOPIC_IDS_FROM: i16 = 13;
 struct Layout {
     version: i16,
     lengths: LengthEncoding,
+    /// Whether topics are identified by ID instead of by name.
     by_id: bool,
+    /// The size of an empty tagged-field section, or 0 if the version has none.
     tag_bytes: usize,
 }
 
@@ -111,35 +113,41 @@ impl Layout {
 
     /// Returns the minimum encoded size of a partition entry, in bytes.
     fn partition_bytes_min(self) -> usize {
+        // Version 9 adds the current leader epoch, and version 12 the last fetched epoch.
         let epochs = match self.version {
             ..9 => 0,
             9..12 => 4,
             _ => 8,
         };
         let log_start = if self.version >= 5 { 8 } else { 0 };
+
+        // Every version has the partition index, the fetch offset and the size limit: 16 bytes.
         16 + epochs + log_start + self.tag_bytes
     }
 }
 
 impl FetchRequest {
-    /// Tailwater's empty tagged field in a follower's fetch (version 15+). The response continues after the records that
-    /// the session has returned. The fetch offsets, which may be lower, only acknowledge what is stored.
+    /// The tag of Tailwater's empty tagged field in a follower's fetch (version 15+). With this
+    /// field, the response continues after the records that the session has already returned. The
+    /// request's fetch offsets may be lower, and only acknowledge what the follower has stored.
     pub const PIPELINED_TAG: u16 = 10_002;
 
     /// Decodes a Fetch request body. `version` must be supported.
     pub fn decode(version: i16, body: &Bytes) -> Result<FetchRequest, WireError> {
         let layout = Layout::of(version);
         let mut reader = Reader::with_limit(body, decoded_bytes_max(body.len()));
+
+        // From version 15, the replica ID is in a tagged field.
         let replica_id = if version < 15 { reader.i32()? } else { -1 };
         let max_wait_ms = reader.i32()?;
         let min_bytes = reader.i32()?;
         let max_bytes = reader.i32()?;
         let isolation_level = reader.i8()?;
-        let (session_id, session_epoch) = if version >= 7 {
-            (reader.i32()?, reader.i32()?)
-        } else {
-            (0, -1)
-        };
+
+        // Versions without fetch sessions (KIP-227) get the values that mean "no session".
+        let session_id = if version >= 7 { reader.i32()? } else { 0 };
+        let session_epoch = if version >= 7 { reader.i32()? } else { -1 };
+
         let topics = fetch_topics(&mut reader, layout, body)?;
         let forgotten = if version >= 7 {
             forgotten_topics(&mut reader, layout, body)?
@@ -151,6 +159,8 @@ impl FetchRequest {
         } else {
             StrBytes::new()
         };
+
+        // Start with the defaults of the tagged fields, which come last.
         let mut request = FetchRequest {
             cluster_id: None,
             replica_id,
@@ -172,6 +182,7 @@ impl FetchRequest {
         Ok(request)
     }
 
+    /// Reads the request's top-level tagged fields into `self`.
     fn read_tagged(
         &mut self,
         reader: &mut Reader<'_>,
@@ -183,12 +194,14 @@ impl FetchRequest {
                 0 => {
                     self.cluster_id = read_nullable_str(reader, LengthEncoding::Compact, body)?;
                 }
+                // Tag 1 is ReplicaState.
                 1 if version >= 15 => {
                     self.replica_id = reader.i32()?;
                     self.replica_epoch = reader.i64()?;
                     reader.skip_tagged(LengthEncoding::Compact)?;
                 }
                 _ => {
+                    // The pipelining field has no value, so it is skipped like an unknown field.
                     self.is_pipelined |= version >= 15 && tag == u32::from(Self::PIPELINED_TAG);
                     return Ok(false);
                 }
@@ -208,6 +221,7 @@ fn fetch_topics(
     let mut topics = SmallVec::with_capacity(count);
     for _ in 0..count {
         let topic = read_topic(reader, lengths, by_id, body)?;
+
         let count = reader.count(
             lengths,
             layout.partition_bytes_min(),
@@ -217,6 +231,7 @@ fn fetch_topics(
         for _ in 0..count {
             partitions.push(fetch_partition(reader, layout)?);
         }
+
         reader.skip_tagged(lengths)?;
         topics.push(FetchTopic { topic, partitions });
     }

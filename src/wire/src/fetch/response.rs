@@ -1,4 +1,12 @@
-//! Fetch responses, versions 4-18, encoded as a list of buffers: metadata interleaved with uncopied record slices.
+//! Fetch responses, versions 4-18, encoded as a list of buffers so that records are never copied.
+//!
+//! [`FetchResponseWriter`] writes all other fields to one buffer, and notes the positions at which
+//! records belong. At the end it splits the buffer at those positions:
+//!
+//! ```text
+//!   buffer:  [header, partition 0 | partition 1 | trailer]
+//!   pieces:  [header, partition 0] [records 0] [partition 1] [records 1] [trailer]
+//! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
@@ -131,6 +139,7 @@ impl FetchResponseWriter {
         let lengths = LengthEncoding::of(header.version >= 12);
         let mut out = Pieces::default();
         out.buffer.reserve(2 * TOPIC_BYTES + PARTITION_BYTES);
+
         header.begin_response(&mut out.buffer);
         out.buffer.put_i32(throttle_time_ms);
         if header.version >= 7 {
@@ -138,6 +147,7 @@ impl FetchResponseWriter {
             out.buffer.put_i32(session_id);
         }
         out.buffer.put_count(lengths, topics);
+
         Self {
             header: *header,
             lengths,
@@ -169,11 +179,13 @@ impl FetchResponseWriter {
     /// The response has more than [`RECORD_BYTES_MAX`] bytes of records.
     pub fn end(mut self, node_endpoints: &[NodeEndpoint]) -> Result<Encoded, WireError> {
         if self.header.version >= 16 && !node_endpoints.is_empty() {
+            // The tagged-field section has one field.
             self.out.buffer.put_varint(1);
             put_node_endpoints(&mut self.out.buffer, node_endpoints);
         } else {
             self.out.buffer.put_no_tags(self.lengths);
         }
+
         let record_bytes = self.out.record_bytes;
         if record_bytes > RECORD_BYTES_MAX {
             return Err(WireError::Encode {
@@ -206,6 +218,7 @@ impl FetchResponse {
 }
 
 impl FetchPartitionResponse {
+    /// Appends this partition's result.
     fn put(self, out: &mut Pieces, version: i16, lengths: LengthEncoding) {
         let buffer = &mut out.buffer;
         buffer.put_i32(self.index);
@@ -215,6 +228,7 @@ impl FetchPartitionResponse {
         if version >= 5 {
             buffer.put_i64(self.log_start_offset);
         }
+
         match &self.aborted {
             None => buffer.put_null_array(lengths),
             Some(aborted) => {
@@ -229,6 +243,7 @@ impl FetchPartitionResponse {
         if version >= 11 {
             buffer.put_i32(self.preferred_read_replica);
         }
+
         // Clamp the length here; `FetchResponseWriter::end` reports an oversized response as an error.
         let bytes: usize = self.records.iter().map(Bytes::len).sum();
         buffer.put_count(lengths, bytes.min(RECORD_BYTES_MAX));
@@ -239,6 +254,8 @@ impl FetchPartitionResponse {
     }
 }
 
+/// Writes a partition's tagged-field section: the number of fields, and then each field that is
+/// present.
 fn put_tags(
     buffer: &mut BytesMut,
     diverging: Option<DivergingEpoch>,
@@ -262,33 +279,48 @@ fn put_tags(
 #[derive(Debug, Default)]
 struct Pieces {
     buffer: BytesMut,
-    records: SmallVec<[(usize, Bytes); 1]>,
+    records: SmallVec<[RecordSlice; 1]>,
     record_bytes: usize,
 }
 
+/// Record batches, and the position in [`Pieces::buffer`] at which they belong.
+#[derive(Debug)]
+struct RecordSlice {
+    position: usize,
+    bytes: Bytes,
+}
+
 impl Pieces {
+    /// Places `records` at the current end of the buffer.
     fn put_records(&mut self, records: impl IntoIterator<Item = Bytes>) {
         for slice in records {
             if !slice.is_empty() {
                 self.record_bytes += slice.len();
-                self.records.push((self.buffer.len(), slice));
+                self.records.push(RecordSlice {
+                    position: self.buffer.len(),
+                    bytes: slice,
+                });
             }
         }
     }
 
+    /// Fills in the length prefix, and interleaves the parts of the buffer with the record slices.
     fn finish(mut self) -> Encoded {
         let total_bytes = self.buffer.len() + self.record_bytes;
         set_length(&mut self.buffer, total_bytes);
+
         let mut rest = self.buffer.freeze();
         let mut pieces = SmallVec::with_capacity(2 * self.records.len() + 1);
         let mut split_position = 0;
-        for (at, slice) in self.records {
-            if at > split_position {
-                pieces.push(rest.split_to(at - split_position));
-                split_position = at;
+        for RecordSlice { position, bytes } in self.records {
+            // Consecutive slices of one partition have no fields between them.
+            if position > split_position {
+                pieces.push(rest.split_to(position - split_position));
+                split_position = position;
             }
-            pieces.push(slice);
+            pieces.push(bytes);
         }
+
         if !rest.is_empty() {
             pieces.push(rest);
         }

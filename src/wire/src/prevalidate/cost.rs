@@ -62,7 +62,8 @@ fn walk(
         Schema::Str { lengths, .. } => {
             let text = reader.nullable_str_bytes(*lengths)?.unwrap_or_default();
             // Each invalid UTF-8 byte may become a three-byte replacement character.
-            let bytes = text.len() * str::from_utf8(text).map_or(3, |_| 1);
+            let expansion = if str::from_utf8(text).is_ok() { 1 } else { 3 };
+            let bytes = text.len() * expansion;
             reader.charge(STRING_COPIES * bytes)?;
             return Ok(STRING_COPIES * bytes.saturating_sub(INHERITED_STRING_BYTES_FREE));
         }
@@ -88,25 +89,31 @@ fn walk(
     Ok(0)
 }
 
+/// Charges the estimated memory of a struct's fields to `reader`, like [`walk`].
 fn walk_struct(
     api: ApiKey,
     fields: &Struct,
     reader: &mut Reader<'_>,
     mut inherited: usize,
 ) -> Result<(), DecodeError> {
+    // A negative presence marker means null.
     if fields.nullable && reader.i8()? < 0 {
         return Ok(());
     }
+
     for field in &fields.fields {
         inherited += walk(api, field, reader, inherited)?;
     }
+
     let Some(known) = &fields.tagged else {
         return Ok(());
     };
     reader.tagged(|reader, tag| {
-        let schema = known.iter().find(|(known, _)| *known == tag);
-        let walked = schema.map(|(_, schema)| walk(api, schema, reader, inherited));
-        Ok(walked.transpose()?.is_some())
+        let Some((_, schema)) = known.iter().find(|(known, _)| *known == tag) else {
+            return Ok(false);
+        };
+        walk(api, schema, reader, inherited)?;
+        Ok(true)
     })
 }
 

@@ -67,6 +67,7 @@ fn check_against_schema(schema: &Schema, body: Bytes) -> Result<Bytes, WireError
     if walk::is_canonical(schema, &mut reader)? {
         Ok(body)
     } else {
+        // The rewritten copy counts against the decoded-size limit too.
         reader.charge(body.len())?;
         Ok(rewrite::canonicalize(schema, &body))
     }

@@ -1,7 +1,15 @@
 //! Parser for the schema notation of `messages.txt` and `responses.txt`.
 //!
-//! `## KEY NAME` starts an API, `FIRST-LAST (...)` gives the schema for a range of its versions, and `#` starts a
-//! comment. The files are compiled in, so a parse error is a bug, which a test catches.
+//! `## KEY NAME` starts an API, `FIRST-LAST (...)` gives the schema for a range of its versions,
+//! and `#` starts a comment. The files are compiled in, so a parse error is a bug, which a test
+//! catches.
+//!
+//! | notation | meaning |
+//! |---|---|
+//! | `(name:i32 other:str)` | a struct with two fields |
+//! | `[...]`, `c[...]` | an array with a fixed-width or a compact count |
+//! | `?` after a type | the type is nullable |
+//! | `~`, `~{0=name:i32}` | a tagged-field section, without or with known tags |
 
 use kafka_protocol::protocol::StrBytes;
 use tailwater_codec::kafka::LengthEncoding;
@@ -43,6 +51,7 @@ impl SchemaTable {
                 rest: rest.to_owned(),
                 what,
             };
+
             if let Some(heading) = line.strip_prefix("## ") {
                 api = Some(
                     heading_api(heading)
@@ -52,6 +61,8 @@ impl SchemaTable {
                 let api = api.ok_or_else(|| error(line, "schema before the first API heading"))?;
                 let (versions, schema) = versions(line)
                     .ok_or_else(|| error(line, "missing FIRST-LAST version range"))?;
+
+                // Parse the rest of the line, which must be exactly one schema.
                 let mut parser = Parser {
                     api,
                     element_bytes,
@@ -62,6 +73,7 @@ impl SchemaTable {
                     .schema()
                     .and_then(|schema| parser.end().map(|()| schema))
                     .map_err(|what| error(parser.rest, what))?;
+
                 if !table.insert(api, versions, schema) {
                     return Err(error(line, "duplicate schema for a version"));
                 }
@@ -71,17 +83,20 @@ impl SchemaTable {
     }
 }
 
+/// Parses `KEY NAME`. Returns `None` unless the key is supported and has that name.
 fn heading_api(heading: &str) -> Option<ApiKey> {
     let (key, name) = heading.split_once(' ')?;
     ApiKey::from_key(key.parse().ok()?).filter(|api| api.name() == name)
 }
 
+/// Splits a line into its version range and the text of its schema.
 fn versions(line: &str) -> Option<(std::ops::RangeInclusive<i16>, &str)> {
     let (versions, schema) = line.split_once(' ')?;
     let (first, last) = versions.split_once('-')?;
     Some((first.parse().ok()?..=last.parse().ok()?, schema))
 }
 
+/// A recursive-descent parser for the schema on one line.
 struct Parser<'a> {
     api: ApiKey,
     element_bytes: ElementBytes,
@@ -93,6 +108,7 @@ struct Parser<'a> {
 type Parsed<T> = Result<T, &'static str>;
 
 impl<'a> Parser<'a> {
+    /// Consumes `token` if the input starts with it, and returns whether it did.
     fn eat(&mut self, token: &str) -> bool {
         match self.rest.strip_prefix(token) {
             Some(rest) => {
@@ -103,6 +119,7 @@ impl<'a> Parser<'a> {
         }
     }
 
+    /// Consumes letters, digits and underscores. The result may be empty.
     fn word(&mut self) -> &'a str {
         let end = self
             .rest
@@ -121,6 +138,7 @@ impl<'a> Parser<'a> {
         }
     }
 
+    /// Parses one type: a struct, an array or a primitive.
     fn schema(&mut self) -> Parsed<Schema> {
         if self.eat("(") {
             return self.fields();
@@ -131,6 +149,7 @@ impl<'a> Parser<'a> {
         if self.eat("[") {
             return self.array(LengthEncoding::Fixed);
         }
+
         let schema = match self.word() {
             "i8" | "bool" => Schema::Fixed(1),
             "i16" => Schema::Fixed(2),
@@ -158,11 +177,14 @@ impl<'a> Parser<'a> {
         Ok(schema)
     }
 
+    /// Parses an array after its opening bracket.
     fn array(&mut self, lengths: LengthEncoding) -> Parsed<Schema> {
         let element = self.schema()?;
         if !self.eat("]") {
             return Err("unterminated array");
         }
+
+        // Find the memory that a decoded element takes, which prevalidation charges for each one.
         let element_bytes = match &element {
             Schema::Fixed(bytes) => *bytes,
             Schema::Str { .. } => size_of::<StrBytes>(),
@@ -172,12 +194,14 @@ impl<'a> Parser<'a> {
                 return Err("arrays of bytes or arrays are not supported");
             }
         };
+
         let element_bytes_min = element.bytes_min();
         if element_bytes_min == 0 {
             return Err(
                 "array elements must take at least one byte, so that the frame size limits their count",
             );
         }
+
         let nullable = self.eat("?");
         Ok(Schema::Array(Box::new(Array {
             lengths,
@@ -197,6 +221,8 @@ impl<'a> Parser<'a> {
                 tagged = Some(self.known_tags()?);
             } else {
                 let field = self.named()?;
+
+                // Merge adjacent fixed-size fields, so that prevalidation skips them in one step.
                 match (fields.last_mut(), &field) {
                     (Some(Schema::Fixed(before)), Schema::Fixed(bytes)) => *before += bytes,
                     _ => fields.push(field),
@@ -206,6 +232,7 @@ impl<'a> Parser<'a> {
                 return Err("missing space between fields");
             }
         }
+
         let nullable = self.eat("?");
         Ok(Schema::Struct(Struct {
             nullable,
@@ -214,6 +241,7 @@ impl<'a> Parser<'a> {
         }))
     }
 
+    /// Parses `name:type`.
     fn named(&mut self) -> Parsed<Schema> {
         let name = self.word();
         if name.is_empty() || !self.eat(":") {
@@ -225,6 +253,7 @@ impl<'a> Parser<'a> {
         schema
     }
 
+    /// Parses the optional `{TAG=name:type ...}` after `~`.
     fn known_tags(&mut self) -> Parsed<Box<[(u32, Schema)]>> {
         let mut known = Vec::new();
         if self.eat("{") {

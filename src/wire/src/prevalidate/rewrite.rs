@@ -18,6 +18,7 @@ pub(super) fn canonicalize(schema: &Schema, body: &[u8]) -> Bytes {
     out.freeze()
 }
 
+/// Copies one field from `reader` to `out` in canonical form.
 fn put(schema: &Schema, reader: &mut Reader<'_>, out: &mut BytesMut) {
     match schema {
         Schema::Fixed(bytes) => out.put_slice(reader.take(*bytes).expect(VALIDATED)),
@@ -49,6 +50,7 @@ fn put(schema: &Schema, reader: &mut Reader<'_>, out: &mut BytesMut) {
 }
 
 fn put_struct(fields: &Struct, reader: &mut Reader<'_>, out: &mut BytesMut) {
+    // Kafka reads any negative presence marker as null. The canonical markers are -1 and 1.
     if fields.nullable {
         if reader.i8().expect(VALIDATED) < 0 {
             out.put_i8(-1);
@@ -56,6 +58,7 @@ fn put_struct(fields: &Struct, reader: &mut Reader<'_>, out: &mut BytesMut) {
         }
         out.put_i8(1);
     }
+
     for field in &fields.fields {
         put(field, reader, out);
     }
@@ -64,7 +67,9 @@ fn put_struct(fields: &Struct, reader: &mut Reader<'_>, out: &mut BytesMut) {
     }
 }
 
+/// Copies a tagged-field section, keeping only the `known` tags.
 fn put_tagged(known: &[(u32, Schema)], reader: &mut Reader<'_>, out: &mut BytesMut) {
+    // Collect the fields in a separate buffer, because their count precedes them.
     let mut count = 0;
     let mut tags = BytesMut::new();
     let read = reader.tagged(|reader, tag| {
@@ -78,6 +83,7 @@ fn put_tagged(known: &[(u32, Schema)], reader: &mut Reader<'_>, out: &mut BytesM
         Ok(true)
     });
     read.expect(VALIDATED);
+
     out.put_varint(count);
     out.put_slice(&tags);
 }

@@ -90,6 +90,7 @@ impl Schema {
 #[derive(Debug, Default)]
 pub(super) struct SchemaTable {
     schemas: Vec<Schema>,
+    /// The index into `schemas` for each API and version.
     rows: BTreeMap<(ApiKey, i16), usize>,
 }
 

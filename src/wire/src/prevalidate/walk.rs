@@ -10,6 +10,18 @@ use crate::partition_traffic::TRAFFIC_TAG;
 use crate::remote_status::REMOTE_STATUS_TAG;
 use crate::token_owner::TOKEN_OWNER_TAG;
 
+/// Tailwater's private tags that a canonical body may keep although no schema lists them.
+const PRIVATE_TAGS: [u16; 5] = [
+    REMOTE_STATUS_TAG,
+    TRAFFIC_TAG,
+    TOKEN_OWNER_TAG,
+    FORWARDING_TAG,
+    CREDENTIAL_CHECK_TAG,
+];
+
+/// The memory charged for a private field, which `kafka-protocol` keeps in a node of a `BTreeMap`.
+const MAP_NODE_BYTES: usize = 512;
+
 /// Validates a body. Returns false if it is valid but must be canonicalized before `kafka-protocol` decodes it.
 pub(super) fn is_canonical(schema: &Schema, reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
     match schema {
@@ -20,7 +32,7 @@ pub(super) fn is_canonical(schema: &Schema, reader: &mut Reader<'_>) -> Result<b
             let before = reader.rest();
             match reader.nullable_bytes(*lengths)? {
                 Some(_) => Ok(true),
-                None if *nullable => Ok(null_is_canonical(before, *lengths, 4)),
+                None if *nullable => Ok(null_is_canonical(before, *lengths, size_of::<i32>())),
                 None => Err(MalformedReason::UnexpectedNull.at(start)),
             }
         }
@@ -46,7 +58,7 @@ fn str_is_canonical(
             }
             Ok(canonical)
         }
-        None if nullable => Ok(null_is_canonical(before, lengths, 2)),
+        None if nullable => Ok(null_is_canonical(before, lengths, size_of::<i16>())),
         None => Err(MalformedReason::UnexpectedNull.at(start)),
     }
 }
@@ -67,15 +79,18 @@ fn array_is_canonical(array: &Array, reader: &mut Reader<'_>) -> Result<bool, De
         reader.nullable_count(array.lengths, array.element_bytes_min, array.element_bytes)?;
     let Some(count) = count else {
         return if array.nullable {
-            Ok(null_is_canonical(before, array.lengths, 4))
+            Ok(null_is_canonical(before, array.lengths, size_of::<i32>()))
         } else {
             Err(MalformedReason::UnexpectedNull.at(start))
         };
     };
+
+    // Fixed-size elements are always canonical, so skip them all at once.
     if let Some(bytes) = array.element.bytes_fixed() {
         // Cannot overflow: the count was already checked against the body size.
         return reader.take(count * bytes).map(|_| true);
     }
+
     let mut canonical = true;
     for _ in 0..count {
         canonical &= is_canonical(&array.element, reader)?;
@@ -85,6 +100,8 @@ fn array_is_canonical(array: &Array, reader: &mut Reader<'_>) -> Result<bool, De
 
 fn struct_is_canonical(fields: &Struct, reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
     let mut canonical = true;
+
+    // Kafka accepts any presence marker, and reads a negative one as null.
     if fields.nullable {
         let marker = reader.i8()?;
         canonical &= matches!(marker, 1 | -1);
@@ -92,25 +109,17 @@ fn struct_is_canonical(fields: &Struct, reader: &mut Reader<'_>) -> Result<bool,
             return Ok(canonical);
         }
     }
+
     for field in &fields.fields {
         canonical &= is_canonical(field, reader)?;
     }
+
     if let Some(known) = &fields.tagged {
         reader.tagged(|reader, tag| {
             let Some((_, schema)) = known.iter().find(|(known, _)| *known == tag) else {
-                // `kafka-protocol` keeps a private field as bytes, in a node of a `BTreeMap`.
-                const MAP_NODE_BYTES: usize = 512;
-                if [
-                    REMOTE_STATUS_TAG,
-                    TRAFFIC_TAG,
-                    TOKEN_OWNER_TAG,
-                    FORWARDING_TAG,
-                    CREDENTIAL_CHECK_TAG,
-                ]
-                .map(u32::from)
-                .contains(&tag)
-                {
-                    reader.charge(MAP_NODE_BYTES)?
+                // Keep a private field. Any other unknown field must be dropped by a rewrite.
+                if PRIVATE_TAGS.map(u32::from).contains(&tag) {
+                    reader.charge(MAP_NODE_BYTES)?;
                 } else {
                     canonical = false;
                 }

@@ -64,16 +64,20 @@ impl ProduceRequest {
         let lengths = LengthEncoding::of(version >= 9);
         let tag_bytes = usize::from(lengths == LengthEncoding::Compact);
         let by_id = version >= TOPIC_IDS_FROM;
-        let topic_bytes_min = if by_id {
-            16
+
+        // The minimum sizes of a topic and a partition limit the counts that a body can declare.
+        let name_bytes_min = if by_id {
+            size_of::<uuid::Uuid>()
         } else {
             lengths.string_bytes_min()
-        } + lengths.array_bytes_min()
-            + tag_bytes;
+        };
+        let topic_bytes_min = name_bytes_min + lengths.array_bytes_min() + tag_bytes;
+
         let mut reader = Reader::with_limit(body, bytes_max);
         let transactional_id = read_nullable_str(&mut reader, lengths, body)?;
         let acks = reader.i16()?;
         let timeout_ms = reader.i32()?;
+
         let count = reader.count(lengths, topic_bytes_min, size_of::<ProduceTopic>())?;
         let mut topics = SmallVec::with_capacity(count);
         for at in 0..count {
@@ -85,8 +89,9 @@ impl ProduceRequest {
             });
             let ProduceTopic { partitions, .. } =
                 topics.get_mut(at).expect("topic was just pushed");
-            let bytes_min = 4 + lengths.array_bytes_min() + tag_bytes;
-            let count = reader.count(lengths, bytes_min, size_of::<PartitionCost>())?;
+
+            let partition_bytes_min = size_of::<i32>() + lengths.array_bytes_min() + tag_bytes;
+            let count = reader.count(lengths, partition_bytes_min, size_of::<PartitionCost>())?;
             partitions.reserve_exact(count);
             for _ in 0..count {
                 let index = reader.i32()?;
@@ -98,6 +103,7 @@ impl ProduceRequest {
             }
             reader.skip_tagged(lengths)?;
         }
+
         reader.skip_tagged(lengths)?;
         Ok(ProduceRequest {
             transactional_id,

@@ -143,11 +143,14 @@ impl<'a> ProduceResponseWriter<'a> {
     pub fn end(self, throttle_time_ms: i32, node_endpoints: &[NodeEndpoint]) {
         self.buffer.put_i32(throttle_time_ms);
         if self.version >= 10 && !node_endpoints.is_empty() {
+            // The tagged-field section has one field.
             self.buffer.put_varint(1);
             put_node_endpoints(self.buffer, node_endpoints);
         } else {
             self.buffer.put_no_tags(self.lengths);
         }
+
+        // The buffer may hold earlier responses, so set the length at this response's start.
         let (_, encoded) = self.buffer.split_at_mut(self.begin);
         set_length(encoded, encoded.len());
     }
@@ -169,6 +172,7 @@ impl ProduceResponse {
 impl ProducePartitionResponse {
     #[inline]
     fn put(&self, buffer: &mut BytesMut, version: i16, lengths: LengthEncoding) {
+        // Assemble the fields that every version has on the stack, and append them with one write.
         let mut fixed = [0; 22];
         let mut fields = &mut fixed[..];
         fields.put_i32(self.index);
@@ -176,6 +180,7 @@ impl ProducePartitionResponse {
         fields.put_i64(self.base_offset);
         fields.put_i64(self.log_append_time_ms);
         buffer.put_slice(&fixed);
+
         if version >= 5 {
             buffer.put_i64(self.log_start_offset);
         }
@@ -188,6 +193,8 @@ impl ProducePartitionResponse {
             }
             buffer.put_nullable_str(lengths, self.error_message.as_deref().map(truncate_str));
         }
+
+        // The only tagged field is the current leader (KIP-951).
         match self.current_leader {
             Some(leader) if version >= 10 => {
                 buffer.put_varint(1);

@@ -44,6 +44,7 @@ pub fn decode<Q: Request>(version: i16, frame: &Bytes) -> Result<(i32, Q::Respon
     let mut header = Reader::with_limit(frame, DECODED_BYTES_FLOOR);
     let correlation_id = header.i32()?;
     header.skip_tagged(LengthEncoding::of(api.response_header_is_flexible(version)))?;
+
     let mut body = prevalidate(api, version, frame.slice(header.position()..))?;
     let response = Q::Response::decode(&mut body, version).map_err(|error| WireError::Decode {
         api,
@@ -53,6 +54,7 @@ pub fn decode<Q: Request>(version: i16, frame: &Bytes) -> Result<(i32, Q::Respon
     Ok((correlation_id, response))
 }
 
+/// Checks a response body against its schema, and returns the body in canonical form.
 fn prevalidate(api: ApiKey, version: i16, body: Bytes) -> Result<Bytes, WireError> {
     let schema = RESPONSE_SCHEMAS
         .schema(api, version)
@@ -62,6 +64,8 @@ fn prevalidate(api: ApiKey, version: i16, body: Bytes) -> Result<Bytes, WireErro
     if walk::is_canonical(schema, &mut reader)? {
         return Ok(body);
     }
+
+    // The rewritten copy counts against the limit too.
     reader.charge(body.len())?;
     Ok(rewrite::canonicalize(schema, &body))
 }
