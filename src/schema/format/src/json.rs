@@ -38,7 +38,10 @@ impl Json {
     /// Returns a member of an object, in time linear in the number of members.
     pub fn get(&self, name: &str) -> Option<&Self> {
         match self {
-            Self::Object(members) => members.iter().find(|one| one.0 == name).map(|one| &one.1),
+            Self::Object(members) => members
+                .iter()
+                .find(|(key, _)| key == name)
+                .map(|(_, value)| value),
             _ => None,
         }
     }
@@ -125,9 +128,10 @@ impl<'de> Visitor<'de> for JsonVisitor {
         let mut members: Vec<(String, Json)> = Vec::new();
         let mut positions = HashMap::new();
         while let Some((name, value)) = access.next_entry::<String, Json>()? {
+            // A repeated name keeps its first position and takes the new value.
             let position = *positions.entry(name.clone()).or_insert(members.len());
             match members.get_mut(position) {
-                Some(member) => member.1 = value,
+                Some((_, earlier_value)) => *earlier_value = value,
                 None => members.push((name, value)),
             }
         }

@@ -18,7 +18,7 @@ pub use value_type::{TypeExpansion, ValueType};
 pub const SCHEMA_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of schemas that one schema references, directly or indirectly.
 pub const DEPENDENCIES_MAX: usize = 256;
-/// Maximum total size of the texts of those schemas.
+/// Maximum total size of the texts that one schema references.
 pub const DEPENDENCY_BYTES_MAX: usize = 8 << 20;
 /// Maximum nesting of a schema's text, and of a record.
 pub const DEPTH_MAX: usize = 100;
@@ -77,7 +77,10 @@ pub enum SchemaError {
 /// # Errors
 /// [`SchemaError::LimitExceeded`] above [`SCHEMA_BYTES_MAX`], [`DEPENDENCIES_MAX`] or [`DEPENDENCY_BYTES_MAX`].
 pub fn check_sizes(text: &str, dependencies: &[Dependency<'_>]) -> Result<(), SchemaError> {
-    let dependency_bytes = dependencies.iter().map(|one| one.text.len()).sum();
+    let dependency_bytes = dependencies
+        .iter()
+        .map(|dependency| dependency.text.len())
+        .sum();
     check_limit("the schema's size in bytes", text.len(), SCHEMA_BYTES_MAX)?;
     check_limit(
         "the number of referenced schemas",

@@ -54,7 +54,8 @@ impl ValueType {
     /// Maximum length of a field's name. Fields with longer names are left out.
     pub const NAME_BYTES_MAX: usize = 255;
 
-    /// Returns the type of a union: that of its branches other than null if they agree, and otherwise `Any`.
+    /// Returns the type of a union. If all branches other than null have the same type, it is that
+    /// type, and otherwise `Any`.
     pub fn union(branches: impl Iterator<Item = Self>) -> Self {
         let mut branches = branches.filter(|branch| *branch != Self::Null);
         let first = branches.next().unwrap_or_default();
@@ -81,6 +82,7 @@ impl ValueType {
 /// The state of expanding a schema, which is a graph of types identified by `Id`, into a [`ValueType`].
 #[derive(Debug)]
 pub struct TypeExpansion<Id> {
+    /// The types that are being expanded, outermost first.
     path: Vec<Id>,
     steps: usize,
 }
@@ -101,6 +103,7 @@ impl<Id: PartialEq> TypeExpansion<Id> {
         if self.steps > STEPS_MAX || self.path.len() == PATH_LENGTH_MAX || self.path.contains(&id) {
             return ValueType::Any;
         }
+
         self.path.push(id);
         let expanded = expand(self);
         self.path.pop();
