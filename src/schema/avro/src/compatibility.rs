@@ -1,7 +1,13 @@
 //! Reader and writer compatibility, by the rules of Java's `SchemaCompatibility`.
 //!
-//! Each pair of types is compared once, depth first on an explicit stack. A pair that is reached while it is being
-//! compared counts as compatible, which ends recursion. Messages are built afterwards, only for what is reported.
+//! A *pair* is a type of the reader and a type of the writer. Each pair has a list of *checks*,
+//! most of which require that a nested pair is compatible. For example, a pair of records has one
+//! check for each field that both have.
+//!
+//! [`check`] works in two passes. The first compares each pair once, depth first on an explicit
+//! stack, and stores its failed checks. A pair that is reached again while it is being compared
+//! counts as compatible, which ends the recursion of recursive types. The second pass follows the
+//! failed checks from the root and builds messages, only for the problems that are reported.
 
 use std::collections::{HashMap, HashSet};
 use std::mem::discriminant;
@@ -15,12 +21,13 @@ use crate::types::{Enum, Field, Kind, Record, Type, TypeId, TypeTable, split_nam
 const CHECKS_MAX: usize = 500_000;
 /// Maximum number of names, aliases and symbols that are looked up, which bounds time.
 const LOOKUPS_MAX: usize = 5_000_000;
-/// Maximum number of segments that a path shows. It keeps the innermost.
+/// Maximum number of segments that a reported path shows. The innermost segments are kept.
 const PATH_SEGMENTS_MAX: usize = 100;
 
 /// A reader's type and a writer's type.
 type Pair = (TypeId, TypeId);
 
+/// Returns the reasons why `reader` cannot read all data of `writer`.
 pub(crate) fn check(
     reader: &AvroSchema,
     writer: &AvroSchema,
@@ -50,6 +57,7 @@ enum Check<'a> {
     ReaderBranch(Pair),
 }
 
+/// One step of the path from the root to a nested type.
 #[derive(Clone, Copy)]
 enum Segment {
     Items,
@@ -58,15 +66,35 @@ enum Segment {
     Branch(usize),
 }
 
+/// The reason that a pair is incompatible in itself, apart from its nested pairs.
 #[derive(Clone, Copy)]
 enum Problem<'a> {
     Type,
     Name,
-    Size { reader: usize, writer: usize },
-    Symbols { first: &'a str, count: usize },
+    Size {
+        reader: usize,
+        writer: usize,
+    },
+    /// The reader's enum lacks `count` of the writer's symbols.
+    Symbols {
+        first: &'a str,
+        count: usize,
+    },
+    /// The writer lacks the reader's field with this index, and the field has no default.
     NoDefault(usize, &'a Field),
+    /// The reader's field with this index matches several fields of the writer.
     AmbiguousField(usize, &'a Field),
+    /// No branch of the reader's union can read the writer's type.
     NoBranch,
+}
+
+/// The parts of a problem's report.
+struct Description {
+    /// The rule's name in Confluent's registry.
+    kind: &'static str,
+    /// The problem's path relative to its pair.
+    path_suffix: String,
+    message: String,
 }
 
 /// A pair that is being compared.
@@ -80,27 +108,33 @@ struct Frame<'a> {
 struct Checker<'a> {
     reader: &'a TypeTable,
     writer: &'a TypeTable,
-    /// The failed checks of each pair reached so far. They only refer to pairs that finished earlier, so have no cycles.
+    /// The failed checks of each pair reached so far. A failed check refers only to a pair that
+    /// finished earlier, so following failed checks never leads into a cycle.
     failures: HashMap<Pair, Vec<Check<'a>>>,
     checks: usize,
     lookups: usize,
 }
 
 impl<'a> Checker<'a> {
+    /// Compares `root` and all pairs nested in it, filling `failures`.
     fn compare(&mut self, root: Pair) -> Result<(), SchemaError> {
         let mut stack = vec![self.start(root)?];
         while let Some(frame) = stack.last_mut() {
+            // A pair without pending checks is finished.
             let Some(&check) = frame.pending.last() else {
                 self.failures
                     .insert(frame.pair, std::mem::take(&mut frame.failed));
                 stack.pop();
                 continue;
             };
+
             let holds = match check {
                 Check::Fail(_) => false,
                 Check::Nested(_, pair)
                 | Check::WriterBranch(_, pair)
                 | Check::ReaderBranch(pair) => {
+                    // Compare a new pair first. This check stays pending, and is evaluated again
+                    // afterwards.
                     let Some(failed) = self.failures.get(&pair) else {
                         stack.push(self.start(pair)?);
                         continue;
@@ -108,10 +142,12 @@ impl<'a> Checker<'a> {
                     failed.is_empty()
                 }
             };
+
             frame.pending.pop();
             if !holds {
                 frame.failed.push(check);
             } else if matches!(check, Check::ReaderBranch(_)) {
+                // One readable branch is enough for the whole union.
                 frame.pending.clear();
                 frame.failed.clear();
             }
@@ -119,14 +155,18 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
+    /// Begins the comparison of a pair, and enforces the work limits.
     fn start(&mut self, pair: Pair) -> Result<Frame<'a>, SchemaError> {
         let mut pending = self.checks_of(pair);
         pending.reverse();
+
         self.checks += pending.len();
         let what = "the number of checks to compare the schemas";
         check_limit(what, self.checks, CHECKS_MAX)?;
         let what = "the number of name lookups to compare the schemas";
         check_limit(what, self.lookups, LOOKUPS_MAX)?;
+
+        // Until the pair is finished, it counts as compatible.
         self.failures.insert(pair, Vec::new());
         Ok(Frame {
             pair,
@@ -135,6 +175,7 @@ impl<'a> Checker<'a> {
         })
     }
 
+    /// Returns the conditions under which the reader's type can read the writer's type.
     fn checks_of(&mut self, (reader_id, writer_id): Pair) -> Vec<Check<'a>> {
         let reader = &self.reader[reader_id];
         let writer = &self.writer[writer_id];
@@ -143,7 +184,9 @@ impl<'a> Checker<'a> {
         if is_same_kind && !self.names_match(reader, writer) {
             checks.push(Check::Fail(Problem::Name));
         }
+
         match (&reader.kind, &writer.kind) {
+            // The writer may have written any branch, so every branch must be readable.
             (_, Kind::Union(branches)) => {
                 let branches = branches.iter().enumerate();
                 checks.extend(branches.map(|(index, &branch)| {
@@ -154,6 +197,7 @@ impl<'a> Checker<'a> {
                     }
                 }));
             }
+            // The reader needs one branch that fits. The final failure remains only if none does.
             (Kind::Union(branches), _) => {
                 // Skipping other names keeps two unions of many records from comparing the fields of every pair.
                 let candidates = branches.iter().filter(|&&branch| {
@@ -183,21 +227,28 @@ impl<'a> Checker<'a> {
         checks
     }
 
-    /// Compares simple names, and the reader's aliases with the writer's full name.
+    /// Returns whether the simple names are equal, or the reader has the writer's full name as an
+    /// alias. A type without a name matches every name.
     fn names_match(&mut self, reader: &Type, writer: &Type) -> bool {
         self.lookups += 1;
-        let (Some(reader), Some(writer)) = (&reader.name, &writer.name) else {
+        let Some(reader) = &reader.name else {
             return true;
         };
+        let Some(writer) = &writer.name else {
+            return true;
+        };
+
         self.lookups += reader.aliases.len();
         split_name(&reader.full).1 == split_name(&writer.full).1
             || reader.aliases.contains(&writer.full)
     }
 
+    /// Returns a failed check if the reader's enum has no default and lacks symbols of the writer.
     fn symbols(&mut self, reader: &Enum, writer: &'a Enum) -> Option<Check<'a>> {
         if reader.default.is_some() {
             return None;
         }
+
         self.lookups += writer.symbols.len();
         let symbols = writer.symbols.iter();
         let mut missing = symbols.filter(|&symbol| !reader.positions.contains_key(symbol));
@@ -206,11 +257,15 @@ impl<'a> Checker<'a> {
         Some(Check::Fail(Problem::Symbols { first, count }))
     }
 
+    /// Returns the check for the reader's field at `index`, or `None` if the writer lacks the field
+    /// and its default applies.
     fn field(&mut self, index: usize, field: &'a Field, writer: &Record) -> Option<Check<'a>> {
         self.lookups += 1 + field.aliases.len();
         let aliases = field.aliases.iter().filter(|&alias| *alias != field.name);
         let names = std::iter::once(&field.name).chain(aliases);
         let mut matches = names.filter_map(|name| writer.positions.get(name));
+
+        // Exactly one field of the writer must match the name or an alias.
         match (matches.next(), matches.next()) {
             (None, _) if field.default.is_some() => None,
             (None, _) => Some(Check::Fail(Problem::NoDefault(index, field))),
@@ -222,11 +277,14 @@ impl<'a> Checker<'a> {
         }
     }
 
+    /// Follows the failed checks depth first from `root`, and describes each problem that they lead
+    /// to.
     fn report(&self, root: Pair) -> Vec<Incompatibility> {
         let mut found = Vec::new();
         let mut visited = HashSet::from([root]);
         let mut path = Vec::new();
         let mut stack = vec![(root, self.failures[&root].iter())];
+
         while found.len() < INCOMPATIBILITIES_MAX
             && let Some((pair, failed)) = stack.last_mut()
         {
@@ -236,11 +294,13 @@ impl<'a> Checker<'a> {
                     path.pop();
                 }
                 Some(&Check::Nested(segment, nested)) => {
+                    // Report the problems of a pair only at its first use.
                     if visited.insert(nested) {
                         path.push(segment);
                         stack.push((nested, self.failures[&nested].iter()));
                     }
                 }
+                // The union's `NoBranch` failure follows, and covers its branches.
                 Some(Check::ReaderBranch(_)) => {}
                 Some(&Check::WriterBranch(index, nested)) => {
                     path.push(Segment::Branch(index));
@@ -255,35 +315,43 @@ impl<'a> Checker<'a> {
 
     /// Describes a problem. For a union, it adds why the first branch of the right name and kind does not match.
     fn explain(&self, path: &[Segment], mut pair: Pair, problem: Problem<'_>) -> Incompatibility {
-        let (kind, suffix, mut description) = self.describe(pair, problem);
-        if let (Problem::NoBranch, Some(Check::ReaderBranch(_))) =
-            (problem, self.failures[&pair].first())
+        let Description {
+            kind,
+            path_suffix,
+            mut message,
+        } = self.describe(pair, problem);
+
+        if matches!(problem, Problem::NoBranch)
+            && let Some(Check::ReaderBranch(_)) = self.failures[&pair].first()
         {
+            // Follow the first failed check of each pair down to the root cause.
             while let Some(&check) = self.failures[&pair].first() {
                 match check {
                     Check::Nested(_, nested)
                     | Check::WriterBranch(_, nested)
                     | Check::ReaderBranch(nested) => pair = nested,
                     Check::Fail(cause) => {
-                        description =
-                            format!("{description}, because {}", self.describe(pair, cause).2);
+                        message =
+                            format!("{message}, because {}", self.describe(pair, cause).message);
                         break;
                     }
                 }
             }
         }
+
         Incompatibility {
             kind,
-            path: pointer(path, &suffix),
-            description,
+            path: pointer(path, &path_suffix),
+            description: message,
         }
     }
 
-    /// Returns a problem's kind, its path relative to the pair, and its description.
-    fn describe(&self, pair: Pair, problem: Problem<'_>) -> (&'static str, String, String) {
-        let reader = &self.reader[pair.0];
-        let writer = &self.writer[pair.1];
-        match problem {
+    /// Describes a problem of `pair`.
+    fn describe(&self, (reader_id, writer_id): Pair, problem: Problem<'_>) -> Description {
+        let reader = &self.reader[reader_id];
+        let writer = &self.writer[writer_id];
+
+        let (kind, path_suffix, message) = match problem {
             Problem::Type => (
                 "TYPE_MISMATCH",
                 String::new(),
@@ -340,6 +408,11 @@ impl<'a> Checker<'a> {
                 String::new(),
                 format!("no branch of the reader's union can read the writer's {writer}"),
             ),
+        };
+        Description {
+            kind,
+            path_suffix,
+            message,
         }
     }
 }

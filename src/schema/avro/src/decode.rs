@@ -1,7 +1,8 @@
 //! Conversion of Avro's binary encoding to JSON text.
 //!
-//! Every value writes at least one byte, so the limit on the output also limits the work, even for arrays of values
-//! that take no space in the payload.
+//! The binary encoding has no field names or types, so [`decode`] walks the schema, reading the
+//! payload and appending JSON as it goes. Every value writes at least one byte, so the limit on the
+//! output also limits the work, even for arrays of values that take no space in the payload.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::Value;
@@ -15,6 +16,7 @@ use crate::{AvroSchema, UnionStyle, check_record_size};
 
 type Result<'a, T = ()> = std::result::Result<T, RecordError<'a>>;
 
+/// Converts a payload that holds exactly one value. With `is_logical`, logical types are applied.
 pub(crate) fn decode(
     schema: &AvroSchema,
     payload: &[u8],
@@ -28,10 +30,13 @@ pub(crate) fn decode(
         input: payload,
         out: String::new(),
     };
+
+    // Confluent's serializers write a top-level `bytes` value without a length prefix.
     match schema.types[schema.root].kind {
         Kind::Bytes => decoder.bytes(payload.len(), decoder.logical_type(schema.root))?,
         _ => decoder.value(schema.root, 0)?,
     }
+
     match decoder.input.len() {
         0 => Ok(decoder.out),
         count => Err(SchemaError::InvalidRecord(format!(
@@ -50,6 +55,7 @@ struct Decoder<'a> {
 }
 
 impl<'a> Decoder<'a> {
+    /// Converts the next value. `depth` is the number of JSON objects and arrays around it.
     fn value(&mut self, id: TypeId, depth: usize) -> Result<'a> {
         check_depth(depth)?;
         match &self.types[id].kind {
@@ -63,7 +69,11 @@ impl<'a> Decoder<'a> {
     }
 
     fn logical_type(&self, id: TypeId) -> Option<LogicalType> {
-        self.is_logical.then(|| LogicalType::of(&self.types[id]))?
+        if self.is_logical {
+            LogicalType::of(&self.types[id])
+        } else {
+            None
+        }
     }
 
     fn scalar(&mut self, kind: &Kind, logical: Option<LogicalType>) -> Result<'a> {
@@ -79,6 +89,7 @@ impl<'a> Decoder<'a> {
                 if matches!(kind, Kind::Int) && i32::try_from(value).is_err() {
                     return Err(RecordError::invalid(format!("{value} does not fit an int")));
                 }
+
                 let time = logical.and_then(|logical| logical.format_time(value));
                 self.out
                     .push_str(&time.unwrap_or_else(|| value.to_string()));
@@ -123,9 +134,11 @@ impl<'a> Decoder<'a> {
         Ok(())
     }
 
+    /// Converts an array or a map. Both are a series of blocks that ends with an empty block.
     fn collection(&mut self, item: TypeId, is_map: bool, depth: usize) -> Result<'a> {
         self.out.push(if is_map { '{' } else { '[' });
         let mut index = 0;
+
         while let count @ 1.. = self.block_count()? {
             for _ in 0..count {
                 if index > 0 {
@@ -136,10 +149,12 @@ impl<'a> Decoder<'a> {
                     segment = Segment::Key(self.string()?);
                     self.out.push(':');
                 }
-                (self.value(item, depth + 1)).map_err(|error| error.at(segment))?;
+                self.value(item, depth + 1)
+                    .map_err(|error| error.at(segment))?;
                 index += 1;
             }
         }
+
         self.out.push(if is_map { '}' } else { ']' });
         Ok(())
     }
@@ -153,12 +168,15 @@ impl<'a> Decoder<'a> {
         Ok(count.unsigned_abs())
     }
 
+    /// Converts a union's value, which is a branch index followed by a value of that branch.
     fn union(&mut self, branches: &[TypeId], depth: usize) -> Result<'a> {
         let id = *self.select(branches, "union branch")?;
         let branch = &self.types[id];
         if self.unions == UnionStyle::Plain || matches!(branch.kind, Kind::Null) {
             return self.value(id, depth);
         }
+
+        // The tagged form is `{"branch name": value}`.
         self.out.push('{');
         write_string(&mut self.out, branch.full_name());
         self.out.push(':');
@@ -183,6 +201,7 @@ impl<'a> Decoder<'a> {
         }
     }
 
+    /// Reads a string, writes it as JSON, and also returns it.
     fn string(&mut self) -> Result<'a, &'a str> {
         let length = self.length()?;
         let text = str::from_utf8(self.take(length)?)
@@ -191,6 +210,7 @@ impl<'a> Decoder<'a> {
         Ok(text)
     }
 
+    /// Converts `length` bytes to a decimal, to Base64, or to a string with one character per byte.
     fn bytes(&mut self, length: usize, logical: Option<LogicalType>) -> Result<'a> {
         let bytes = self.take(length)?;
         match logical {
@@ -205,7 +225,8 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// Writes a JSON string, which escapes can make six times as large as its input.
+    /// Writes a JSON string. Escapes can make it six times as large as its input, so the size limit
+    /// is checked after every character.
     fn characters(&mut self, characters: impl Iterator<Item = char>) -> Result<'a> {
         self.out.push('"');
         for character in characters {
@@ -227,6 +248,8 @@ impl<'a> Decoder<'a> {
         let mut bits = 0;
         for shift in (0..64).step_by(7) {
             let [byte] = self.take_array()?;
+
+            // Only one bit of the tenth byte fits in 64 bits.
             if shift == 63 && byte > 1 {
                 break;
             }
@@ -255,7 +278,10 @@ fn truncated<'a>() -> RecordError<'a> {
 
 /// Returns the double with the float's shortest decimal digits: 0.1, not 0.10000000149011612.
 pub(crate) fn widen(value: f32) -> f64 {
-    let shortest = format!("{value:e}").parse::<f64>().ok();
-    // Rounding twice can end on a neighbouring float, which would change the value when it is encoded again.
-    (shortest.filter(|&double| double as f32 == value)).unwrap_or(value.into())
+    // Check that the digits convert back to the same float. Rounding twice can end on a neighbouring
+    // float, which would change the value when it is encoded again.
+    match format!("{value:e}").parse::<f64>() {
+        Ok(shortest) if shortest as f32 == value => shortest,
+        _ => value.into(),
+    }
 }

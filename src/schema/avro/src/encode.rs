@@ -1,4 +1,9 @@
 //! Conversion of JSON text to Avro's binary encoding.
+//!
+//! [`encode`] walks the schema and the parsed JSON together. Plain JSON does not say which branch
+//! of a union a value has, so the encoder tries the plausible branches in turn, and discards the
+//! output of each attempt that fails. Because of this backtracking, all work is counted in *steps*
+//! and limited.
 
 use tailwater_schema_format::{Json, SchemaError, check_limit};
 
@@ -18,6 +23,10 @@ const STEPS_MAX: usize = 32 << 20;
 const BYTES_PER_STEP: usize = 16;
 /// Steps that a union's branch costs if it fails, besides the size of its error message.
 const FAILED_BRANCH_STEPS: usize = 8;
+/// The number of branches that the error for a union lists.
+const LISTED_BRANCHES_MAX: usize = 10;
+/// The magnitude below which a double represents every integer exactly.
+const EXACT_INTEGER_END: f64 = (1u64 << 53) as f64;
 
 type Result<'a, T = ()> = std::result::Result<T, RecordError<'a>>;
 
@@ -28,9 +37,12 @@ pub(crate) fn encode(
 ) -> std::result::Result<Vec<u8>, SchemaError> {
     let value = Json::parse(json)
         .map_err(|error| SchemaError::InvalidRecord(format!("malformed JSON: {error}")))?;
+
+    // Confluent's serializers write a top-level `bytes` value without a length prefix.
     if let (Kind::Bytes, Json::String(text)) = (&schema.types[schema.root].kind, &value) {
         return Ok(latin1(text)?);
     }
+
     let mut encoder = Encoder {
         types: &schema.types,
         steps: 0,
@@ -45,7 +57,7 @@ pub(crate) fn encode(
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
     Input(UnionStyle),
-    /// A field's default: never tagged, and of the first branch that matches.
+    /// A field's default. Its unions are never tagged, and take the first branch that matches.
     Default,
 }
 
@@ -59,6 +71,15 @@ enum Fit {
     Lossy,
 }
 
+/// One way to encode a value as a branch of a union.
+struct Candidate<'a> {
+    /// The index of the branch.
+    index: usize,
+    /// The value, without its tag if it has one.
+    value: &'a Json,
+    is_tagged: bool,
+}
+
 struct Encoder<'a> {
     types: &'a TypeTable,
     steps: usize,
@@ -67,15 +88,19 @@ struct Encoder<'a> {
 }
 
 impl<'a> Encoder<'a> {
+    /// Encodes `value` as the type `id`. `depth` is the number of JSON objects and arrays around
+    /// it.
     fn value(&mut self, id: TypeId, value: &'a Json, source: Source, depth: usize) -> Result<'a> {
         check_depth(depth)?;
         self.spend(1 + value.as_str().map_or(0, str::len) / BYTES_PER_STEP)?;
-        let this = &self.types[id];
-        match (&this.kind, value) {
+
+        let avro_type = &self.types[id];
+        match (&avro_type.kind, value) {
             (Kind::Union(branches), _) => self.union(branches, value, source, depth)?,
             (Kind::Record(record), Json::Object(members)) => {
                 self.record(record, members, source, depth)?;
             }
+            // Arrays and maps are written as one block, followed by the empty block that ends them.
             (Kind::Array(item), Json::Array(items)) => {
                 self.block_count(items.len());
                 for (index, value) in items.iter().enumerate() {
@@ -94,15 +119,15 @@ impl<'a> Encoder<'a> {
                 }
                 self.long(0);
             }
-            _ => self.scalar(this, value)?,
+            _ => self.scalar(avro_type, value)?,
         }
         Ok(check_record_size(self.out.len())?)
     }
 
-    fn scalar(&mut self, this: &Type, value: &Json) -> Result<'a> {
+    fn scalar(&mut self, avro_type: &Type, value: &Json) -> Result<'a> {
         let mismatch =
-            || RecordError::invalid(format!("expected {this}, found {}", describe(value)));
-        match (&this.kind, value) {
+            || RecordError::invalid(format!("expected {avro_type}, found {}", describe(value)));
+        match (&avro_type.kind, value) {
             (Kind::Null, Json::Null) => {}
             (Kind::Boolean, Json::Bool(value)) => self.out.push(u8::from(*value)),
             (Kind::Int, _) => {
@@ -111,19 +136,23 @@ impl<'a> Encoder<'a> {
             }
             (Kind::Long, _) => self.long(integer(value).ok_or_else(mismatch)?),
             (Kind::Float, _) => {
+                // Reject a finite number that would overflow to an infinite float.
                 let fits = |&double: &f64| (double as f32).is_finite() == double.is_finite();
                 let float = double(value).filter(fits).ok_or_else(mismatch)? as f32;
                 self.out.extend(float.to_le_bytes());
             }
-            (Kind::Double, _) => {
-                (self.out).extend(double(value).ok_or_else(mismatch)?.to_le_bytes())
-            }
+            (Kind::Double, _) => self
+                .out
+                .extend(double(value).ok_or_else(mismatch)?.to_le_bytes()),
             (Kind::String, Json::String(text)) => self.bytes(text.as_bytes()),
             (Kind::Bytes, Json::String(text)) => self.bytes(&latin1(text)?),
             (Kind::Fixed(size), Json::String(text)) => {
                 let bytes = latin1(text)?;
                 if bytes.len() != *size {
-                    let reason = format!("expected {size} bytes for {this}, found {}", bytes.len());
+                    let reason = format!(
+                        "expected {size} bytes for {avro_type}, found {}",
+                        bytes.len()
+                    );
                     return Err(RecordError::invalid(reason));
                 }
                 self.out.extend(bytes);
@@ -144,6 +173,8 @@ impl<'a> Encoder<'a> {
         depth: usize,
     ) -> Result<'a> {
         self.spend(record.fields.len())?;
+
+        // Put the object's members in the order of the record's fields.
         let mut values = vec![None; record.fields.len()];
         for (name, value) in members {
             self.spend(1 + name.len() / BYTES_PER_STEP)?;
@@ -159,6 +190,8 @@ impl<'a> Encoder<'a> {
                 }
             }
         }
+
+        // Encode each field, taking the default of a field that has no member.
         for (field, value) in record.fields.iter().zip(values) {
             let result = match (value, &field.default) {
                 (Some(value), _) => self.value(field.type_id, value, source, depth + 1),
@@ -174,7 +207,8 @@ impl<'a> Encoder<'a> {
         Ok(())
     }
 
-    /// Tries the branches that may hold the value, and reports the error of the likeliest if none does.
+    /// Encodes a union's value with the first branch that accepts it. If no branch does, returns the error of the
+    /// likeliest branch.
     fn union(
         &mut self,
         branches: &[TypeId],
@@ -183,38 +217,78 @@ impl<'a> Encoder<'a> {
         depth: usize,
     ) -> Result<'a> {
         self.spend(branches.len())?;
-        let mut untagged = Vec::new();
-        if source != Source::Input(UnionStyle::Tagged) || matches!(value, Json::Null) {
-            let fits = branches.iter().map(|&id| fit(&self.types[id].kind, value));
-            untagged.extend(
-                fits.enumerate()
-                    .filter_map(|(index, fit)| Some((fit?, index))),
-            );
-        }
-        if source != Source::Default {
-            untagged.sort_unstable();
-        }
-        let untagged = untagged.into_iter().map(|(_, index)| (index, value, depth));
-        let tagged = self
-            .tagged_branch(branches, value)
-            .filter(|_| source != Source::Default);
-        let tagged = tagged.map(|(index, inner)| (index, inner, depth + 1));
+
         let start = self.out.len();
-        let mut likeliest = None;
-        for (index, inner, inner_depth) in untagged.chain(tagged) {
-            self.long(index as i64);
-            match self.value(branches[index], inner, source, inner_depth) {
+        let mut likeliest_error = None;
+        for candidate in self.candidates(branches, value, source) {
+            // A tag is one more JSON object around the value.
+            let inner_depth = if candidate.is_tagged {
+                depth + 1
+            } else {
+                depth
+            };
+            self.long(candidate.index as i64);
+            match self.value(
+                branches[candidate.index],
+                candidate.value,
+                source,
+                inner_depth,
+            ) {
                 Err(RecordError::Invalid { reason, path }) => {
                     self.spend(FAILED_BRANCH_STEPS + reason.len() / BYTES_PER_STEP)?;
-                    if likeliest.is_none() || inner_depth > depth {
-                        likeliest = Some(RecordError::Invalid { reason, path });
+                    // A tag shows which branch the sender meant, so its error is the most useful.
+                    if likeliest_error.is_none() || candidate.is_tagged {
+                        likeliest_error = Some(RecordError::Invalid { reason, path });
                     }
                     self.out.truncate(start);
                 }
+                // Success, or an exceeded limit.
                 result => return result,
             }
         }
-        Err(likeliest.unwrap_or_else(|| self.no_branch(branches, value, source)))
+        Err(likeliest_error.unwrap_or_else(|| self.no_branch(branches, value, source)))
+    }
+
+    /// Returns the branches that may hold `value`, in the order in which to try them.
+    fn candidates(
+        &self,
+        branches: &[TypeId],
+        value: &'a Json,
+        source: Source,
+    ) -> Vec<Candidate<'a>> {
+        // Rate the branches for the bare value. In the tagged style, only null may be bare.
+        let mut fits = Vec::new();
+        if source != Source::Input(UnionStyle::Tagged) || matches!(value, Json::Null) {
+            for (index, &id) in branches.iter().enumerate() {
+                if let Some(fit) = fit(&self.types[id].kind, value) {
+                    fits.push((fit, index));
+                }
+            }
+        }
+
+        // Input takes the best fit first, whereas a default keeps the order of the branches.
+        let is_input = source != Source::Default;
+        if is_input {
+            fits.sort_unstable();
+        }
+        let mut candidates: Vec<_> = fits
+            .into_iter()
+            .map(|(_, index)| Candidate {
+                index,
+                value,
+                is_tagged: false,
+            })
+            .collect();
+
+        // Try the tagged form last.
+        if is_input && let Some((index, inner)) = self.tagged_branch(branches, value) {
+            candidates.push(Candidate {
+                index,
+                value: inner,
+                is_tagged: true,
+            });
+        }
+        candidates
     }
 
     /// Returns the index of the branch that the only member of an object names, and the member's value.
@@ -229,13 +303,19 @@ impl<'a> Encoder<'a> {
         Some((branches.iter().position(is_tagged)?, inner))
     }
 
+    /// Returns the error for a value that no branch could hold.
     fn no_branch(&self, branches: &[TypeId], value: &Json, source: Source) -> RecordError<'a> {
         let names = branches
             .iter()
-            .take(10)
+            .take(LISTED_BRANCHES_MAX)
             .map(|&id| self.types[id].full_name());
         let names = names.collect::<Vec<_>>().join(", ");
-        let more = if branches.len() > 10 { ", ..." } else { "" };
+        let more = if branches.len() > LISTED_BRANCHES_MAX {
+            ", ..."
+        } else {
+            ""
+        };
+
         let form = match source {
             Source::Input(UnionStyle::Tagged) => " in the form {\"type\": value}",
             _ => "",
@@ -246,12 +326,14 @@ impl<'a> Encoder<'a> {
         ))
     }
 
+    /// Counts `steps` against the work limit.
     fn spend(&mut self, steps: usize) -> Result<'a> {
         self.steps += steps;
         let what = "the number of steps to encode the record";
         Ok(check_limit(what, self.steps, self.steps_max)?)
     }
 
+    /// Starts a block of `count` items. An empty collection has only its final, empty block.
     fn block_count(&mut self, count: usize) {
         if count > 0 {
             self.long(count as i64);
@@ -301,10 +383,13 @@ pub(crate) fn integer(value: &Json) -> Option<i64> {
     let Json::Number(number) = value else {
         return None;
     };
-    let is_exact = |double: &f64| double.fract() == 0.0 && double.abs() < (1u64 << 53) as f64;
-    (number.as_i64()).or_else(|| number.as_f64().filter(is_exact).map(|double| double as i64))
+    let is_exact = |double: &f64| double.fract() == 0.0 && double.abs() < EXACT_INTEGER_END;
+    number
+        .as_i64()
+        .or_else(|| number.as_f64().filter(is_exact).map(|double| double as i64))
 }
 
+/// Returns a number, or the non-finite number that a string names.
 pub(crate) fn double(value: &Json) -> Option<f64> {
     match (value, value.as_str()) {
         (Json::Number(number), _) => number.as_f64(),
@@ -315,12 +400,14 @@ pub(crate) fn double(value: &Json) -> Option<f64> {
     }
 }
 
+/// Converts a string with one character per byte to its bytes.
 fn latin1<'a>(text: &str) -> Result<'a, Vec<u8>> {
-    let bytes = text.chars().map(|one| u8::try_from(one).ok());
+    let bytes = text.chars().map(|character| u8::try_from(character).ok());
     let reason = "bytes must be a string of characters from U+0000 to U+00FF";
     (bytes.collect::<Option<_>>()).ok_or_else(|| RecordError::invalid(reason))
 }
 
+/// Describes a value briefly, for an error message.
 fn describe(value: &Json) -> String {
     match value {
         Json::String(text) => quote(text),

@@ -53,7 +53,7 @@ pub enum UnionStyle {
 pub struct AvroSchema {
     types: TypeTable,
     root: TypeId,
-    /// The types before this one belong to dependencies.
+    /// The first type that this schema defines. The types before it belong to dependencies.
     first_own: TypeId,
     canonical: String,
 }
@@ -68,6 +68,8 @@ impl AvroSchema {
     /// The schema or a dependency is invalid, or exceeds a limit.
     pub fn parse(text: &str, dependencies: &[Dependency<'_>]) -> Result<Self, SchemaError> {
         check_sizes(text, dependencies)?;
+
+        // Parse the dependencies into the same type table, so that the schema can use their names.
         let mut parser = Parser::default();
         for Dependency { name, text } in dependencies {
             parser.parse(text).map_err(|error| match error {
@@ -77,6 +79,7 @@ impl AvroSchema {
                 other => other,
             })?;
         }
+
         let first_own = parser.types.next_id();
         let root = parser.parse(text)?;
         let mut schema = Self {
@@ -86,6 +89,9 @@ impl AvroSchema {
             canonical: String::new(),
         };
         schema.canonical = print::print(&schema, MemberOrder::Written)?;
+
+        // Printing moves each definition to its type's first use. Check that this has not nested
+        // the canonical text too deeply to be parsed again.
         // A definition moves to its type's first use, which can nest it too deeply to be parsed again.
         if parser.has_forward_references {
             Json::parse(&schema.canonical).map_err(|error| {

@@ -9,6 +9,7 @@ use crate::types::{Kind, Type, TypeId, TypeTable};
 const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 /// Maximum number of a type's properties that are searched, which happens for every value.
 const PROPERTIES_MAX: usize = 16;
+const SECONDS_PER_DAY: i64 = 86_400;
 
 /// A logical type whose values cannot be interpreted without the writer's schema.
 #[derive(Clone, Copy)]
@@ -29,12 +30,15 @@ impl LogicalType {
     pub(crate) fn of(avro: &Type) -> Option<Self> {
         let property = |name: &str| {
             let mut properties = avro.properties.iter().take(PROPERTIES_MAX);
-            properties.find(|one| one.0 == name).map(|one| &one.1)
+            properties
+                .find(|(key, _)| key == name)
+                .map(|(_, value)| value)
         };
         let digits = |json: &Json| match json {
             Json::Number(number) => u8::try_from(number.as_u64()?).ok(),
             _ => None,
         };
+
         match (&avro.kind, property("logicalType")?.as_str()?) {
             (Kind::Bytes | Kind::Fixed(_), "decimal") => {
                 let precision = digits(property("precision")?)?;
@@ -65,7 +69,7 @@ impl LogicalType {
     pub(crate) fn format_time(self, value: i64) -> Option<String> {
         match self {
             Self::Date => {
-                let elapsed = SignedDuration::from_secs(value.checked_mul(86_400)?);
+                let elapsed = SignedDuration::from_secs(value.checked_mul(SECONDS_PER_DAY)?);
                 Some(format!("\"{}\"", EPOCH.checked_add(elapsed).ok()?.date()))
             }
             Self::Timestamp { unit, is_local } => {
@@ -82,9 +86,14 @@ impl LogicalType {
 
 /// Returns a big-endian two's complement decimal as a JSON number, or `None` if it needs more than 128 bits.
 pub(crate) fn format_decimal(bytes: &[u8], scale: u8) -> Option<String> {
+    // Start from the sign extension, and shift each byte in.
     let is_negative = bytes.first().is_some_and(|&byte| byte >= 0x80);
-    let shift_in = |value: i128, &byte| Some(value.checked_mul(256)? | i128::from(byte));
-    let unscaled = bytes.iter().try_fold(-i128::from(is_negative), shift_in)?;
+    let mut unscaled: i128 = if is_negative { -1 } else { 0 };
+    for &byte in bytes {
+        unscaled = unscaled.checked_mul(256)? | i128::from(byte);
+    }
+
+    // Pad with zeros so that a digit precedes the point: 5 with scale 2 is `0.05`.
     let sign = if is_negative { "-" } else { "" };
     let scale = usize::from(scale);
     let mut text = format!("{sign}{:01$}", unscaled.unsigned_abs(), scale + 1);
@@ -94,6 +103,7 @@ pub(crate) fn format_decimal(bytes: &[u8], scale: u8) -> Option<String> {
     Some(text)
 }
 
+/// Returns the type of the JSON to which values of the type `id` are decoded.
 pub(crate) fn value_type(
     types: &TypeTable,
     id: TypeId,
@@ -112,6 +122,7 @@ pub(crate) fn value_type(
                 }),
                 _,
             ) => ValueType::Timestamp,
+            // A local timestamp has no offset, so it is only a string.
             (Some(LogicalType::Timestamp { .. }), _) | (_, Kind::String | Kind::Enum(_)) => {
                 ValueType::String
             }

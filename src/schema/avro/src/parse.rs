@@ -1,8 +1,13 @@
 //! Parsing of schema text, after Java's `Schema.Parser`.
 //!
-//! It also accepts what only some versions of Java do, because existing registries may hold it: any characters in a
-//! namespace or alias, `{"type": "Name"}` as a reference, an equal second definition of a type, and a reference from
-//! inside a namespace to an enclosing record that has none.
+//! [`Parser::parse`] descends through the JSON and adds each type to a [`TypeTable`]. A name that
+//! is used before its definition gets a placeholder in the table, which the definition later fills
+//! in.
+//!
+//! The parser also accepts what only some versions of Java do, because existing registries may hold
+//! such schemas: any characters in a namespace or alias, `{"type": "Name"}` as a reference, an
+//! equal second definition of a type, and a reference from inside a namespace to an enclosing
+//! record that has no namespace.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -48,11 +53,15 @@ pub(crate) struct Parser {
 }
 
 impl Parser {
+    /// Parses one schema and returns its root type. Fails if the schema uses a name that is never
+    /// defined.
     pub(crate) fn parse(&mut self, text: &str) -> Result<TypeId> {
         let json = Json::parse(&strip_comments(text))
             .map_err(|error| SchemaError::InvalidSchema(format!("malformed JSON: {error}")))?;
+
         self.has_forward_references = false;
         let root = self.parse_type(&json, "", 0)?;
+
         match self.undefined.first() {
             Some(&id) => invalid(format!(
                 "the type {} is not defined; define it, or add a reference to its schema",
@@ -64,6 +73,8 @@ impl Parser {
 
     fn parse_type(&mut self, json: &Json, namespace: &str, depth: usize) -> Result<TypeId> {
         check_limit("the schema's nesting depth", depth, DEPTH_MAX)?;
+
+        // A type is a name, an array (a union), or an object whose `type` says what it is.
         let keyword = match json {
             Json::String(name) => return self.resolve(name, namespace),
             Json::Array(branches) => return self.parse_union(branches, namespace, depth),
@@ -74,6 +85,7 @@ impl Parser {
                 ));
             }
         };
+
         let mut nested = |key| self.parse_type(required(json, key, keyword)?, namespace, depth + 1);
         let kind = match keyword {
             "record" | "error" | "enum" | "fixed" => {
@@ -98,10 +110,13 @@ impl Parser {
         if let Some(id) = self.defined(&full).or_else(|| self.defined(name)) {
             return Ok(id);
         }
+
+        // The definition may still follow.
         self.has_forward_references = true;
         Ok(self.declare(&full))
     }
 
+    /// Returns the type with this full name, unless it is unknown or only a placeholder.
     fn defined(&self, full: &str) -> Option<TypeId> {
         let id = self.names.get(full).copied();
         id.filter(|id| !self.undefined.contains(id))
@@ -112,6 +127,7 @@ impl Parser {
         if let Some(&id) = self.names.get(full) {
             return id;
         }
+
         let id = self.types.push(Kind::Null, Vec::new());
         self.types[id].name = Some(Box::new(TypeName {
             full: full.to_owned(),
@@ -122,12 +138,14 @@ impl Parser {
         id
     }
 
+    /// Returns the full name of `name`, which is in the namespace `enclosing` unless it has a dot.
     fn qualify(&mut self, name: &str, enclosing: &str) -> Result<String> {
         let full = match name.rsplit_once('.').unwrap_or((enclosing, name)) {
             ("", simple) => simple.to_owned(),
             (namespace, simple) => format!("{namespace}.{simple}"),
         };
         check_name_size(&full)?;
+
         self.full_names_bytes += full.len();
         let what = "the total size of full names in bytes";
         check_limit(what, self.full_names_bytes, FULL_NAMES_BYTES_MAX)?;
@@ -151,6 +169,7 @@ impl Parser {
         Ok(self.types.push(Kind::Union(ids), Vec::new()))
     }
 
+    /// Parses the name, aliases and documentation of a record, enum or fixed type.
     fn parse_name(&mut self, json: &Json, keyword: &str, enclosing: &str) -> Result<TypeName> {
         let namespace = text(json, "namespace").unwrap_or(enclosing);
         let full = self.qualify(required_text(json, "name", keyword)?, namespace)?;
@@ -159,6 +178,7 @@ impl Parser {
         if Kind::primitive(&full).is_some() {
             return invalid(format!("the primitive type {full} cannot be redefined"));
         }
+
         let aliases = strings(json, "aliases")?.into_iter();
         let aliases = aliases.map(|alias| self.qualify(alias, namespace));
         Ok(TypeName {
@@ -168,6 +188,7 @@ impl Parser {
         })
     }
 
+    /// Parses the definition of a record, enum or fixed type.
     fn parse_named(
         &mut self,
         json: &Json,
@@ -178,6 +199,8 @@ impl Parser {
         let name = self.parse_name(json, keyword, enclosing)?;
         let full = name.full.clone();
         let mut properties = properties(json, TYPE_ATTRIBUTES);
+
+        // Mark the name as defined before parsing the body, so that a record can refer to itself.
         let id = self.declare(&full);
         let is_first = self.undefined.remove(&id);
         let kind = match keyword {
@@ -192,6 +215,8 @@ impl Parser {
                 ..self.parse_record(json, &full, depth)?
             })),
         };
+
+        // The first definition fills the placeholder. A later definition must equal the first.
         let slot = &self.types[id];
         if is_first {
             let name = Some(Box::new(name));
@@ -213,10 +238,15 @@ impl Parser {
         let Some(Json::Array(fields)) = json.get("fields") else {
             return invalid(format!("record {full} needs an array \"fields\""));
         };
+
         let mut record = Record::default();
         for (position, field) in fields.iter().enumerate() {
             let field = self.parse_field(field, full, depth)?;
-            if (record.positions.insert(field.name.clone(), position)).is_some() {
+            if record
+                .positions
+                .insert(field.name.clone(), position)
+                .is_some()
+            {
                 return invalid(format!("record {full} has the field {} twice", field.name));
             }
             record.fields.push(field);
@@ -235,6 +265,7 @@ impl Parser {
             return invalid(format!("field {record}.{name} needs \"type\""));
         };
         let type_id = self.parse_type(field_type, split_name(record).0, depth + 1)?;
+
         let order = match json.get("order").map(Json::as_str) {
             None => None,
             Some(Some(order)) if order.eq_ignore_ascii_case("ascending") => None,
@@ -246,6 +277,7 @@ impl Parser {
                 ));
             }
         };
+
         let default = match (json.get("default"), &self.types[type_id].kind) {
             (Some(Json::String(number)), Kind::Float | Kind::Double) => {
                 Some(float_default(number)?)
@@ -253,6 +285,7 @@ impl Parser {
             (default, _) => default.cloned(),
         };
         let aliases = strings(json, "aliases")?;
+
         Ok(Field {
             name: name.to_owned(),
             type_id,
@@ -275,6 +308,7 @@ fn parse_enum(json: &Json, full: &str) -> Result<Kind> {
             return invalid(format!("enum {full} has the symbol {symbol} twice"));
         }
     }
+
     let default = text(json, "default");
     if let Some(default) = default.filter(|&symbol| !positions.contains_key(symbol)) {
         let default = quote(default);
@@ -282,6 +316,7 @@ fn parse_enum(json: &Json, full: &str) -> Result<Kind> {
             "the default {default} is not a symbol of enum {full}"
         ));
     }
+
     Ok(Kind::Enum(Box::new(Enum {
         symbols: symbols.into_iter().map(str::to_owned).collect(),
         positions,
@@ -308,6 +343,8 @@ fn float_default(text: &str) -> Result<Json> {
     if matches!(text, "NaN" | "Infinity" | "-Infinity") {
         return Ok(Json::String(text.to_owned()));
     }
+
+    // Java's number syntax allows a type suffix, as in `1.5f`.
     let digits = text.trim();
     let digits = digits.strip_suffix(['f', 'F', 'd', 'D']).unwrap_or(digits);
     match digits.parse().ok().and_then(Number::from_f64) {
@@ -320,12 +357,16 @@ fn invalid<T>(reason: String) -> Result<T> {
     Err(SchemaError::InvalidSchema(reason))
 }
 
+/// Returns the member `key` if it is a string.
 fn text<'a>(json: &'a Json, key: &str) -> Option<&'a str> {
     json.get(key)?.as_str()
 }
 
 fn required<'a>(json: &'a Json, key: &str, owner: &str) -> Result<&'a Json> {
-    (json.get(key)).map_or_else(|| invalid(format!("{owner} needs \"{key}\"")), Ok)
+    match json.get(key) {
+        Some(value) => Ok(value),
+        None => invalid(format!("{owner} needs \"{key}\"")),
+    }
 }
 
 fn required_text<'a>(json: &'a Json, key: &str, owner: &str) -> Result<&'a str> {
@@ -346,17 +387,21 @@ fn strings<'a>(json: &'a Json, key: &str) -> Result<Vec<&'a str>> {
     Ok(names)
 }
 
+/// Removes duplicates, keeping the first occurrence of each name.
 fn distinct(mut names: Vec<String>) -> Vec<String> {
     let mut seen = HashSet::new();
     names.retain(|name| seen.insert(name.clone()));
     names
 }
 
+/// Returns the members of an object whose names are not `reserved`.
 fn properties(json: &Json, reserved: &[&str]) -> Properties {
     let Json::Object(members) = json else {
         return Vec::new();
     };
-    let custom = members.iter().filter(|one| !reserved.contains(&&*one.0));
+    let custom = members
+        .iter()
+        .filter(|(key, _)| !reserved.contains(&key.as_str()));
     custom.cloned().collect()
 }
 
@@ -367,7 +412,11 @@ fn check_name_size(name: &str) -> Result<()> {
 fn check_identifier(name: &str, what: &str) -> Result<()> {
     check_name_size(name)?;
     let starts_well = name.starts_with(|first: char| first.is_alphabetic() || first == '_');
-    if starts_well && name.chars().all(|one| one.is_alphanumeric() || one == '_') {
+    if starts_well
+        && name
+            .chars()
+            .all(|character| character.is_alphanumeric() || character == '_')
+    {
         Ok(())
     } else {
         invalid(format!(
@@ -382,6 +431,8 @@ fn strip_comments(text: &str) -> Cow<'_, str> {
     if !text.contains('/') {
         return Cow::Borrowed(text);
     }
+
+    // `stripped` holds the result for `text[..copied]`, and grows only when a comment is found.
     let mut stripped = String::new();
     let mut copied = 0;
     let mut position = 0;
@@ -391,10 +442,12 @@ fn strip_comments(text: &str) -> Cow<'_, str> {
             [b'/', b'/', ..] if !in_string => text[position..].find('\n').or(Some(rest.len())),
             [b'/', b'*', ..] if !in_string => match text[position + 2..].find("*/") {
                 Some(length) => Some(length + 4),
+                // Leave an unterminated comment for the JSON parser to reject.
                 None => break,
             },
             _ => None,
         };
+
         if let Some(length) = comment_bytes {
             stripped.push_str(&text[copied..position]);
             let blank = |&byte| if byte == b'\n' { '\n' } else { ' ' };
@@ -402,10 +455,12 @@ fn strip_comments(text: &str) -> Cow<'_, str> {
             position += length;
             copied = position;
         } else {
+            // A backslash skips the next byte, so an escaped quote does not end a string.
             in_string ^= rest[0] == b'"';
             position += if rest[0] == b'\\' { 2 } else { 1 };
         }
     }
+
     match copied {
         0 => Cow::Borrowed(text),
         _ => Cow::Owned(stripped + &text[copied..]),

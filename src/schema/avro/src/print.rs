@@ -1,4 +1,8 @@
-//! The canonical text, which equals Java's so that schemas taken over from another registry keep their identity.
+//! The canonical text, which equals Java's so that schemas taken over from another registry keep
+//! their identity.
+//!
+//! [`print()`] writes compact JSON with attributes in Java's order. A named type is defined at its
+//! first use, and later uses are written as its name.
 
 use std::collections::HashSet;
 
@@ -14,9 +18,11 @@ pub(crate) enum MemberOrder {
     Sorted,
 }
 
+/// Returns the text of `schema`. Fails if the text is too large or too deeply nested.
 pub(crate) fn print(schema: &AvroSchema, order: MemberOrder) -> Result<String, SchemaError> {
+    // The types of dependencies count as defined, so they are written as names.
     let names = schema.types.before(schema.first_own);
-    let names = names.iter().filter_map(|one| one.name.as_ref());
+    let names = names.iter().filter_map(|avro_type| avro_type.name.as_ref());
     let mut printer = Printer {
         schema,
         order,
@@ -38,10 +44,11 @@ struct Printer<'a> {
 impl<'a> Printer<'a> {
     fn write_type(&mut self, id: TypeId, namespace: &str, depth: usize) -> Result<(), SchemaError> {
         check_limit("the schema's nesting depth", depth, DEPTH_MAX)?;
-        let this = &self.schema.types[id];
-        match (&this.name, &this.kind) {
+        let avro_type = &self.schema.types[id];
+        match (&avro_type.name, &avro_type.kind) {
+            // The first use of a name defines it.
             (Some(name), _) if self.defined.insert(split_name(&name.full)) => {
-                self.write_definition(this, name, namespace, depth)?;
+                self.write_definition(avro_type, name, namespace, depth)?;
             }
             (Some(name), _) => {
                 let is_shadowed = self.defined.contains(&(namespace, &name.full));
@@ -61,35 +68,39 @@ impl<'a> Printer<'a> {
                 let is_array = matches!(kind, Kind::Array(_));
                 self.key(if is_array { "items" } else { "values" });
                 self.write_type(*item, namespace, depth + 1)?;
-                self.write_members(&this.properties);
+                self.write_members(&avro_type.properties);
                 self.out.push('}');
             }
-            (None, kind) if this.properties.is_empty() => {
+            // A primitive type needs an object only for its properties.
+            (None, kind) if avro_type.properties.is_empty() => {
                 write_string(&mut self.out, kind.keyword())
             }
             (None, kind) => {
                 self.open("type", kind.keyword());
-                self.write_members(&this.properties);
+                self.write_members(&avro_type.properties);
                 self.out.push('}');
             }
         }
+
         let what = "the canonical schema's size in bytes";
         check_limit(what, self.out.len(), SCHEMA_BYTES_MAX)
     }
 
+    /// Writes the definition of a named type inside the namespace `enclosing`.
     fn write_definition(
         &mut self,
-        this: &'a Type,
+        avro_type: &'a Type,
         name: &TypeName,
         enclosing: &str,
         depth: usize,
     ) -> Result<(), SchemaError> {
         let (namespace, simple) = split_name(&name.full);
-        self.open("type", this.kind.keyword());
+        self.open("type", avro_type.kind.keyword());
         self.attribute("name", Some(simple));
         self.attribute("namespace", (namespace != enclosing).then_some(namespace));
         self.attribute("doc", name.doc.as_deref());
-        match &this.kind {
+
+        match &avro_type.kind {
             Kind::Record(record) => {
                 self.key("fields");
                 self.out.push('[');
@@ -109,7 +120,8 @@ impl<'a> Printer<'a> {
             }
             _ => unreachable!("only records, enums and fixed types have names"),
         }
-        self.write_members(&this.properties);
+
+        self.write_members(&avro_type.properties);
         self.write_aliases(&name.aliases, |alias| relative_name(alias, namespace, true));
         self.out.push('}');
         Ok(())
@@ -171,9 +183,9 @@ impl<'a> Printer<'a> {
     fn write_value(&mut self, value: &Json) {
         match value {
             Json::String(text) => write_string(&mut self.out, text),
-            Json::Number(number) => match number.as_f64().filter(|_| number.is_f64()) {
-                Some(float) => self.out.push_str(&java_double(float)),
-                None => self.out.push_str(&number.to_string()),
+            Json::Number(number) => match number.as_f64() {
+                Some(float) if number.is_f64() => self.out.push_str(&java_double(float)),
+                _ => self.out.push_str(&number.to_string()),
             },
             Json::Array(items) => {
                 self.out.push('[');
@@ -192,11 +204,13 @@ impl<'a> Printer<'a> {
         }
     }
 
+    /// Opens an object and writes its first member.
     fn open(&mut self, key: &str, value: &str) {
         self.out.push('{');
         self.attribute(key, Some(value));
     }
 
+    /// Writes a member with a string value, or nothing if the value is absent.
     fn attribute(&mut self, key: &str, value: Option<&str>) {
         if let Some(value) = value {
             self.key(key);
@@ -210,6 +224,7 @@ impl<'a> Printer<'a> {
         self.out.push(':');
     }
 
+    /// Writes a comma, unless the enclosing array or object is still empty.
     fn separate(&mut self) {
         if !self.out.ends_with(['[', '{']) {
             self.out.push(',');
@@ -242,6 +257,8 @@ fn java_double(value: f64) -> String {
     if value == 0.0 || (1e-3..1e7).contains(&value.abs()) {
         return format!("{value:?}");
     }
+
+    // Java uses scientific notation outside that range, always with a fraction: `1.0E7`.
     let text = format!("{value:E}");
     if text.contains('.') {
         text
@@ -253,7 +270,9 @@ fn java_double(value: f64) -> String {
 /// Appends a JSON string, with the escapes that Java writes.
 pub(crate) fn write_string(out: &mut String, text: &str) {
     out.push('"');
-    text.chars().for_each(|one| write_char(out, one));
+    for character in text.chars() {
+        write_char(out, character);
+    }
     out.push('"');
 }
 

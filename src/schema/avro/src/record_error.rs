@@ -4,6 +4,8 @@ use tailwater_schema_format::{DEPTH_MAX, SchemaError, check_limit};
 
 use crate::types::quote;
 
+/// A failure to convert a value. A union tries its next branch after `Invalid`, but not after
+/// `Limit`.
 pub(crate) enum RecordError<'a> {
     /// The value is not of its type. The innermost segment of `path` is first.
     Invalid {
@@ -16,7 +18,7 @@ pub(crate) enum RecordError<'a> {
 /// One step of the path to a value.
 pub(crate) enum Segment<'a> {
     Field(&'a str),
-    /// The default of the field before it.
+    /// The default of the field that the previous segment names.
     Default,
     Key(&'a str),
     Index(usize),

@@ -7,7 +7,8 @@ use std::ops::{Index, IndexMut};
 
 use tailwater_schema_format::Json;
 
-/// A position in a [`TypeTable`]. A named type has one; any other type has one per occurrence.
+/// A position in a [`TypeTable`]. A named type has a single position; any other type has one for
+/// each occurrence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct TypeId(usize);
 
@@ -40,33 +41,42 @@ impl TypeTable {
 
     /// Returns whether two definitions are equal by Java's `Schema.equals`, which ignores documentation and aliases.
     /// It does not follow named types, so the parser's depth limit bounds the recursion.
-    pub(crate) fn are_equal(&self, one: &Kind, other: &Kind) -> bool {
-        let same = |one: TypeId, other: TypeId| match (&self[one], &self[other]) {
-            (one @ Type { name: None, .. }, other @ Type { name: None, .. }) => {
-                one.properties == other.properties && self.are_equal(&one.kind, &other.kind)
+    pub(crate) fn are_equal(&self, left: &Kind, right: &Kind) -> bool {
+        match (left, right) {
+            (&Kind::Array(left), &Kind::Array(right)) | (&Kind::Map(left), &Kind::Map(right)) => {
+                self.are_same_type(left, right)
             }
-            _ => one == other,
-        };
-        let same_field = |(one, other): (&Field, &Field)| {
-            (&one.name, &one.default, one.order) == (&other.name, &other.default, other.order)
-                && one.properties == other.properties
-                && same(one.type_id, other.type_id)
-        };
-        match (one, other) {
-            (&Kind::Array(one), &Kind::Array(other)) | (&Kind::Map(one), &Kind::Map(other)) => {
-                same(one, other)
+            (Kind::Union(left), Kind::Union(right)) => {
+                left.len() == right.len()
+                    && zip(left, right).all(|(&left, &right)| self.are_same_type(left, right))
             }
-            (Kind::Union(one), Kind::Union(other)) => {
-                one.len() == other.len() && zip(one, other).all(|(&one, &other)| same(one, other))
+            (Kind::Record(left), Kind::Record(right)) => {
+                left.fields.len() == right.fields.len()
+                    && zip(&left.fields, &right.fields)
+                        .all(|(left, right)| self.are_same_field(left, right))
             }
-            (Kind::Record(one), Kind::Record(other)) => {
-                one.fields.len() == other.fields.len()
-                    && zip(&one.fields, &other.fields).all(same_field)
-            }
-            (Kind::Enum(one), Kind::Enum(other)) => one.symbols == other.symbols,
-            (Kind::Fixed(one), Kind::Fixed(other)) => one == other,
-            _ => one.keyword() == other.keyword(),
+            (Kind::Enum(left), Kind::Enum(right)) => left.symbols == right.symbols,
+            (Kind::Fixed(left), Kind::Fixed(right)) => left == right,
+            _ => left.keyword() == right.keyword(),
         }
+    }
+
+    /// Compares named types by identity, and other types by their structure.
+    fn are_same_type(&self, left_id: TypeId, right_id: TypeId) -> bool {
+        let left = &self[left_id];
+        let right = &self[right_id];
+        if left.name.is_some() || right.name.is_some() {
+            return left_id == right_id;
+        }
+        left.properties == right.properties && self.are_equal(&left.kind, &right.kind)
+    }
+
+    fn are_same_field(&self, left: &Field, right: &Field) -> bool {
+        left.name == right.name
+            && left.default == right.default
+            && left.order == right.order
+            && left.properties == right.properties
+            && self.are_same_type(left.type_id, right.type_id)
     }
 }
 
@@ -87,6 +97,7 @@ impl IndexMut<TypeId> for TypeTable {
 /// Attributes that Avro's type system does not interpret, including `logicalType`, in the order written.
 pub(crate) type Properties = Vec<(String, Json)>;
 
+/// An Avro type.
 #[derive(Debug)]
 pub(crate) struct Type {
     pub(crate) kind: Kind,
@@ -98,14 +109,19 @@ pub(crate) struct Type {
 impl Type {
     /// Returns the name that identifies the type in a union.
     pub(crate) fn full_name(&self) -> &str {
-        (self.name.as_ref()).map_or(self.kind.keyword(), |name| &name.full)
+        self.name
+            .as_ref()
+            .map_or(self.kind.keyword(), |name| &name.full)
     }
 }
 
 impl fmt::Display for Type {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.kind.keyword())?;
-        (self.name.iter()).try_for_each(|name| write!(f, " {}", name.full))
+        if let Some(name) = &self.name {
+            write!(f, " {}", name.full)?;
+        }
+        Ok(())
     }
 }
 
@@ -123,6 +139,7 @@ pub(crate) fn split_name(full: &str) -> (&str, &str) {
     full.rsplit_once('.').unwrap_or(("", full))
 }
 
+/// The structure of a type. Nested types are positions in the same [`TypeTable`].
 #[derive(Debug)]
 pub(crate) enum Kind {
     Null,
@@ -179,6 +196,7 @@ impl Kind {
 
 #[derive(Debug, Default)]
 pub(crate) struct Record {
+    /// Whether the record was declared with the keyword `error`.
     pub(crate) is_error: bool,
     pub(crate) fields: Vec<Field>,
     /// Indexes into `fields`, by name.
@@ -205,9 +223,12 @@ pub(crate) struct Enum {
     pub(crate) default: Option<String>,
 }
 
+/// The number of characters of untrusted text that an error message shows.
+const QUOTED_CHARS_MAX: usize = 100;
+
 /// Quotes untrusted text for an error message, shortened if it is long.
 pub(crate) fn quote(text: &str) -> String {
-    match text.char_indices().nth(100) {
+    match text.char_indices().nth(QUOTED_CHARS_MAX) {
         Some((end, _)) => format!("{:?}...", &text[..end]),
         None => format!("{text:?}"),
     }
