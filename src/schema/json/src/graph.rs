@@ -1,4 +1,7 @@
 //! A schema and its dependencies as a graph of subschemas, in one form for all drafts.
+//!
+//! Each subschema is a [`Node`], whose fields are its keywords with subschemas replaced by their
+//! [`NodeId`]. The `loader` module builds the graph, and validation and comparison only read it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -37,7 +40,8 @@ pub(crate) struct Node {
     pub(crate) keywords: Map<String, Value>,
     /// The validator of the bounds and the format, if there are any. It is compiled on first use.
     pub(crate) assertions: OnceLock<Result<Option<Box<Validator>>, SchemaError>>,
-    /// The subschema that stands for this one in a comparison, and its kind. It is computed on first use.
+    /// The subschema that represents this node in a comparison, and its kind. It is computed on
+    /// first use.
     pub(crate) classification: OnceLock<(NodeId, Facet)>,
     /// The targets of `$ref`, `$recursiveRef` and `$dynamicRef`.
     pub(crate) references: Vec<NodeId>,
@@ -51,8 +55,10 @@ pub(crate) struct Node {
     pub(crate) any_of: Vec<NodeId>,
     pub(crate) one_of: Vec<NodeId>,
     pub(crate) not: Option<NodeId>,
+    /// The subschema of `if`.
     pub(crate) condition: Option<NodeId>,
     pub(crate) then: Option<NodeId>,
+    /// The subschema of `else`.
     pub(crate) otherwise: Option<NodeId>,
     pub(crate) properties: BTreeMap<String, NodeId>,
     pub(crate) pattern_properties: Vec<(Arc<Pattern>, NodeId)>,
@@ -74,7 +80,8 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Returns the subschemas that apply to the same value as this one.
+    /// Returns the subschemas that apply to the same value as this node, instead of to a member or
+    /// an item.
     pub(crate) fn in_place(&self) -> impl Iterator<Item = NodeId> {
         let lists = [&self.references, &self.all_of, &self.any_of, &self.one_of];
         let single = [self.not, self.condition, self.then, self.otherwise];
@@ -98,20 +105,24 @@ impl Node {
 impl Graph {
     /// Returns whether both graphs were loaded from the same JSON.
     pub(crate) fn has_same_nodes(&self, other: &Self) -> bool {
-        let same = |(one, two): (&Node, &Node)| {
-            one.fingerprint == two.fingerprint
-                && one.keywords == two.keywords
-                && one.references == two.references
+        let same = |(left, right): (&Node, &Node)| {
+            left.fingerprint == right.fingerprint
+                && left.keywords == right.keywords
+                && left.references == right.references
         };
         self.nodes.len() == other.nodes.len() && self.nodes.iter().zip(&other.nodes).all(same)
     }
 
     /// Rejects cycles and long chains of subschemas that do not descend into the record, by a topological sort.
     pub(crate) fn check_chains(&self) -> Result<(), SchemaError> {
+        // Count the in-place edges that lead to each node.
         let mut incoming = vec![0_usize; self.nodes.len()];
         for target in self.nodes.iter().flat_map(Node::in_place) {
             incoming[target] += 1;
         }
+
+        // Visit each node after all of its predecessors, computing the longest chain that ends in
+        // it.
         let mut lengths = vec![0; self.nodes.len()];
         let mut ready: Vec<_> = (0..self.nodes.len())
             .filter(|&id| incoming[id] == 0)
@@ -130,6 +141,8 @@ impl Graph {
                 }
             }
         }
+
+        // A node that was never visited is on a cycle, or is reachable from a cycle.
         if incoming.iter().any(|&count| count > 0) {
             let message =
                 "a $ref leads back to itself without descending into a property or an item";

@@ -58,6 +58,8 @@ impl JsonSchema {
         let canonical = json.to_string();
         // Numbers can become longer, and the canonical text must be accepted too.
         check_sizes(&canonical, &[])?;
+
+        // The schema itself is the first document, and has no name.
         let mut documents = vec![("", text::to_value(json))];
         for dependency in dependencies {
             let label = format!("the reference {}", text::quote(dependency.name));
@@ -112,11 +114,15 @@ impl JsonSchema {
         check_limit(RECORD_SIZE, json.len(), RECORD_BYTES_MAX)?;
         let compact = text::compact(json, "the record's nesting depth")?;
         let record = text::to_value(Json::parse(json).map_err(malformed_record)?);
+
+        // Reject duplicate members, which parsing has merged. Only the last would be validated, and
+        // a consumer may read the first.
         // Only the last of two members would be validated, and a consumer may read the first.
         if text::count_members(&record) != compact.members {
             let message = "an object has two members with the same name";
             return Err(SchemaError::InvalidRecord(message.to_owned()));
         }
+
         validation::validate(&self.graph, &record, compact.text.len())?;
         Ok(compact.text.into_bytes())
     }
@@ -140,6 +146,7 @@ impl JsonSchema {
 }
 
 fn parse_document(text: &str, label: &str) -> Result<Json, SchemaError> {
+    // This call only enforces the nesting limit.
     text::compact(text, "the schema's nesting depth")?;
     Json::parse(text)
         .map_err(|error| SchemaError::InvalidSchema(format!("{label} is not JSON: {error}")))

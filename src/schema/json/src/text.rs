@@ -20,11 +20,14 @@ pub(crate) fn compact(json: &str, depth_name: &'static str) -> Result<Compact, S
     let mut copied = 0;
     let mut in_string = false;
     let mut escaped = false;
+
+    // Copy the text in runs between whitespace. `copied` is the start of the current run.
     for (position, byte) in json.bytes().enumerate() {
         match byte {
             _ if escaped => escaped = false,
             b'"' => in_string = !in_string,
             _ if in_string => escaped = byte == b'\\',
+            // Outside strings, each colon belongs to one member.
             b':' => members += 1,
             b'[' | b'{' => {
                 depth += 1;
@@ -85,6 +88,7 @@ pub(crate) fn equality_key(value: &Value) -> String {
             _ => {}
         }
     }
+
     let mut value = value.clone();
     normalize(&mut value);
     value.sort_all_objects();

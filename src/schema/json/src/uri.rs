@@ -5,6 +5,9 @@ pub(crate) fn join(base: &str, reference: &str) -> String {
     if reference.is_empty() {
         return base.to_owned();
     }
+
+    // The reference inherits from the base everything before its own first component. A relative
+    // path is also prefixed with the base's directory.
     let (base_scheme, base_authority, base_path) = split(base);
     let (scheme, authority, path) = split(reference);
     let (scheme, authority, directory) = if !scheme.is_empty() {
@@ -19,6 +22,8 @@ pub(crate) fn join(base: &str, reference: &str) -> String {
         let end = base_path.rfind('/').map_or(0, |slash| slash + 1);
         (base_scheme, base_authority, &base_path[..end])
     };
+
+    // Remove `.` and `..` segments. A `..` cannot go above the root.
     let path = format!("{directory}{path}");
     let mut segments = Vec::new();
     for segment in path.split('/') {
@@ -34,6 +39,7 @@ pub(crate) fn join(base: &str, reference: &str) -> String {
 
 /// Splits a URI into `scheme:`, `//authority` and the rest.
 fn split(uri: &str) -> (&str, &str, &str) {
+    // A colon ends a scheme only if no slash precedes it.
     let colon = uri
         .find([':', '/'])
         .filter(|&at| uri[at..].starts_with(':'));
@@ -47,15 +53,20 @@ fn split(uri: &str) -> (&str, &str, &str) {
 /// Splits a URI at its `#`, and percent-decodes the fragment.
 pub(crate) fn split_fragment(uri: &str) -> (&str, String) {
     let (resource, fragment) = uri.split_once('#').unwrap_or((uri, ""));
+
+    // Each `%` starts a part. Keep the `%` if two hex digits do not follow it.
     let mut parts = fragment.split('%');
     let mut bytes = Vec::from(parts.next().unwrap_or_default());
     for part in parts {
-        match part
+        let escaped = part
             .get(..2)
-            .and_then(|hex| u8::from_str_radix(hex, 16).ok())
-        {
-            Some(byte) => bytes.extend([byte].into_iter().chain(part.bytes().skip(2))),
-            None => bytes.extend([b'%'].into_iter().chain(part.bytes())),
+            .and_then(|hex| u8::from_str_radix(hex, 16).ok());
+        if let Some(byte) = escaped {
+            bytes.push(byte);
+            bytes.extend(part.bytes().skip(2));
+        } else {
+            bytes.push(b'%');
+            bytes.extend(part.bytes());
         }
     }
     (resource, String::from_utf8_lossy(&bytes).into_owned())

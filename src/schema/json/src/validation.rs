@@ -1,4 +1,9 @@
 //! Validation of a record, in a number of steps that is linear in its size.
+//!
+//! [`validate`] applies the root subschema to the record. Applying a subschema checks its own
+//! keywords, then the subschemas that apply to the same value (`$ref`, `allOf` and so on), and then
+//! the members or items. A *trial* is an application whose mismatch is only a result and not an
+//! error, as under `anyOf` or `not`.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -10,9 +15,16 @@ use crate::budget::Budget;
 use crate::graph::{Graph, Node, NodeId, ROOT};
 use crate::text::{equality_key, excerpt, quote, segment};
 
+/// The steps that any record may take, in addition to those for its size.
 const STEPS_BASE: usize = 500_000;
 const STEPS_PER_RECORD_BYTE: usize = 16;
 const RECURSION_MAX: usize = 512;
+/// The bytes of a value that are scanned or copied in one step.
+const VALUE_BYTES_PER_STEP: usize = 4;
+/// The bytes of a property's name or an equality key that are compared in one step.
+pub(crate) const NAME_BYTES_PER_STEP: usize = 64;
+/// The members or items that are iterated over in one step.
+const ELEMENTS_PER_STEP: usize = 4;
 
 /// The keywords that `jsonschema` evaluates. None has subschemas.
 const ASSERTIONS: [&str; 12] = [
@@ -30,6 +42,8 @@ const ASSERTIONS: [&str; 12] = [
     "minProperties",
 ];
 
+/// Checks `record` against the root of `graph`. `record_bytes`, the size of its text, sets the work
+/// limit.
 pub(crate) fn validate(
     graph: &Graph,
     record: &Value,
@@ -43,7 +57,8 @@ pub(crate) fn validate(
         depth: 0,
         trials: 0,
     };
-    match validation.apply(ROOT, record, &mut Evaluated(None)) {
+
+    match validation.apply(ROOT, record, &mut Evaluated::untracked()) {
         Ok(()) => Ok(()),
         Err(stop) => Err(match *stop {
             Stop::Mismatch { path, message } => {
@@ -69,18 +84,29 @@ impl From<SchemaError> for Box<Stop> {
 /// The error is boxed to keep the frames of the recursion small.
 type Outcome<T = ()> = Result<T, Box<Stop>>;
 
-/// The positions of the members or items that a subschema evaluated, if an `unevaluated*` keyword needs them.
-struct Evaluated(Option<BTreeSet<usize>>);
+/// The positions of the members or items that a subschema evaluated.
+struct Evaluated {
+    /// `None` if no `unevaluated*` keyword needs the positions.
+    positions: Option<BTreeSet<usize>>,
+}
 
 impl Evaluated {
+    fn untracked() -> Self {
+        Self { positions: None }
+    }
+
+    fn is_tracked(&self) -> bool {
+        self.positions.is_some()
+    }
+
     fn mark(&mut self, position: usize) {
-        if let Some(positions) = &mut self.0 {
+        if let Some(positions) = &mut self.positions {
             positions.insert(position);
         }
     }
 
     fn contains(&self, position: usize) -> bool {
-        self.0
+        self.positions
             .as_ref()
             .is_some_and(|positions| positions.contains(&position))
     }
@@ -90,7 +116,8 @@ struct Validation<'a> {
     graph: &'a Graph,
     steps: Budget,
     depth: usize,
-    /// The number of enclosing subschemas whose mismatch is not reported, so that it needs no message.
+    /// The number of enclosing trials. Inside a trial, a mismatch is not reported and needs no
+    /// message.
     trials: usize,
 }
 
@@ -99,12 +126,16 @@ impl Validation<'_> {
     fn apply(&mut self, id: NodeId, value: &Value, outer: &mut Evaluated) -> Outcome {
         let node = &self.graph.nodes[id];
         self.assertions(node, value)?;
-        let tracks = outer.0.is_some()
-            || node
-                .unevaluated_items
-                .or(node.unevaluated_properties)
-                .is_some();
-        let mut evaluated = Evaluated(tracks.then(BTreeSet::new));
+
+        // Track what is evaluated only if this subschema or an enclosing one has an `unevaluated*` keyword.
+        let needs_positions = outer.is_tracked()
+            || node.unevaluated_items.is_some()
+            || node.unevaluated_properties.is_some();
+        let mut evaluated = Evaluated {
+            positions: needs_positions.then(BTreeSet::new),
+        };
+
+        // Restore the depth even after a mismatch, because an enclosing trial continues.
         self.depth += 1;
         let outcome = self
             .in_place(node, value, &mut evaluated)
@@ -115,7 +146,8 @@ impl Validation<'_> {
             });
         self.depth -= 1;
         outcome?;
-        if let (Some(outer), Some(positions)) = (&mut outer.0, evaluated.0) {
+
+        if let (Some(outer), Some(positions)) = (&mut outer.positions, evaluated.positions) {
             self.steps.spend(positions.len())?;
             outer.extend(positions);
         }
@@ -134,10 +166,12 @@ impl Validation<'_> {
         }
     }
 
-    /// Applies a subschema to a member or an item, whose place `step` returns.
+    /// Applies a subschema to a member or an item. `step` returns its segment of the path, which is
+    /// prepended to a reported mismatch.
     fn descend(&mut self, id: NodeId, value: &Value, step: &dyn Fn() -> String) -> Outcome {
-        let mut outcome = self.apply(id, value, &mut Evaluated(None));
-        if let (0, Err(stop)) = (self.trials, &mut outcome)
+        let mut outcome = self.apply(id, value, &mut Evaluated::untracked());
+        if self.trials == 0
+            && let Err(stop) = &mut outcome
             && let Stop::Mismatch { path, .. } = &mut **stop
         {
             path.insert_str(0, &step());
@@ -145,10 +179,13 @@ impl Validation<'_> {
         outcome
     }
 
+    /// Fails with a mismatch unless the condition `holds`. The message is built only outside
+    /// trials.
     fn require(&self, holds: bool, message: impl FnOnce() -> String) -> Outcome {
         if holds {
             return Ok(());
         }
+
         let message = if self.trials == 0 {
             message()
         } else {
@@ -168,14 +205,16 @@ impl Validation<'_> {
             RECURSION_MAX,
         )?;
         self.steps.spend(1)?;
+
         self.require(node.boolean != Some(false), || {
             "the schema allows no value here".to_owned()
         })?;
+
         let typed = node.types.is_empty()
             || node
                 .types
                 .iter()
-                .any(|&one| has_type(value, one, node.draft));
+                .any(|&expected| has_type(value, expected, node.draft));
         self.require(typed, || {
             let names: Vec<_> = node.types.iter().map(ToString::to_string).collect();
             format!(
@@ -184,6 +223,7 @@ impl Validation<'_> {
                 names.join(" or ")
             )
         })?;
+
         for (keyword, allowed) in [("enum", &node.enumeration), ("const", &node.constant)] {
             if let Some(allowed) = allowed {
                 let key = self.key(value)?;
@@ -192,6 +232,7 @@ impl Validation<'_> {
                 })?;
             }
         }
+
         if let (Some(pattern), Value::String(text)) = (&node.pattern, value) {
             let found = pattern.is_match(text, &mut self.steps)?;
             self.require(found, || {
@@ -202,14 +243,12 @@ impl Validation<'_> {
                 )
             })?;
         }
-        if let Some(validator) = node
-            .assertions
-            .get_or_init(|| compile_assertions(node))
-            .as_ref()
-            .map_err(Clone::clone)?
-        {
+
+        // The `jsonschema` crate evaluates the bounds and the format.
+        let compiled = node.assertions.get_or_init(|| compile_assertions(node));
+        if let Some(validator) = compiled.as_ref().map_err(Clone::clone)? {
             self.steps
-                .spend(1 + value.as_str().map_or(0, str::len) / 4)?;
+                .spend(1 + value.as_str().map_or(0, str::len) / VALUE_BYTES_PER_STEP)?;
             self.require(validator.is_valid(value), || {
                 let error = validator.validate(value).err();
                 error
@@ -217,6 +256,7 @@ impl Validation<'_> {
                     .unwrap_or_default()
             })?;
         }
+
         match value {
             Value::Object(members) => self.required(node, members),
             Value::Array(items) if node.has_unique_items() => self.unique(items),
@@ -224,9 +264,10 @@ impl Validation<'_> {
         }
     }
 
+    /// Returns the [`equality_key`] of `value`, and charges for building it.
     fn key(&mut self, value: &Value) -> Outcome<String> {
         let key = equality_key(value);
-        self.steps.spend(1 + key.len() / 4)?;
+        self.steps.spend(1 + key.len() / VALUE_BYTES_PER_STEP)?;
         Ok(key)
     }
 
@@ -242,10 +283,11 @@ impl Validation<'_> {
     }
 
     fn has_member(&mut self, value: &Map<String, Value>, name: &str) -> Outcome<bool> {
-        self.steps.spend(1 + name.len() / 64)?;
+        self.steps.spend(1 + name.len() / NAME_BYTES_PER_STEP)?;
         Ok(value.contains_key(name))
     }
 
+    /// Checks `required` and `dependentRequired`.
     fn required(&mut self, node: &Node, members: &Map<String, Value>) -> Outcome {
         for name in &node.required {
             let present = self.has_member(members, name)?;
@@ -253,6 +295,7 @@ impl Validation<'_> {
                 format!("the required property {} is missing", quote(name))
             })?;
         }
+
         for (trigger, names) in &node.dependent_required {
             if self.has_member(members, trigger)? {
                 for name in names {
@@ -272,18 +315,21 @@ impl Validation<'_> {
             self.apply(id, value, evaluated)?;
         }
         self.alternatives(node, value, evaluated)?;
+
         if let Some(id) = node.not {
-            let matched = self.matches(id, value, &mut Evaluated(None))?;
+            let matched = self.matches(id, value, &mut Evaluated::untracked())?;
             self.require(!matched, || {
                 "the value matches the schema under not".to_owned()
             })?;
         }
+
         if let Some(id) = node.condition {
             let matched = self.matches(id, value, evaluated)?;
             if let Some(id) = if matched { node.then } else { node.otherwise } {
                 self.apply(id, value, evaluated)?;
             }
         }
+
         if let Value::Object(members) = value {
             for (trigger, ids) in &node.dependent_schemas {
                 if self.has_member(members, trigger)? {
@@ -296,24 +342,30 @@ impl Validation<'_> {
         Ok(())
     }
 
+    /// Checks `anyOf` and `oneOf`.
     fn alternatives(&mut self, node: &Node, value: &Value, evaluated: &mut Evaluated) -> Outcome {
         let mut any = node.any_of.is_empty();
         for &id in &node.any_of {
             any |= self.matches(id, value, evaluated)?;
-            if any && evaluated.0.is_none() {
+            // Every matching branch adds evaluated positions, so stop early only if none are tracked.
+            if any && !evaluated.is_tracked() {
                 break;
             }
         }
         self.require(any, || "the value matches no subschema of anyOf".to_owned())?;
+
         let mut count = 0;
         for &id in &node.one_of {
-            count += usize::from(self.matches(id, value, evaluated)?);
+            if self.matches(id, value, evaluated)? {
+                count += 1;
+            }
         }
         self.require(node.one_of.is_empty() || count == 1, || {
             format!("the value matches {count} subschemas of oneOf instead of one")
         })
     }
 
+    /// Validates an object's members, and marks those to which a subschema applied.
     fn members(
         &mut self,
         node: &Node,
@@ -322,11 +374,13 @@ impl Validation<'_> {
     ) -> Outcome {
         // Scalars come first, so that an alternative with the wrong discriminator fails before it descends.
         for containers in [false, true] {
-            self.steps.spend(members.len() / 4)?;
+            self.steps.spend(members.len() / ELEMENTS_PER_STEP)?;
             for (position, (name, value)) in members.iter().enumerate() {
-                if containers == (value.is_object() || value.is_array())
-                    && self.member(node, name, value, evaluated.contains(position))?
-                {
+                let is_container = value.is_object() || value.is_array();
+                if is_container != containers {
+                    continue;
+                }
+                if self.member(node, name, value, evaluated.contains(position))? {
                     evaluated.mark(position);
                 }
             }
@@ -336,13 +390,15 @@ impl Validation<'_> {
 
     /// Validates one member, and returns whether a subschema applied to it.
     fn member(&mut self, node: &Node, name: &str, value: &Value, evaluated: bool) -> Outcome<bool> {
-        self.steps.spend(name.len() / 64)?;
+        self.steps.spend(name.len() / NAME_BYTES_PER_STEP)?;
         if let Some(id) = node.property_names {
-            let allowed = self.matches(id, &Value::from(name), &mut Evaluated(None))?;
+            let allowed = self.matches(id, &Value::from(name), &mut Evaluated::untracked())?;
             self.require(allowed, || {
                 format!("the name {} does not match propertyNames", quote(name))
             })?;
         }
+
+        // Collect the subschemas for this name. The fallbacks apply only if there are none.
         let mut schemas = Vec::from_iter(node.properties.get(name).copied());
         for (pattern, id) in &node.pattern_properties {
             if pattern.is_match(name, &mut self.steps)? {
@@ -350,33 +406,39 @@ impl Validation<'_> {
             }
         }
         if schemas.is_empty() {
-            schemas.extend(
-                node.additional_properties
-                    .or(node.unevaluated_properties.filter(|_| !evaluated)),
-            );
+            if let Some(id) = node.additional_properties {
+                schemas.push(id);
+            } else if !evaluated && let Some(id) = node.unevaluated_properties {
+                schemas.push(id);
+            }
         }
+
         for &id in &schemas {
             self.descend(id, value, &|| segment(name))?;
         }
         Ok(!schemas.is_empty())
     }
 
+    /// Validates an array's items, and marks those to which a subschema applied.
     fn items(&mut self, node: &Node, items: &[Value], evaluated: &mut Evaluated) -> Outcome {
         if let Some(id) = node.contains {
             self.contains(node, id, items, evaluated)?;
         }
-        self.steps.spend(items.len() / 4)?;
+
+        self.steps.spend(items.len() / ELEMENTS_PER_STEP)?;
         for (index, item) in items.iter().enumerate() {
-            let declared = node
+            // `unevaluatedItems` is the last resort, for an item that nothing else has evaluated.
+            let mut schema = node
                 .tuple
                 .get(index)
                 .copied()
                 .or(node.additional_items)
                 .or(node.items);
-            if let Some(id) = declared.or(node
-                .unevaluated_items
-                .filter(|_| !evaluated.contains(index)))
-            {
+            if schema.is_none() && !evaluated.contains(index) {
+                schema = node.unevaluated_items;
+            }
+
+            if let Some(id) = schema {
                 self.descend(id, item, &|| format!("/{index}"))?;
                 evaluated.mark(index);
             }
@@ -384,6 +446,7 @@ impl Validation<'_> {
         Ok(())
     }
 
+    /// Checks that the number of items that match the subschema `id` is within the bounds.
     fn contains(
         &mut self,
         node: &Node,
@@ -393,18 +456,20 @@ impl Validation<'_> {
     ) -> Outcome {
         let mut count = 0.0;
         for (index, item) in items.iter().enumerate() {
-            if self.matches(id, item, &mut Evaluated(None))? {
+            if self.matches(id, item, &mut Evaluated::untracked())? {
                 count += 1.0;
                 if node.draft >= Draft::Draft202012 {
                     evaluated.mark(index);
                 }
             }
         }
+
+        // Before draft 2019-09 the bounds have no effect, and one matching item is enough.
         let bound = |keyword| {
-            node.keywords
-                .get(keyword)
-                .filter(|_| node.draft >= Draft::Draft201909)?
-                .as_f64()
+            if node.draft < Draft::Draft201909 {
+                return None;
+            }
+            node.keywords.get(keyword)?.as_f64()
         };
         let min = bound("minContains").unwrap_or(1.0);
         let max = bound("maxContains").unwrap_or(f64::INFINITY);
@@ -430,6 +495,8 @@ fn has_type(value: &Value, expected: JsonType, draft: Draft) -> bool {
     }
 }
 
+/// Builds a validator for the [`ASSERTIONS`] that `node` has. Returns `None` if there is nothing to
+/// check.
 fn compile_assertions(node: &Node) -> Result<Option<Box<Validator>>, SchemaError> {
     let present = ASSERTIONS
         .iter()
@@ -442,6 +509,7 @@ fn compile_assertions(node: &Node) -> Result<Option<Box<Validator>>, SchemaError
     if schema.is_empty() || node.is_only_reference() {
         return Ok(None);
     }
+
     match jsonschema::options()
         .with_draft(node.draft)
         .build(&Value::Object(schema))

@@ -6,6 +6,7 @@ use tailwater_schema_format::{TypeExpansion, ValueType};
 
 use crate::graph::{Graph, Node, NodeId};
 
+/// Returns the type of the values that the subschema `id` accepts.
 pub(crate) fn value_type(
     graph: &Graph,
     id: NodeId,
@@ -14,24 +15,27 @@ pub(crate) fn value_type(
     expansion.visit(id, |expansion| {
         let node = &graph.nodes[id];
         let mut child = |id: &NodeId| value_type(graph, *id, expansion);
+
+        // Start with the type that the node's own keywords give.
         let own = match node.types.as_slice() {
             _ if node.is_only_reference() => ValueType::Any,
             [] if !node.properties.is_empty() => named_type(node, JsonType::Object, &mut child),
             [] => ValueType::Any,
             types => ValueType::union(types.iter().map(|name| named_type(node, *name, &mut child))),
         };
-        let all = node
-            .references
-            .iter()
-            .chain(&node.all_of)
-            .map(&mut child)
-            .fold(own, intersect);
-        let unions = [&node.one_of, &node.any_of]
-            .into_iter()
-            .filter(|branches| !branches.is_empty());
-        unions
-            .map(|branches| ValueType::union(branches.iter().map(&mut child)))
-            .fold(all, intersect)
+
+        // Refine it with the subschemas that apply to the same value.
+        let mut combined = own;
+        for id in node.references.iter().chain(&node.all_of) {
+            combined = intersect(combined, child(id));
+        }
+        for branches in [&node.one_of, &node.any_of] {
+            if !branches.is_empty() {
+                let union = ValueType::union(branches.iter().map(&mut child));
+                combined = intersect(combined, union);
+            }
+        }
+        combined
     })
 }
 
@@ -64,16 +68,17 @@ fn named_type(
     }
 }
 
-/// Returns a type for values that have both types.
+/// Returns a type for values that have both types. Structs are merged; otherwise the first type
+/// wins unless it is `Any`.
 fn intersect(first: ValueType, second: ValueType) -> ValueType {
     match (first, second) {
         (ValueType::Struct(mut fields), ValueType::Struct(more)) => {
-            for field in more {
-                match fields.binary_search_by(|known| known.0.cmp(&field.0)) {
-                    Err(position) if fields.len() < ValueType::FIELDS_MAX => {
-                        fields.insert(position, field)
-                    }
-                    _ => {}
+            // Keep the fields sorted by name.
+            for (name, field_type) in more {
+                if let Err(position) = fields.binary_search_by(|(known, _)| known.cmp(&name))
+                    && fields.len() < ValueType::FIELDS_MAX
+                {
+                    fields.insert(position, (name, field_type));
                 }
             }
             ValueType::Struct(fields)

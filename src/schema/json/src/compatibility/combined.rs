@@ -1,4 +1,12 @@
 //! The rules for `allOf`, `anyOf` and `oneOf`.
+//!
+//! If both subschemas are combinations, each branch of the shorter list needs a compatible branch
+//! of its own in the other list. That is a bipartite matching, which is found with augmenting
+//! paths. For example, if writer branch 0 is matched with reader branch 0, and writer branch 1 fits
+//! only reader branch 0, the search moves writer branch 0 to another reader branch that fits it.
+//!
+//! If only one subschema is a combination, one compatible branch is enough where the keyword allows
+//! it.
 
 use std::collections::VecDeque;
 
@@ -18,21 +26,27 @@ impl Comparison {
     ) -> Result<(), SchemaError> {
         let written = self.branches(writer)?;
         let read = self.branches(reader)?;
+
+        // Find the pairs of which one must be compatible.
         let candidates: Vec<_> = match (writer.facet.combinator(), reader.facet.combinator()) {
-            (Some(_), Some(_))
-                if !check_combinators(writer, reader, [written.len(), read.len()], report) =>
-            {
+            (Some(_), Some(_)) => {
+                if check_combinators(writer, reader, written.len(), read.len(), report) {
+                    self.match_branches(writer, &written, &read, report)?;
+                }
                 return Ok(());
             }
-            (Some(_), Some(_)) => return self.match_branches(writer, &written, &read, report),
+            // The reader offers alternatives, so any of them may accept the writer's values.
             (None, Some(keyword)) if keyword != "allOf" || read.len() == 1 => {
-                read.iter().map(|&one| (writer, one)).collect()
+                read.iter().map(|&branch| (writer, branch)).collect()
             }
+            // The writer's values match all of its branches, so the reader need accept only one branch.
             (Some(keyword), None) if keyword == "allOf" || written.len() == 1 => {
-                written.iter().map(|&one| (one, reader)).collect()
+                written.iter().map(|&branch| (branch, reader)).collect()
             }
             _ => Vec::new(),
         };
+
+        // Keep the differences of the first pair of the same kind, which best explain a failure.
         let mut closest = Report::default();
         for (written, read) in candidates {
             let found = self.compare(written, read)?;
@@ -43,6 +57,7 @@ impl Comparison {
                 closest = found;
             }
         }
+
         type_changed(writer, reader, report);
         if !report.is_empty() {
             report.nest("", closest);
@@ -71,22 +86,26 @@ impl Comparison {
         // Branches usually keep their order, and then a long list needs no comparison of every pair.
         for index in 0..written.len().min(read.len()) {
             if self.compare(written[index], read[index])?.is_empty() {
-                (matching.owners[index], matching.partners[index]) = (Some(index), Some(index));
+                matching.owners[index] = Some(index);
+                matching.partners[index] = Some(index);
             }
         }
+
+        // Search for a partner for each remaining branch of the writer.
         let mut edges = vec![None; written.len()];
         for start in 0..written.len() {
             if matching.partners[start].is_none() && !matching.is_complete(&mut self.steps)? {
-                self.augment(start, [written, read], &mut edges, &mut matching)?;
+                self.augment(start, written, read, &mut edges, &mut matching)?;
             }
         }
         if matching.is_complete(&mut self.steps)? {
             return Ok(());
         }
+
         let description =
             "not every subschema of the writer has a compatible subschema of its own in the reader";
         report.add("COMBINED_TYPE_SUBSCHEMAS_CHANGED", "", description);
-        self.explain(writer, [written, read], &matching, report)
+        self.explain(writer, written, read, &matching, report)
     }
 
     /// Matches the writer's branch `start` by a breadth-first search for an augmenting path. `edges` caches the
@@ -94,13 +113,16 @@ impl Comparison {
     fn augment(
         &mut self,
         start: usize,
-        [written, read]: [&[View<'_>]; 2],
+        written: &[View<'_>],
+        read: &[View<'_>],
         edges: &mut [Option<Vec<usize>>],
         matching: &mut Matching,
     ) -> Result<(), SchemaError> {
+        // For each of the reader's branches, the writer's branch from which the search reached it.
         let mut reached_from = vec![None; read.len()];
         let mut queue = VecDeque::from([start]);
         while let Some(from) = queue.pop_front() {
+            // Compare this branch with all of the reader's when the search first reaches it.
             if edges[from].is_none() {
                 let mut compatible = Vec::new();
                 for (index, &branch) in read.iter().enumerate() {
@@ -110,6 +132,8 @@ impl Comparison {
                 }
                 edges[from] = Some(compatible);
             }
+
+            // A free branch ends the path. For a taken branch, try to move its owner elsewhere.
             for &to in edges[from].iter().flatten() {
                 self.steps.spend(1)?;
                 if reached_from[to].is_some() {
@@ -130,7 +154,8 @@ impl Comparison {
     fn explain(
         &mut self,
         writer: View<'_>,
-        [written, read]: [&[View<'_>]; 2],
+        written: &[View<'_>],
+        read: &[View<'_>],
         matching: &Matching,
         report: &mut Report,
     ) -> Result<(), SchemaError> {
@@ -140,8 +165,11 @@ impl Comparison {
         let mut unmatched = read
             .iter()
             .zip(&matching.owners)
-            .filter(|one| one.1.is_none());
-        if let Some((&similar, _)) = unmatched.find(|one| one.0.facet == written[index].facet) {
+            .filter(|(_, owner)| owner.is_none());
+        if let Some((&similar, _)) =
+            unmatched.find(|(branch, _)| branch.facet == written[index].facet)
+        {
+            // The branches of an implicit combination have no place of their own in the schema.
             let path = match (writer.facet, writer.facet.combinator()) {
                 (Facet::Several | Facet::Types, _) | (_, None) => String::new(),
                 (_, Some(keyword)) => format!("/{keyword}/{index}"),
@@ -156,12 +184,16 @@ impl Comparison {
 fn check_combinators(
     writer: View<'_>,
     reader: View<'_>,
-    [written, read]: [usize; 2],
+    written: usize,
+    read: usize,
     report: &mut Report,
 ) -> bool {
-    let [from, to] = [writer, reader].map(|view| view.facet.combinator().unwrap_or_default());
+    let from = writer.facet.combinator().unwrap_or_default();
+    let to = reader.facet.combinator().unwrap_or_default();
     let writer_has = writer.facet.describe();
     let reader_has = reader.facet.describe();
+
+    // The keyword may change only in a way that cannot exclude values.
     let widened = to == "anyOf"
         || (written == 1 && (read == 1 || to == "oneOf"))
         || (read == 1 && from == "allOf");
@@ -173,6 +205,8 @@ fn check_combinators(
         );
         return false;
     }
+
+    // More conditions, or fewer alternatives, exclude values.
     if read > written && to == "allOf" {
         let description = format!(
             "the reader requires {read} subschemas to match, and the writer only {written}"
@@ -195,17 +229,18 @@ struct Matching {
 }
 
 impl Matching {
+    /// Returns whether all branches of at least one side are matched.
     fn is_complete(&self, steps: &mut Budget) -> Result<bool, SchemaError> {
         steps.spend((self.owners.len() + self.partners.len()) / 16)?;
-        Ok([&self.owners, &self.partners]
-            .iter()
-            .any(|side| side.iter().all(Option::is_some)))
+        Ok(self.owners.iter().all(Option::is_some) || self.partners.iter().all(Option::is_some))
     }
 
     /// Swaps the matched and unmatched edges of the augmenting path that ends at the reader's branch `end`.
     fn flip(&mut self, end: usize, reached_from: &[Option<usize>]) {
         let mut next = Some(end);
-        while let Some((to, from)) = next.and_then(|to| Some((to, reached_from[to]?))) {
+        while let Some(to) = next
+            && let Some(from) = reached_from[to]
+        {
             self.owners[to] = Some(from);
             next = self.partners[from].replace(to);
         }

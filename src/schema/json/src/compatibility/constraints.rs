@@ -1,5 +1,6 @@
 //! The rules for keywords that have no subschemas.
 
+use crate::validation::NAME_BYTES_PER_STEP;
 use std::cmp::Ordering::{self, Greater, Less};
 
 use jsonschema::JsonType;
@@ -12,79 +13,93 @@ use crate::budget::Budget;
 use crate::graph::Node;
 use crate::text::{excerpt, quote};
 
-/// A keyword, how a stricter value compares to a looser one, and the kinds for adding and for tightening it.
-pub(super) type Bound = (&'static str, Ordering, &'static str, &'static str);
+/// The rule for a keyword that is an upper or a lower bound.
+pub(super) struct Bound {
+    keyword: &'static str,
+    /// How a stricter value compares to a looser value.
+    stricter: Ordering,
+    /// The kind of incompatibility if only the reader has the keyword.
+    added: &'static str,
+    /// The kind of incompatibility if the reader's value is stricter.
+    tightened: &'static str,
+}
+
+impl Bound {
+    const fn upper(keyword: &'static str, added: &'static str, tightened: &'static str) -> Self {
+        Self {
+            keyword,
+            stricter: Less,
+            added,
+            tightened,
+        }
+    }
+
+    const fn lower(keyword: &'static str, added: &'static str, tightened: &'static str) -> Self {
+        Self {
+            keyword,
+            stricter: Greater,
+            added,
+            tightened,
+        }
+    }
+}
 
 const STRING_BOUNDS: [Bound; 2] = [
-    (
-        "maxLength",
-        Less,
-        "MAX_LENGTH_ADDED",
-        "MAX_LENGTH_DECREASED",
-    ),
-    (
-        "minLength",
-        Greater,
-        "MIN_LENGTH_ADDED",
-        "MIN_LENGTH_INCREASED",
-    ),
+    Bound::upper("maxLength", "MAX_LENGTH_ADDED", "MAX_LENGTH_DECREASED"),
+    Bound::lower("minLength", "MIN_LENGTH_ADDED", "MIN_LENGTH_INCREASED"),
 ];
 const NUMBER_BOUNDS: [Bound; 4] = [
-    ("maximum", Less, "MAXIMUM_ADDED", "MAXIMUM_DECREASED"),
-    ("minimum", Greater, "MINIMUM_ADDED", "MINIMUM_INCREASED"),
-    (
+    Bound::upper("maximum", "MAXIMUM_ADDED", "MAXIMUM_DECREASED"),
+    Bound::lower("minimum", "MINIMUM_ADDED", "MINIMUM_INCREASED"),
+    Bound::upper(
         "exclusiveMaximum",
-        Less,
         "EXCLUSIVE_MAXIMUM_ADDED",
         "EXCLUSIVE_MAXIMUM_DECREASED",
     ),
-    (
+    Bound::lower(
         "exclusiveMinimum",
-        Greater,
         "EXCLUSIVE_MINIMUM_ADDED",
         "EXCLUSIVE_MINIMUM_INCREASED",
     ),
 ];
 pub(super) const ARRAY_BOUNDS: [Bound; 2] = [
-    ("maxItems", Less, "MAX_ITEMS_ADDED", "MAX_ITEMS_DECREASED"),
-    (
-        "minItems",
-        Greater,
-        "MIN_ITEMS_ADDED",
-        "MIN_ITEMS_INCREASED",
-    ),
+    Bound::upper("maxItems", "MAX_ITEMS_ADDED", "MAX_ITEMS_DECREASED"),
+    Bound::lower("minItems", "MIN_ITEMS_ADDED", "MIN_ITEMS_INCREASED"),
 ];
 pub(super) const CONTAINS_BOUNDS: [Bound; 2] = [
-    (
+    Bound::upper(
         "maxContains",
-        Less,
         "MAX_CONTAINS_ADDED",
         "MAX_CONTAINS_DECREASED",
     ),
-    (
+    Bound::lower(
         "minContains",
-        Greater,
         "MIN_CONTAINS_ADDED",
         "MIN_CONTAINS_INCREASED",
     ),
 ];
 pub(super) const OBJECT_BOUNDS: [Bound; 2] = [
-    (
+    Bound::upper(
         "maxProperties",
-        Less,
         "MAX_PROPERTIES_ADDED",
         "MAX_PROPERTIES_DECREASED",
     ),
-    (
+    Bound::lower(
         "minProperties",
-        Greater,
         "MIN_PROPERTIES_ADDED",
         "MIN_PROPERTIES_INCREASED",
     ),
 ];
 
+/// Reports each of `bounds` that the reader adds or tightens.
 pub(super) fn bounds(bounds: &[Bound], writer: &Node, reader: &Node, report: &mut Report) {
-    for &(keyword, stricter, added, tightened) in bounds {
+    for &Bound {
+        keyword,
+        stricter,
+        added,
+        tightened,
+    } in bounds
+    {
         let Some(read) = number(reader, keyword) else {
             continue;
         };
@@ -106,8 +121,11 @@ pub(super) fn bounds(bounds: &[Bound], writer: &Node, reader: &Node, report: &mu
     }
 }
 
+/// Compares the length bounds and the pattern of two string schemas.
 pub(super) fn strings(writer: &Node, reader: &Node, report: &mut Report) {
     bounds(&STRING_BOUNDS, writer, reader, report);
+
+    // Patterns are compared only by their text.
     let Some(read) = &reader.pattern else { return };
     let (kind, written) = match &writer.pattern {
         Some(written) if written.text == read.text => return,
@@ -124,13 +142,12 @@ pub(super) fn strings(writer: &Node, reader: &Node, report: &mut Report) {
     );
 }
 
+/// Compares the bounds, the types and `multipleOf` of two numeric schemas.
 pub(super) fn numbers(writer: View<'_>, reader: View<'_>, report: &mut Report) {
     bounds(&NUMBER_BOUNDS, writer.node, reader.node, report);
-    if (writer.facet, reader.facet)
-        == (
-            Facet::Type(JsonType::Number),
-            Facet::Type(JsonType::Integer),
-        )
+
+    if writer.facet == Facet::Type(JsonType::Number)
+        && reader.facet == Facet::Type(JsonType::Integer)
     {
         report.add(
             "TYPE_NARROWED",
@@ -138,6 +155,8 @@ pub(super) fn numbers(writer: View<'_>, reader: View<'_>, report: &mut Report) {
             "the reader allows only integers, and the writer any number",
         );
     }
+
+    // Every multiple of the writer's number must also be a multiple of the reader's.
     let Some(read) = number(reader.node, "multipleOf") else {
         return;
     };
@@ -155,6 +174,7 @@ pub(super) fn numbers(writer: View<'_>, reader: View<'_>, report: &mut Report) {
     report.add(kind, "/multipleOf", description);
 }
 
+/// Checks that the reader's `enum` or `const` has every value of the writer's.
 pub(super) fn enumerations(
     writer: View<'_>,
     reader: View<'_>,
@@ -172,9 +192,10 @@ pub(super) fn enumerations(
         written
             .iter()
             .chain(read)
-            .map(|key| 1 + key.len() / 64)
+            .map(|key| 1 + key.len() / NAME_BYTES_PER_STEP)
             .sum(),
     )?;
+
     if let Some(missing) = written.difference(read).next() {
         let kind = if read.is_subset(written) {
             "ENUM_ARRAY_NARROWED"
@@ -202,35 +223,54 @@ fn number<'a>(node: &'a Node, keyword: &str) -> Option<&'a Number> {
     node.keywords.get(keyword).and_then(Value::as_number)
 }
 
-fn order(one: &Number, other: &Number) -> Option<Ordering> {
-    match (one.as_i128(), other.as_i128()) {
-        (Some(one), Some(other)) => Some(one.cmp(&other)),
-        _ => one.as_f64().partial_cmp(&other.as_f64()),
+/// Compares two numbers, exactly if both are integers.
+fn order(left: &Number, right: &Number) -> Option<Ordering> {
+    match (left.as_i128(), right.as_i128()) {
+        (Some(left), Some(right)) => Some(left.cmp(&right)),
+        _ => left.as_f64().partial_cmp(&right.as_f64()),
     }
 }
 
-/// Divides in decimal, because 0.3 is not a multiple of 0.1 in binary floating point.
+/// Returns whether `value` is a multiple of `divisor`. It divides in decimal, because 0.3 is not a multiple of 0.1 in
+/// binary floating point.
 fn is_multiple(value: &Number, divisor: &Number) -> bool {
-    let (Some((digits, exponent)), Some((modulus, divisor_exponent))) =
-        (decimal(value), decimal(divisor))
-    else {
+    let Some(value) = decimal(value) else {
         return false;
     };
-    // `digits` does not end in zero, so it is no multiple of a number with a larger exponent.
-    exponent >= divisor_exponent
-        && (divisor_exponent..exponent).fold(digits % modulus, |rest, _| rest * 10 % modulus) == 0
+    let Some(divisor) = decimal(divisor) else {
+        return false;
+    };
+
+    // The value's digits do not end in zero, so it is no multiple of a number with a larger exponent.
+    if value.exponent < divisor.exponent {
+        return false;
+    }
+
+    // Scale the value to the divisor's exponent. Keeping only the remainder avoids overflow.
+    let mut remainder = value.digits % divisor.digits;
+    for _ in divisor.exponent..value.exponent {
+        remainder = remainder * 10 % divisor.digits;
+    }
+    remainder == 0
 }
 
-/// Returns a positive number as digits without trailing zeros and a power of ten.
-fn decimal(number: &Number) -> Option<(u128, i32)> {
+/// The number `digits * 10^exponent`, where `digits` has no trailing zeros.
+struct Decimal {
+    digits: u128,
+    exponent: i32,
+}
+
+/// Converts a positive number: 2.5 has the digits 25 and the exponent -1.
+fn decimal(number: &Number) -> Option<Decimal> {
     let text = number.to_string();
     let (mantissa, exponent) = text.split_once('e').unwrap_or((&text, "0"));
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+
     let digits = format!("{whole}{fraction}");
     let significant = digits.trim_end_matches('0');
     let shift = i32::try_from(whole.len()).ok()? - i32::try_from(significant.len()).ok()?;
-    Some((
-        significant.parse().ok()?,
-        exponent.parse::<i32>().ok()? + shift,
-    ))
+    Some(Decimal {
+        digits: significant.parse().ok()?,
+        exponent: exponent.parse::<i32>().ok()? + shift,
+    })
 }

@@ -1,18 +1,27 @@
 //! The rules for objects and arrays.
+//!
+//! A property or tuple item that both schemas declare is compared directly. One that only one
+//! schema declares is compared with the other schema's [`ContentModel`]. For example, a reader
+//! cannot add a typed property if the writer's model is open, because the writer may already have
+//! written any value under that name.
 
+use crate::validation::NAME_BYTES_PER_STEP;
 use tailwater_schema_format::SchemaError;
 
 use super::constraints::{ARRAY_BOUNDS, CONTAINS_BOUNDS, OBJECT_BOUNDS, bounds};
 use super::view::{Facet, View};
 use super::{Comparison, Report, unevaluated};
-use crate::graph::NodeId;
+use crate::graph::{Node, NodeId};
 use crate::text::{quote, segment};
 
 /// What a schema allows for a property or a tuple position that it does not declare.
 #[derive(Clone, Copy)]
 enum ContentModel<'a> {
+    /// Any value is allowed.
     Open,
+    /// No value is allowed.
     Closed,
+    /// The values that match this subschema are allowed.
     PartiallyOpen(View<'a>),
 }
 
@@ -29,15 +38,22 @@ impl<'a> ContentModel<'a> {
     /// Classifies `additionalItems`, or else `unevaluatedItems` unless `items` evaluates them all.
     fn of_array(array: View<'a>) -> Self {
         let node = array.node;
-        let unevaluated = node.unevaluated_items.filter(|_| node.items.is_none());
+        let unevaluated = if node.items.is_none() {
+            node.unevaluated_items
+        } else {
+            None
+        };
         Self::new(array, node.additional_items.or(unevaluated))
     }
 
     fn new(parent: View<'a>, additional: Option<NodeId>) -> Self {
-        match additional.map(|id| (id, parent.graph.nodes[id].boolean)) {
-            None | Some((_, Some(true))) => Self::Open,
-            Some((_, Some(false))) => Self::Closed,
-            Some((id, None)) => Self::PartiallyOpen(parent.at(id)),
+        let Some(id) = additional else {
+            return Self::Open;
+        };
+        match parent.graph.nodes[id].boolean {
+            Some(true) => Self::Open,
+            Some(false) => Self::Closed,
+            None => Self::PartiallyOpen(parent.at(id)),
         }
     }
 }
@@ -91,14 +107,16 @@ const UNEVALUATED_ITEMS: Rules = Rules {
 };
 
 impl Comparison {
+    /// Compares two object schemas.
     pub(super) fn objects(
         &mut self,
         writer: View<'_>,
         reader: View<'_>,
         report: &mut Report,
     ) -> Result<(), SchemaError> {
+        // Check the properties that the reader declares.
         for (name, &read) in &reader.node.properties {
-            self.steps.spend(1 + name.len() / 64)?;
+            self.steps.spend(1 + name.len() / NAME_BYTES_PER_STEP)?;
             let found = match writer.node.properties.get(name) {
                 Some(&written) => self.compare(writer.at(written), reader.at(read))?,
                 None => {
@@ -109,41 +127,51 @@ impl Comparison {
             report.nest(&format!("/properties{}", segment(name)), found);
             check_required(writer, reader, name, read, report);
         }
+
+        // Check the properties that only the writer declares.
         for (name, &written) in &writer.node.properties {
-            self.steps.spend(1 + name.len() / 64)?;
+            self.steps.spend(1 + name.len() / NAME_BYTES_PER_STEP)?;
             if !reader.node.properties.contains_key(name) {
                 let model = self.content_model(reader, name)?;
                 let found = self.removed(&PROPERTIES, writer.at(written), model)?;
                 report.nest(&format!("/properties{}", segment(name)), found);
             }
         }
+
         self.dependencies(writer, reader, report)?;
+
+        // Check the properties that neither declares.
         let rules = match reader.node.additional_properties {
             Some(_) => &PROPERTIES,
             None => &UNEVALUATED_PROPERTIES,
         };
-        let [written, read] = [writer, reader].map(ContentModel::of_object);
+        let written = ContentModel::of_object(writer);
+        let read = ContentModel::of_object(reader);
         let found = self.additional(rules, written, read)?;
         report.nest(&segment(rules.additional), found);
         if reader.node.additional_properties.is_none() && !matches!(read, ContentModel::Open) {
             self.still_evaluated(
                 rules.additional,
                 unevaluated::properties,
-                [writer, reader],
+                writer,
+                reader,
                 report,
             )?;
         }
+
         self.property_names(writer, reader, report)?;
         bounds(&OBJECT_BOUNDS, writer.node, reader.node, report);
         Ok(())
     }
 
+    /// Compares two array schemas.
     pub(super) fn arrays(
         &mut self,
         writer: View<'_>,
         reader: View<'_>,
         report: &mut Report,
     ) -> Result<(), SchemaError> {
+        // Check the schema that applies to all items.
         match (writer.node.items, reader.node.items) {
             (Some(written), Some(read)) => {
                 report.nest("/items", self.compare(writer.at(written), reader.at(read))?)
@@ -157,7 +185,10 @@ impl Comparison {
             }
             _ => {}
         }
-        let [writer_model, reader_model] = [writer, reader].map(ContentModel::of_array);
+
+        // Check each position up to the end of the longer tuple.
+        let writer_model = ContentModel::of_array(writer);
+        let reader_model = ContentModel::of_array(reader);
         for index in 0.. {
             self.steps.spend(1)?;
             let found = match (writer.node.tuple.get(index), reader.node.tuple.get(index)) {
@@ -170,6 +201,8 @@ impl Comparison {
             };
             report.nest(&format!("/items/{index}"), found);
         }
+
+        // Check the items that follow the tuples.
         let rules = match reader.node.additional_items {
             Some(_) => &ITEMS,
             None => &UNEVALUATED_ITEMS,
@@ -177,13 +210,9 @@ impl Comparison {
         let found = self.additional(rules, writer_model, reader_model)?;
         report.nest(&segment(rules.additional), found);
         if reader.node.additional_items.is_none() && !matches!(reader_model, ContentModel::Open) {
-            self.still_evaluated(
-                rules.additional,
-                unevaluated::items,
-                [writer, reader],
-                report,
-            )?;
+            self.still_evaluated(rules.additional, unevaluated::items, writer, reader, report)?;
         }
+
         self.contains(writer, reader, report)?;
         bounds(&ARRAY_BOUNDS, writer.node, reader.node, report);
         if reader.node.has_unique_items() && !writer.node.has_unique_items() {
@@ -210,7 +239,11 @@ impl Comparison {
             report.add("CONTAINS_ADDED", "/contains", description);
             return Ok(());
         };
+
         report.nest("/contains", self.compare(written, read)?);
+
+        // With an upper bound, a wider `contains` is a problem too, so compare in the other
+        // direction.
         if reader.node.keywords.contains_key("maxContains")
             && !self.compare(read, written)?.is_empty()
         {
@@ -218,6 +251,7 @@ impl Comparison {
                 "more items count towards the reader's maxContains than towards the writer's";
             report.add("CONTAINS_EXTENDED", "/contains", description);
         }
+
         bounds(&CONTAINS_BOUNDS, writer.node, reader.node, report);
         Ok(())
     }
@@ -329,6 +363,8 @@ impl Comparison {
         Ok(report)
     }
 
+    /// Compares the content models themselves, for properties or items that neither schema
+    /// declares.
     fn additional(
         &mut self,
         rules: &Rules,
@@ -362,6 +398,7 @@ impl Comparison {
         Ok(report)
     }
 
+    /// Checks what the reader requires when a property is present: other properties, or a schema.
     fn dependencies(
         &mut self,
         writer: View<'_>,
@@ -375,7 +412,8 @@ impl Comparison {
                 .chain(written.into_iter().flatten())
                 .chain([name]);
             self.steps
-                .spend(names.map(|name| 1 + name.len() / 64).sum())?;
+                .spend(names.map(|name| 1 + name.len() / NAME_BYTES_PER_STEP).sum())?;
+
             let kind = match written {
                 None => "DEPENDENCY_ARRAY_ADDED",
                 Some(written) if read.is_subset(written) => continue,
@@ -392,8 +430,9 @@ impl Comparison {
                 description,
             );
         }
+
         for (name, reads) in &reader.node.dependent_schemas {
-            self.steps.spend(1 + name.len() / 64)?;
+            self.steps.spend(1 + name.len() / NAME_BYTES_PER_STEP)?;
             let path = format!("/dependencies{}", segment(name));
             match writer.node.dependent_schemas.get(name) {
                 Some(writes) => {
@@ -423,24 +462,30 @@ fn check_required(
     property: NodeId,
     report: &mut Report,
 ) {
-    let schemas = || [&reader.graph.nodes[property], reader.at(property).node];
-    if !reader.node.required.contains(name)
-        || schemas()
-            .iter()
-            .any(|node| node.keywords.contains_key("default"))
-    {
+    if !reader.node.required.contains(name) {
         return;
     }
+
+    // The default may be on the property's own subschema, or on the target of its reference.
+    let has_default = |node: &Node| node.keywords.contains_key("default");
+    if has_default(&reader.graph.nodes[property]) || has_default(reader.at(property).node) {
+        return;
+    }
+
+    let is_declared = writer.node.properties.contains_key(name);
     let is_open = writer.node.pattern_properties.is_empty()
         && matches!(ContentModel::of_object(writer), ContentModel::Open);
-    let (kind, keyword) = match writer.node.properties.contains_key(name) {
-        true if !writer.node.required.contains(name) => ("REQUIRED_ATTRIBUTE_ADDED", "required"),
-        false if !is_open => (
+    let (kind, keyword) = if is_declared && !writer.node.required.contains(name) {
+        ("REQUIRED_ATTRIBUTE_ADDED", "required")
+    } else if !is_declared && !is_open {
+        (
             "REQUIRED_PROPERTY_ADDED_TO_UNOPEN_CONTENT_MODEL",
             "properties",
-        ),
-        _ => return,
+        )
+    } else {
+        return;
     };
+
     let description = format!(
         "the reader requires {}, which the writer may omit; make it optional or give it a default",
         quote(name)

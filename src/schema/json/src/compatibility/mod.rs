@@ -1,8 +1,14 @@
-//! Compatibility of two schemas by the rules of Confluent's registry, under its default (strict) policy.
+//! Compatibility of two schemas by the rules of Confluent's registry, under its default (strict)
+//! policy.
 //!
-//! The rules compare structure, and are not a proof that one schema accepts all values of another. As in Confluent's
-//! registry, changes to `format`, `if` and the schemas under `patternProperties` are not reported, nor is a new
-//! `required` name that has no entry in `properties`.
+//! [`compare`] descends through the writer's and the reader's schema together, one pair of
+//! [`View`]s at a time. The kinds of the two views select the rules, which are in the submodules.
+//! Results are remembered, so that shared and recursive subschemas are not compared again.
+//! Throughout, `written` is a part of the writer's schema and `read` is the reader's counterpart.
+//!
+//! The rules compare structure, and are not a proof that one schema accepts all values of another.
+//! As in Confluent's registry, changes to `format`, `if` and the schemas under `patternProperties`
+//! are not reported, nor is a new `required` name that has no entry in `properties`.
 
 mod combined;
 mod constraints;
@@ -22,6 +28,8 @@ use crate::graph::{Graph, Node, ROOT};
 
 const STEPS_MAX: usize = 2_000_000;
 const RECURSION_MAX: usize = 256;
+/// The steps that comparing a pair costs, besides the work of its rules.
+const PAIR_STEPS: usize = 4;
 
 /// Returns the reasons why `reader` cannot read the records of `writer`.
 pub(crate) fn compare(writer: &Graph, reader: &Graph) -> Result<Vec<Incompatibility>, SchemaError> {
@@ -59,8 +67,12 @@ impl Report {
 
     /// Adds the report of the subschemas at `path`.
     fn nest(&mut self, path: &str, inner: Self) {
-        for one in inner.0 {
-            self.add(one.kind, &format!("{path}{}", one.path), one.description);
+        for found in inner.0 {
+            self.add(
+                found.kind,
+                &format!("{path}{}", found.path),
+                found.description,
+            );
         }
     }
 
@@ -68,17 +80,19 @@ impl Report {
     fn cost(&self) -> usize {
         self.0
             .iter()
-            .map(|one| 4 + (one.path.len() + one.description.len()) / 32)
+            .map(|found| 4 + (found.path.len() + found.description.len()) / 32)
             .sum()
     }
 }
 
+/// The identity of a writer's and a reader's view, in that order.
 type Pair = [(*const Node, Facet); 2];
 
 struct Comparison {
     steps: Budget,
     depth: usize,
-    /// The pairs that are compatible if those still being compared are. This ends the recursion of recursive schemas.
+    /// The pairs that are compatible, assuming that the pairs still being compared are. The
+    /// assumption ends the recursion of recursive schemas.
     compatible: HashSet<Pair>,
     /// The same pairs, in the order in which they were added.
     assumptions: Vec<Pair>,
@@ -86,22 +100,28 @@ struct Comparison {
 }
 
 impl Comparison {
+    /// Returns the incompatibilities of one pair, from memory if the pair was compared before.
     fn compare(&mut self, writer: View<'_>, reader: View<'_>) -> Result<Report, SchemaError> {
-        self.steps.spend(4)?;
+        self.steps.spend(PAIR_STEPS)?;
         let pair = [writer, reader].map(|view| (std::ptr::from_ref(view.node), view.facet));
         if let Some(report) = self.incompatible.get(&pair) {
             self.steps.spend(report.cost())?;
             return Ok(report.clone());
         }
+
+        // A writer that allows no value, or a reader that allows all, is always compatible.
         let mut report = Report::default();
-        if writer.facet == Facet::Nothing
-            || reader.facet == Facet::Anything
-            || !self.compatible.insert(pair)
-        {
+        if writer.facet == Facet::Nothing || reader.facet == Facet::Anything {
+            return Ok(report);
+        }
+
+        // Assume that the pair is compatible while it is being compared.
+        if !self.compatible.insert(pair) {
             return Ok(report);
         }
         let earlier = self.assumptions.len();
         self.assumptions.push(pair);
+
         self.depth += 1;
         check_limit(
             "the recursion depth to compare the schemas",
@@ -110,8 +130,10 @@ impl Comparison {
         )?;
         self.dispatch(writer, reader, &mut report)?;
         self.depth -= 1;
+
         if !report.is_empty() {
-            // The results since this pair was entered may rely on its being compatible.
+            // The assumption was wrong. Forget the results since this pair was entered, which may
+            // rely on it.
             for assumed in self.assumptions.drain(earlier..) {
                 self.compatible.remove(&assumed);
             }
@@ -121,6 +143,7 @@ impl Comparison {
         Ok(report)
     }
 
+    /// Applies the rules for the kinds of the two views.
     fn dispatch(
         &mut self,
         writer: View<'_>,
@@ -128,14 +151,10 @@ impl Comparison {
         report: &mut Report,
     ) -> Result<(), SchemaError> {
         use JsonType::{Array, Integer, Number, Object, String};
-        if writer
-            .facet
-            .combinator()
-            .or(reader.facet.combinator())
-            .is_some()
-        {
+        if writer.facet.combinator().is_some() || reader.facet.combinator().is_some() {
             return self.combinations(writer, reader, report);
         }
+
         match (writer.facet, reader.facet) {
             (Facet::Type(Object), Facet::Type(Object)) => {
                 return self.objects(writer, reader, report);
@@ -151,7 +170,7 @@ impl Comparison {
             (Facet::Type(Integer | Number), Facet::Type(Integer | Number)) => {
                 constraints::numbers(writer, reader, report)
             }
-            (one, other) if one == other => {}
+            (written, read) if written == read => {}
             _ => type_changed(writer, reader, report),
         }
         Ok(())
@@ -179,6 +198,7 @@ impl Comparison {
     }
 }
 
+/// Reports that the two views are of different kinds.
 fn type_changed(writer: View<'_>, reader: View<'_>, report: &mut Report) {
     // Kafka Connect has described byte strings with different JSON types.
     let is_bytes = |view: View<'_>| {

@@ -1,4 +1,8 @@
-//! The rule for what other keywords and subschemas exempt from `unevaluatedProperties` and `unevaluatedItems`.
+//! The compatibility rule for `unevaluatedProperties` and `unevaluatedItems`.
+//!
+//! These keywords apply to the properties or items that no other keyword *evaluates*, including the
+//! keywords under `allOf`, `$ref` and the like. A reader that evaluates less than the writer
+//! therefore applies them to more values, and may reject what the writer allows.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -19,13 +23,18 @@ pub(super) enum Evaluated<'a> {
     Contained,
 }
 
+/// Returns the properties that the node's own keywords evaluate.
 pub(super) fn properties(node: &Node) -> Vec<Evaluated<'_>> {
     let names = node.properties.keys().map(|name| Evaluated::Name(name));
-    let patterns = (node.pattern_properties.iter()).map(|it| Evaluated::Pattern(&it.0.text));
+    let patterns = node
+        .pattern_properties
+        .iter()
+        .map(|(pattern, _)| Evaluated::Pattern(&pattern.text));
     let all = node.additional_properties.map(|_| Evaluated::All);
     names.chain(patterns).chain(all).collect()
 }
 
+/// Returns the items that the node's own keywords evaluate.
 pub(super) fn items(node: &Node) -> Vec<Evaluated<'_>> {
     let all = node.items.or(node.additional_items).map(|_| Evaluated::All);
     let contained = node.contains.map(|_| Evaluated::Contained);
@@ -34,12 +43,14 @@ pub(super) fn items(node: &Node) -> Vec<Evaluated<'_>> {
 }
 
 impl Comparison {
-    /// Checks that the reader, whose `keyword` constrains the rest, still evaluates all that the writer does.
+    /// Checks that the reader evaluates all that the writer does. `keyword` is the reader's
+    /// `unevaluated*` keyword, and `evaluated` is [`properties`] or [`items`].
     pub(super) fn still_evaluated(
         &mut self,
         keyword: &str,
         evaluated: fn(&Node) -> Vec<Evaluated<'_>>,
-        [writer, reader]: [View<'_>; 2],
+        writer: View<'_>,
+        reader: View<'_>,
         report: &mut Report,
     ) -> Result<(), SchemaError> {
         let mut written = self.evaluated_in_place(writer, evaluated)?;
@@ -49,6 +60,8 @@ impl Comparison {
                 written.remove(&own);
             }
         }
+
+        // Whatever remains must be evaluated by the reader too.
         let read = self.evaluated_in_place(reader, evaluated)?;
         if !read.contains(&Evaluated::All) && !written.is_subset(&read) {
             let description =
@@ -58,7 +71,7 @@ impl Comparison {
         Ok(())
     }
 
-    /// Returns what a subschema evaluates, together with those that apply to the same value.
+    /// Returns what is evaluated by a subschema and by all subschemas that apply to the same value.
     fn evaluated_in_place<'a>(
         &mut self,
         view: View<'a>,

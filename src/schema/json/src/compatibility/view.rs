@@ -134,6 +134,8 @@ impl<'a> View<'a> {
     /// Returns the distinct branches of a combination.
     pub(super) fn branches(self) -> Vec<Self> {
         let node = self.node;
+
+        // A branch is either another facet of this subschema, or another subschema.
         let (facets, ids): (_, &[NodeId]) = match self.facet {
             Facet::Several => (facets(node), &node.references),
             Facet::Types => (node.types.iter().copied().map(Facet::Type).collect(), &[]),
@@ -142,6 +144,7 @@ impl<'a> View<'a> {
             Facet::OneOf => (Vec::new(), &node.one_of),
             _ => (Vec::new(), &[]),
         };
+
         let mut seen = HashSet::new();
         let distinct = ids
             .iter()
@@ -151,10 +154,12 @@ impl<'a> View<'a> {
     }
 }
 
+/// Returns the subschema that represents `id` in a comparison, and its kind.
 fn classify(graph: &Graph, id: NodeId) -> (NodeId, Facet) {
     let node = &graph.nodes[id];
     match (facets(node).as_slice(), node.references.as_slice()) {
-        // The loader limits the length of this chain.
+        // A plain reference is represented by its target. The loader limits the length of this
+        // chain.
         (&[], &[target]) => *graph.nodes[target]
             .classification
             .get_or_init(|| classify(graph, target)),
@@ -165,10 +170,12 @@ fn classify(graph: &Graph, id: NodeId) -> (NodeId, Facet) {
     }
 }
 
+/// Returns the facets that the node's own keywords give it, apart from its references.
 fn facets(node: &Node) -> Vec<Facet> {
     if node.is_only_reference() {
         return Vec::new();
     }
+
     let mut facets = match node.types.as_slice() {
         [] => IMPLIED_TYPES
             .iter()
@@ -182,15 +189,27 @@ fn facets(node: &Node) -> Vec<Facet> {
         [only] => vec![Facet::Type(*only)],
         _ => vec![Facet::Types],
     };
-    let others = [
-        (node.enumeration.is_some(), Facet::Enum),
-        (node.constant.is_some(), Facet::Const),
-        (!node.all_of.is_empty(), Facet::AllOf),
-        (!node.any_of.is_empty(), Facet::AnyOf),
-        (!node.one_of.is_empty(), Facet::OneOf),
-        (node.not.is_some(), Facet::Not),
-        (node.condition.is_some(), Facet::Conditional),
-    ];
-    facets.extend(others.into_iter().filter(|one| one.0).map(|one| one.1));
+
+    if node.enumeration.is_some() {
+        facets.push(Facet::Enum);
+    }
+    if node.constant.is_some() {
+        facets.push(Facet::Const);
+    }
+    if !node.all_of.is_empty() {
+        facets.push(Facet::AllOf);
+    }
+    if !node.any_of.is_empty() {
+        facets.push(Facet::AnyOf);
+    }
+    if !node.one_of.is_empty() {
+        facets.push(Facet::OneOf);
+    }
+    if node.not.is_some() {
+        facets.push(Facet::Not);
+    }
+    if node.condition.is_some() {
+        facets.push(Facet::Conditional);
+    }
     facets
 }

@@ -1,6 +1,9 @@
 //! ECMA-262 regular expressions with limited size and matching cost.
 //!
-//! The engines cannot be interrupted, so each compilation and search is charged in advance for its worst case.
+//! The engines cannot be interrupted, so each compilation and search is charged in advance for its
+//! worst case. To keep ordinary patterns cheap, both start with a small limit and are retried with
+//! larger ones. [`Shape`] provides the estimates; its *positions* are the length of the pattern
+//! with counted repetitions written out.
 
 mod shape;
 
@@ -16,6 +19,8 @@ use crate::budget::Budget;
 use crate::text::quote;
 
 const PATTERN_BYTES_MAX: usize = 4096;
+/// The memory that is charged for each byte of a pattern's text, in addition to the compiled size.
+const MEMORY_BYTES_PER_TEXT_BYTE: usize = 64;
 /// Limits on the compiled size that are tried in turn.
 const SIZE_LIMITS: [usize; 3] = [16 << 10, 256 << 10, 2 << 20];
 /// Limits on the backtracks of one search that are tried in turn.
@@ -37,7 +42,8 @@ pub(crate) struct Pattern {
     pub(crate) text: String,
     shape: Shape,
     size_limit: usize,
-    /// One for each of [`BACKTRACK_LIMITS`]. All but the first are compiled when a search needs them.
+    /// A validator for each of [`BACKTRACK_LIMITS`]. All but the first are compiled when a search
+    /// needs them.
     validators: [OnceLock<Option<Validator>>; 3],
 }
 
@@ -48,6 +54,7 @@ impl Pattern {
         check_limit("a pattern's size in bytes", text.len(), PATTERN_BYTES_MAX)?;
         let invalid =
             |reason| SchemaError::InvalidSchema(format!("the pattern {} {reason}", quote(text)));
+
         let shape = Shape::of(text);
         let mut parts = 1;
         if shape.backtracks {
@@ -59,7 +66,9 @@ impl Pattern {
             // The backtracking engine compiles the parts of a pattern separately, each with the full size limit.
             parts += text.matches(['(', '|', '\\']).count();
         }
-        memory.spend(text.len() * 64)?;
+
+        // Compile with increasing size limits, paying for each attempt.
+        memory.spend(text.len() * MEMORY_BYTES_PER_TEXT_BYTE)?;
         for size_limit in SIZE_LIMITS {
             memory.spend(size_limit * parts + FOLDED_CLASS_BYTES * shape.folded_classes)?;
             let pattern = Self {
@@ -77,6 +86,8 @@ impl Pattern {
         ))
     }
 
+    /// Returns the validator with the backtrack limit at index `attempt`, or `None` if the pattern
+    /// does not compile.
     fn validator(&self, attempt: usize) -> Option<&Validator> {
         let build = || {
             let options = jsonschema::draft202012::options();
@@ -99,20 +110,27 @@ impl Pattern {
         let value = Value::from(text);
         for (attempt, &backtracks) in BACKTRACK_LIMITS.iter().enumerate() {
             steps.spend(self.search_steps(1 + text.len(), backtracks))?;
-            match self.validator(attempt).map(|one| one.validate(&value)) {
+            match self
+                .validator(attempt)
+                .map(|validator| validator.validate(&value))
+            {
                 Some(Ok(())) => return Ok(true),
                 Some(Err(error)) if matches!(error.kind(), ValidationErrorKind::Pattern { .. }) => {
                     return Ok(false);
                 }
+                // The search gave no answer within this limit, so try the next.
                 _ => {}
             }
         }
+
         Err(SchemaError::LimitExceeded {
             what: "the backtracking of a pattern",
             limit: BACKTRACK_LIMITS[BACKTRACK_LIMITS.len() - 1],
         })
     }
 
+    /// Returns the worst-case steps of searching `bytes` of text with at most `backtracks`
+    /// backtracks.
     fn search_steps(&self, bytes: usize, backtracks: usize) -> usize {
         let positions = self.shape.positions;
         let states = if self.shape.is_sequential {
@@ -120,6 +138,7 @@ impl Pattern {
         } else {
             positions.min(self.size_limit / STATE_BYTES)
         };
+
         let scan = bytes * states.div_ceil(STATES_PER_STEP).max(1);
         if !self.shape.backtracks {
             return scan;

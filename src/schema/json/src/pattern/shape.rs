@@ -1,4 +1,8 @@
 //! Upper bounds on the cost of a pattern, found without compiling it.
+//!
+//! [`Shape::of`] scans the pattern once, counting a position for each atom and multiplying at each
+//! counted repetition. For example, `a{3}` has 4 positions: three copies of the atom, and the
+//! operator.
 
 /// The properties of a pattern that decide its cost. Where the syntax is ambiguous, they are overestimated.
 #[derive(Debug, Clone, Copy, Default)]
@@ -24,12 +28,17 @@ impl Shape {
         while let Some(&byte) = scanner.rest.split_off_first() {
             scanner.token(byte);
         }
+
         let mut shape = scanner.shape;
         shape.is_sequential =
             text.starts_with('^') && !text.contains(['(', '|']) && scanner.repetitions <= 1;
+
+        // The count is unreliable for unknown syntax, so assume the worst.
         if shape.has_extensions && !shape.backtracks {
             shape.positions = usize::MAX;
         }
+
+        // Any inline flag may turn on case folding, so count everything that can start a class.
         if scanner.has_flags {
             let starts = ["[", r"\p", r"\P", "&&", "--", "~~"].iter();
             shape.folded_classes = starts.map(|start| text.matches(start).count()).sum();
@@ -38,6 +47,7 @@ impl Shape {
     }
 }
 
+/// The state of a single pass over a pattern's bytes.
 #[derive(Default)]
 struct Scanner<'a> {
     rest: &'a [u8],
@@ -54,6 +64,7 @@ struct Scanner<'a> {
 }
 
 impl Scanner<'_> {
+    /// Processes the token that starts with `byte`, which has been consumed.
     fn token(&mut self, byte: u8) {
         match byte {
             b'\\' => self.escape(),
@@ -66,12 +77,15 @@ impl Scanner<'_> {
             }
             _ if self.in_class => {}
             b'(' => self.open_group(),
+            // The whole group is the operand of a repetition that follows.
             b')' => {
-                let start = self.groups.pop().filter(|_| !self.is_ambiguous);
+                let group_start = self.groups.pop().unwrap_or(0);
+                let start = if self.is_ambiguous { 0 } else { group_start };
                 self.atom();
-                self.operand = self.shape.positions - start.unwrap_or(0);
+                self.operand = self.shape.positions - start;
             }
             b'*' | b'+' | b'?' => self.repeat(1),
+            // `{n,m}` counts as its largest bound.
             b'{' => {
                 let bounds = self.braced(|byte| byte.is_ascii_digit() || b", ".contains(byte));
                 let counts = bounds.split([',', ' ']).filter(|count| !count.is_empty());
@@ -82,11 +96,13 @@ impl Scanner<'_> {
         }
     }
 
+    /// Counts one character, class or escape.
     fn atom(&mut self) {
         self.operand = 1;
         self.shape.positions = self.shape.positions.saturating_add(1);
     }
 
+    /// Counts a repetition operator that writes its operand out `count` times.
     fn repeat(&mut self, count: usize) {
         let added = self.operand.saturating_mul(count - 1).saturating_add(1);
         self.repetitions += 1;
@@ -102,10 +118,14 @@ impl Scanner<'_> {
         String::from_utf8_lossy(inner).into_owned()
     }
 
+    /// Processes what follows a backslash.
     fn escape(&mut self) {
         match (self.rest.split_off_first(), self.rest) {
+            // A numbered or named backreference.
             (Some(b'1'..=b'9' | b'k'), _) => self.shape.backtracks = true,
+            // A subroutine call.
             (Some(b'g'), _) => self.shape.has_extensions = true,
+            // These braces belong to the escape, and are not a repetition.
             (Some(b'p' | b'P' | b'u' | b'x'), [b'{', rest @ ..]) => {
                 self.rest = rest;
                 self.braced(u8::is_ascii_alphanumeric);
@@ -117,6 +137,7 @@ impl Scanner<'_> {
         }
     }
 
+    /// Processes what follows an opening parenthesis.
     fn open_group(&mut self) {
         self.groups.push(self.shape.positions);
         self.atom();
@@ -125,8 +146,11 @@ impl Scanner<'_> {
         };
         self.rest = rest;
         match rest {
+            // Look-ahead or look-behind.
             [b'=' | b'!', ..] | [b'<', b'=' | b'!', ..] => self.shape.backtracks = true,
+            // A non-capturing, named or atomic group.
             [b':' | b'<' | b'>', ..] | [b'P', b'<', ..] => {}
+            // Inline flags such as `(?i)`, or unknown syntax.
             _ => {
                 let end = rest.iter().find(|byte| !b"imsuU-".contains(byte));
                 self.has_flags = true;
