@@ -21,10 +21,10 @@ pub(crate) fn source(name: &str) -> Option<String> {
         }
         _ => {
             let stem = name.strip_prefix("google/type/")?.strip_suffix(".proto")?;
-            (
-                "google.type",
-                GOOGLE_TYPES.iter().find(|one| one.0 == stem)?.1,
-            )
+            let (_, body) = GOOGLE_TYPES
+                .iter()
+                .find(|(file_stem, _)| *file_stem == stem)?;
+            ("google.type", *body)
         }
     };
     Some(format!("syntax = \"proto3\"; package {package}; {body}"))
@@ -41,6 +41,7 @@ const META: &str = r#"
 
 const DECIMAL: &str = "message Decimal { bytes value = 1; uint32 precision = 2; int32 scale = 3; }";
 
+/// The files under `google/type/`: the name without its extension, and the definitions.
 const GOOGLE_TYPES: &[(&str, &str)] = &[
     (
         "calendar_period",

@@ -1,7 +1,12 @@
 //! Confluent's compatibility rules for Protobuf.
 //!
-//! Messages are matched by name and fields by number. Whatever no rule here rejects is compatible: adding and
-//! reordering messages, any change to an enum, and adding, removing and renaming fields that are not required.
+//! Messages are matched by name and fields by number. Whatever no rule here rejects is compatible:
+//! adding and reordering messages, any change to an enum, and adding, removing and renaming fields
+//! that are not required.
+//!
+//! [`compare`] works through a list of message pairs, which grows as nested and imported messages
+//! are found. Afterwards it reports the fields whose imported type turned out to be incompatible.
+//! Throughout, `new` is the reader's side and `old` is the writer's.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -26,6 +31,8 @@ pub(crate) fn compare(
         comparison.report("PACKAGE_CHANGED", "#/", description);
     }
     comparison.match_messages(reader.messages(), writer.messages());
+
+    // Use a work list instead of recursion, because types may be recursive and their chains long.
     // Types may be recursive and their chains long, so the pairs are a work list.
     let mut next = 0;
     while let Some(pair) = comparison.pairs.get(next) {
@@ -39,12 +46,14 @@ pub(crate) fn compare(
             comparison.steps,
             STEPS_MAX,
         )?;
+
         comparison.current = Some(next);
         comparison.compare_fields(&reader, &writer);
         comparison.compare_oneofs(&reader, &writer);
         comparison.match_messages(reader.child_messages(), writer.child_messages());
         next += 1;
     }
+
     comparison.report_users_of_incompatible_types();
     Ok(comparison.found)
 }
@@ -54,8 +63,16 @@ struct Pair {
     reader: MessageDescriptor,
     writer: MessageDescriptor,
     is_incompatible: bool,
-    /// The pairs that depend on this one: through a field of the reader, or else by containing it.
-    users: Vec<(usize, Option<FieldDescriptor>)>,
+    /// The pairs that depend on this pair.
+    users: Vec<User>,
+}
+
+/// A pair's dependence on another pair.
+struct User {
+    /// The position of the dependent pair in [`Comparison::pairs`].
+    position: usize,
+    /// The reader's field whose type is the other pair, or `None` if the other pair is a nested message.
+    field: Option<FieldDescriptor>,
 }
 
 #[derive(Default)]
@@ -63,12 +80,14 @@ struct Comparison {
     pairs: Vec<Pair>,
     /// Positions in `pairs`, by the full names in the reader and the writer.
     positions: HashMap<(String, String), usize>,
+    /// The position of the pair that is being compared.
     current: Option<usize>,
     steps: usize,
     found: Vec<Incompatibility>,
 }
 
 impl Comparison {
+    /// Adds an incompatibility, and marks the current pair as incompatible.
     fn report(&mut self, kind: &'static str, path: &str, description: String) {
         if let Some(current) = self.current {
             self.pairs[current].is_incompatible = true;
@@ -82,6 +101,8 @@ impl Comparison {
         }
     }
 
+    /// Adds a pair to the work list unless it is there, and notes that the current pair depends on
+    /// it.
     fn enqueue(
         &mut self,
         reader: MessageDescriptor,
@@ -89,6 +110,7 @@ impl Comparison {
         field: Option<&FieldDescriptor>,
     ) {
         let names = (reader.full_name().to_owned(), writer.full_name().to_owned());
+
         let position = *self.positions.entry(names).or_insert(self.pairs.len());
         if position == self.pairs.len() {
             self.pairs.push(Pair {
@@ -98,17 +120,25 @@ impl Comparison {
                 users: Vec::new(),
             });
         }
-        self.pairs[position]
-            .users
-            .extend(self.current.map(|user| (user, field.cloned())));
+
+        if let Some(current) = self.current {
+            self.pairs[position].users.push(User {
+                position: current,
+                field: field.cloned(),
+            });
+        }
     }
 
+    /// Pairs each of the writer's messages with the reader's message of the same name, or reports
+    /// it as removed.
     fn match_messages(
         &mut self,
         readers: impl Iterator<Item = MessageDescriptor>,
         writers: impl Iterator<Item = MessageDescriptor>,
     ) {
-        let mut readers: BTreeMap<_, _> = readers.map(|one| (one.name().to_owned(), one)).collect();
+        let mut readers: BTreeMap<_, _> = readers
+            .map(|message| (message.name().to_owned(), message))
+            .collect();
         for writer in writers.filter(|writer| !writer.is_map_entry()) {
             match readers.remove(writer.name()) {
                 Some(reader) => self.enqueue(reader, writer, None),
@@ -123,6 +153,7 @@ impl Comparison {
         }
     }
 
+    /// Compares the fields that both messages have, and reports required fields that only one has.
     fn compare_fields(&mut self, reader: &MessageDescriptor, writer: &MessageDescriptor) {
         for old in writer.fields() {
             match reader.get_field(old.number()) {
@@ -137,6 +168,7 @@ impl Comparison {
                 None => {}
             }
         }
+
         for new in reader.fields() {
             if new.cardinality() == Cardinality::Required
                 && writer.get_field(new.number()).is_none()
@@ -151,6 +183,7 @@ impl Comparison {
     }
 
     fn compare_oneofs(&mut self, reader: &MessageDescriptor, writer: &MessageDescriptor) {
+        // The reader must keep every member of the writer's oneofs.
         let names: BTreeSet<String> = reader
             .oneofs()
             .map(|oneof| oneof.name().to_owned())
@@ -172,6 +205,8 @@ impl Comparison {
                 self.report("ONEOF_FIELD_REMOVED", &field_path(&old), description);
             }
         }
+
+        // The reader must not put fields in one oneof that the writer can set together.
         for oneof in reader.oneofs() {
             // The writer sets at most one of the members only if they are one field, or come from one oneof.
             let mut independent = 0;
@@ -185,6 +220,7 @@ impl Comparison {
                     None => independent += 1,
                 }
             }
+
             let kind = match independent {
                 2.. => "MULTIPLE_FIELDS_MOVED_TO_ONEOF",
                 _ if independent + origins.len() > 1 => "FIELD_MOVED_TO_EXISTING_ONEOF",
@@ -203,11 +239,14 @@ impl Comparison {
     }
 
     fn compare_field(&mut self, new: &FieldDescriptor, old: &FieldDescriptor) {
-        if (new.is_map(), new.is_group()) != (old.is_map(), old.is_group()) {
+        if new.is_map() != old.is_map() || new.is_group() != old.is_group() {
             return self.report_types("FIELD_KIND_CHANGED", new, old);
         }
-        if let (true, Kind::Message(new_entry), Kind::Message(old_entry)) =
-            (new.is_map(), new.kind(), old.kind())
+
+        // Compare the types, which for a map are those of its key and its value. Labels matter only for numeric types.
+        if new.is_map()
+            && let Kind::Message(new_entry) = new.kind()
+            && let Kind::Message(old_entry) = old.kind()
         {
             for (new_part, old_part) in new_entry.fields().zip(old_entry.fields()) {
                 if let Some(kind) = self.compare_types(new, new_part.kind(), old_part.kind()) {
@@ -269,7 +308,12 @@ impl Comparison {
             .filter(|&at| self.pairs[at].is_incompatible)
             .collect();
         while let Some(position) = pending.pop() {
-            for (user, field) in std::mem::take(&mut self.pairs[position].users) {
+            // Taking the users visits each dependence once, so cycles end.
+            for User {
+                position: user,
+                field,
+            } in std::mem::take(&mut self.pairs[position].users)
+            {
                 pending.push(user);
                 if let Some(field) = field {
                     let name = field.name();
@@ -342,7 +386,7 @@ fn field_path(field: &FieldDescriptor) -> String {
 fn describe_type(field: &FieldDescriptor) -> String {
     let name = |kind| match kind {
         Kind::Message(message) => message.full_name().to_owned(),
-        Kind::Enum(one) => one.full_name().to_owned(),
+        Kind::Enum(enumeration) => enumeration.full_name().to_owned(),
         scalar => format!("{scalar:?}"),
     };
     match field.kind() {

@@ -1,6 +1,14 @@
 //! Compilation of text and descriptors into a descriptor pool.
 //!
-//! Only parsed text enters the pool. A client's descriptor is printed first, so that it passes the same checks as text.
+//! A [`Compiler`] first takes the dependencies, and then the schema itself. Each file passes
+//! through the same stages:
+//!
+//! ```text
+//!   Base64 descriptor --printer--> text --scanner--> parser --prepare--> pool --printer--> canonical text
+//! ```
+//!
+//! Only parsed text enters the pool. A client's descriptor is printed first, so that it passes the
+//! same checks as text.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -33,8 +41,11 @@ pub(crate) struct Compiler {
     pool: DescriptorPool,
     /// For each file, the files that it imports publicly, directly or indirectly.
     exports: BTreeMap<String, BTreeSet<String>>,
+    /// The number of named definitions in all files.
     definitions: usize,
+    /// The number of enum fields with a default in all files.
     enum_defaults: usize,
+    /// The number of values of the largest enum.
     largest_enum: usize,
 }
 
@@ -58,6 +69,7 @@ impl Compiler {
         if self.pool.get_file_by_name(name).is_some() || builtin::well_known(name).is_some() {
             return Ok(());
         }
+
         let added = self
             .to_text(name, dependency.text)
             .and_then(|text| self.add_text(name, &text));
@@ -76,6 +88,8 @@ impl Compiler {
         if first.canonical == text {
             return Ok(first);
         }
+
+        // Compile the canonical text too, and require that printing it again changes nothing.
         let second = self.compile_text(&first.canonical)?;
         if second.canonical == first.canonical {
             Ok(second)
@@ -86,17 +100,22 @@ impl Compiler {
         }
     }
 
+    /// Compiles the schema's text in a copy of the pool, and prints its canonical text.
     fn compile_text(&self, text: &str) -> Result<ProtobufSchema, SchemaError> {
         let CompiledFile {
             file,
             imports,
             undeclared,
         } = self.clone().add_text(ROOT_NAME, text)?;
+
+        // Put back the imports as they were written, in place of the flattened ones.
         let mut descriptor = decode_descriptor(file.parent_pool(), &file.encode_to_vec())?;
         descriptor.clear_field_by_name("dependency");
         descriptor
             .merge(imports.encode_to_vec().as_slice())
             .map_err(invalid_schema)?;
+
+        // The serialized form lacks the undeclared options, but the canonical text has them.
         descriptor.set_field_by_name("name", Value::String(SERIALIZED_NAME.to_owned()));
         let serialized = descriptor.encode_to_vec();
         undeclared.restore(&mut descriptor)?;
@@ -109,7 +128,8 @@ impl Compiler {
         })
     }
 
-    /// Returns text as it is, and prints a descriptor in Base64.
+    /// Returns `input` as `.proto` text. Text is returned unchanged, and a Base64 descriptor is
+    /// printed.
     fn to_text(&self, name: &str, input: &str) -> Result<String, SchemaError> {
         // Every statement has a semicolon or a brace, so no schema's text is Base64.
         let digits = input.trim().trim_end_matches('=');
@@ -117,16 +137,19 @@ impl Compiler {
         if digits.is_empty() || !digits.bytes().all(is_digit) {
             return Ok(input.to_owned());
         }
+
         let bytes = BASE64_STANDARD_NO_PAD
             .decode(digits)
             .map_err(|_| invalid_schema("it is neither .proto text nor valid Base64"))?;
         let descriptor = decode_descriptor(&self.pool, &bytes)?;
         let text = print(&descriptor, Order::Declared)?;
+
         let file = Node(&descriptor);
         if file.strings("dependency").next().is_none() {
             return Ok(text);
         }
-        // Custom options have names only once the files that declare them, possibly this one, are compiled.
+        // Print again with the custom options. They have names only once the files that declare
+        // them, possibly including this file, are compiled.
         let mut scratch = self.clone();
         if declares_extensions(file, "message_type") {
             scratch.add_text(name, &text)?;
@@ -138,17 +161,10 @@ impl Compiler {
         print(&decode_descriptor(&scratch.pool, &bytes)?, Order::Declared)
     }
 
+    /// Parses and checks a file, and adds it to the pool. Its imports must be in the pool or built in.
     fn add_text(&mut self, name: &str, text: &str) -> Result<CompiledFile, SchemaError> {
-        let parsed = File::from_source(name, &scanner::sanitize(text)?).map_err(|error| {
-            // Only the debug format has the line and column. It starts with the file name.
-            let message = format!("{error:?}");
-            let position = message
-                .strip_prefix(name)
-                .and_then(|rest| rest.strip_prefix(':'));
-            invalid_schema(position.unwrap_or(&message).trim_start())
-        })?;
-        let mut file = FileDescriptorProto::from(parsed);
-        file.source_code_info = None;
+        let mut file = parse_text(name, text)?;
+
         let mut seen = HashSet::new();
         for import in &file.dependency {
             if !seen.insert(import) {
@@ -156,6 +172,7 @@ impl Compiler {
             }
             self.require(import)?;
         }
+
         let preparation = Preparation::run(&self.pool, &mut file)?;
         let undeclared = UndeclaredOptions::take(&mut file, &preparation.undeclared_options())?;
         let Preparation {
@@ -165,6 +182,8 @@ impl Compiler {
             uses_confluent_meta,
             ..
         } = preparation;
+
+        // These limits apply to all files together.
         self.definitions += definitions;
         check_limit(
             "the number of definitions",
@@ -184,6 +203,7 @@ impl Compiler {
             self.require(builtin::CONFLUENT_META)?;
             file.dependency.push(builtin::CONFLUENT_META.to_owned());
         }
+
         let imports = self.flatten_imports(name, &mut file);
         self.pool
             .add_file_descriptor_proto(file)
@@ -199,6 +219,8 @@ impl Compiler {
         })
     }
 
+    /// Returns whether `file` imports the definition of `confluent.Meta`, directly or through
+    /// public imports.
     fn sees_confluent_meta(&self, file: &FileDescriptorProto) -> bool {
         let meta = self.pool.get_message_by_name("confluent.Meta");
         meta.is_some_and(|meta| {
@@ -223,6 +245,8 @@ impl Compiler {
         };
         file.dependency
             .extend(self.with_exports(imports.dependency.iter()));
+
+        // Remember what this file passes on to the files that import it.
         let public = imports
             .public_dependency
             .iter()
@@ -232,6 +256,7 @@ impl Compiler {
         imports
     }
 
+    /// Returns `names` together with the files that those files import publicly.
     fn with_exports<'a>(&'a self, names: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
         let all = names.flat_map(|name| self.exports.get(name).into_iter().flatten().chain([name]));
         all.collect::<BTreeSet<_>>().into_iter().cloned().collect()
@@ -242,9 +267,9 @@ impl Compiler {
         if self.pool.get_file_by_name(name).is_some() {
             Ok(())
         } else if let Some(file) = builtin::well_known(name) {
-            file.dependency
-                .iter()
-                .try_for_each(|import| self.require(import))?;
+            for import in &file.dependency {
+                self.require(import)?;
+            }
             self.pool
                 .add_file_descriptor_proto(file)
                 .map_err(invalid_schema)
@@ -258,6 +283,24 @@ impl Compiler {
     }
 }
 
+/// Parses `.proto` text without resolving any names.
+fn parse_text(name: &str, text: &str) -> Result<FileDescriptorProto, SchemaError> {
+    let parsed = File::from_source(name, &scanner::sanitize(text)?).map_err(|error| {
+        // Only the debug format has the line and column. It starts with the file name.
+        let message = format!("{error:?}");
+        let position = message
+            .strip_prefix(name)
+            .and_then(|rest| rest.strip_prefix(':'));
+        invalid_schema(position.unwrap_or(&message).trim_start())
+    })?;
+
+    let mut file = FileDescriptorProto::from(parsed);
+    file.source_code_info = None;
+    Ok(file)
+}
+
+/// Returns whether a file or message, or any message inside it, declares an extension. `messages`
+/// is the name of the descriptor's field that lists its messages.
 fn declares_extensions(scope: Node<'_>, messages: &'static str) -> bool {
     scope.nodes("extension").next().is_some()
         || scope
@@ -271,6 +314,8 @@ pub(crate) fn decode_descriptor(
     bytes: &[u8],
 ) -> Result<DynamicMessage, SchemaError> {
     const NAME: &str = "google.protobuf.FileDescriptorProto";
+
+    // Prefer the pool's own descriptor type, which knows the pool's extensions.
     let kind = pool
         .get_message_by_name(NAME)
         .filter(|kind| kind.parent_file().name() == "google/protobuf/descriptor.proto")

@@ -51,7 +51,8 @@ pub struct ProtobufSchema {
     file: FileDescriptor,
     /// The encoded `FileDescriptorProto` of `canonical`.
     descriptor: Vec<u8>,
-    /// The same without undeclared options, which a client's descriptor pool would reject.
+    /// The same descriptor without undeclared options, which a client's descriptor pool would
+    /// reject.
     serialized: Vec<u8>,
     canonical: String,
 }
@@ -67,7 +68,8 @@ impl ProtobufSchema {
     /// The schema is malformed, uses editions, imports a file that is not given, or exceeds a limit.
     pub fn parse(text: &str, dependencies: &[Dependency<'_>]) -> Result<Self, SchemaError> {
         check_sizes(text, dependencies)?;
-        // prost-reflect trusts a file that redefines the types of descriptor.proto, and may panic on it.
+        // Catch panics: prost-reflect trusts a file that redefines the types of descriptor.proto,
+        // and may panic on it.
         let compile = || {
             let mut compiler = Compiler::default();
             for dependency in dependencies {

@@ -22,6 +22,7 @@ pub(crate) fn check_text_size(bytes: usize) -> Result<(), SchemaError> {
     )
 }
 
+/// Returns `name` if it is a valid identifier.
 pub(crate) fn identifier(name: &str) -> Result<&str, SchemaError> {
     let is_valid = name.starts_with(|c: char| !c.is_ascii_digit())
         && name
@@ -34,12 +35,14 @@ pub(crate) fn identifier(name: &str) -> Result<&str, SchemaError> {
     }
 }
 
+/// Returns `name` if it consists of identifiers separated by dots.
 pub(crate) fn dotted_name(name: &str) -> Result<&str, SchemaError> {
     name.split('.')
         .try_for_each(|part| identifier(part).map(drop))?;
     Ok(name)
 }
 
+/// Returns `name` if it can be printed as a type without being read as a keyword.
 pub(crate) fn type_name(name: &str) -> Result<&str, SchemaError> {
     dotted_name(name.strip_prefix('.').unwrap_or(name))?;
     if KEYWORDS
@@ -71,10 +74,11 @@ pub(crate) fn field_type(field: Node<'_>) -> Result<String, SchemaError> {
 pub(crate) fn quote(bytes: impl AsRef<[u8]>) -> String {
     let mut text = String::from('"');
     let escape = |text: &mut String, bytes: &[u8]| {
-        bytes
-            .iter()
-            .for_each(|byte| _ = write!(text, "\\{byte:03o}"))
+        for byte in bytes {
+            _ = write!(text, "\\{byte:03o}");
+        }
     };
+
     for chunk in bytes.as_ref().utf8_chunks() {
         for c in chunk.valid().chars() {
             match c {
@@ -108,6 +112,7 @@ pub(crate) fn default_value(field: Node<'_>) -> Result<String, SchemaError> {
     })
 }
 
+/// Formats a float as in `.proto` text, with `inf` and `nan` in lower case.
 pub(crate) fn float(number: impl std::fmt::Debug) -> String {
     format!("{number:?}").to_ascii_lowercase()
 }
@@ -125,6 +130,7 @@ fn unescape(mut text: &[u8]) -> Option<Vec<u8>> {
             bytes.push(b"\x07\x08\x0c\n\r\t\x0b?\\'\""[index]);
             text = &text[1..];
         } else {
+            // A numeric escape has up to two hex digits after `x`, or up to three octal digits.
             let (radix, width, rest) = match text {
                 [b'x' | b'X', rest @ ..] => (16, 2, rest),
                 _ => (8, 3, text),
@@ -141,7 +147,8 @@ fn unescape(mut text: &[u8]) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// The names of enum values in options, by enum and number. Of aliases it has the least, whatever their order.
+/// A cache of the names of enum values in options, by enum and number. If a number has aliases, it
+/// gets the name that sorts first, whatever the order of declaration.
 #[derive(Default)]
 pub(crate) struct EnumNames(BTreeMap<String, BTreeMap<i32, String>>);
 
@@ -155,6 +162,8 @@ impl EnumNames {
                     .values()
                     .map(|value| (value.number(), value.name().to_owned()))
                     .collect();
+
+                // Collect in reverse, because the last entry for a number wins.
                 values.sort_unstable();
                 values.into_iter().rev().collect()
             });
@@ -171,11 +180,13 @@ pub(crate) fn options(
     let Some(options) = definition.options() else {
         return Ok(Vec::new());
     };
+
     let standard = options
         .0
         .fields()
         .filter(|(field, _)| field.name() != "uninterpreted_option")
         .map(|(field, value)| (field.name().to_owned(), field.kind(), value));
+
     let custom = options.0.extensions().map(|(extension, value)| {
         // Names that `Preparation` makes absolute are printed as Confluent's clients expect them, without a dot.
         let is_imported =
@@ -187,6 +198,8 @@ pub(crate) fn options(
             value,
         )
     });
+
+    // A repeated option is printed once for each element.
     let mut printed = Vec::new();
     let mut bytes = 0;
     for (name, kind, value) in standard.chain(custom) {
@@ -196,6 +209,7 @@ pub(crate) fn options(
             printed.push((name.clone(), element));
         }
     }
+
     for option in options.nodes("uninterpreted_option") {
         printed.push(uninterpreted(option, names)?);
     }
@@ -213,10 +227,13 @@ fn uninterpreted(option: Node<'_>, names: &mut EnumNames) -> Result<(String, Str
             name.to_owned()
         })
     };
+
     let parts: Vec<_> = option
         .nodes("name")
         .map(part)
         .collect::<Result<_, SchemaError>>()?;
+
+    // The value is in whichever field other than `name` is set.
     let value = match option.0.fields().find(|(field, _)| field.name() != "name") {
         // This text is checked when the printed schema is compiled.
         Some((field, Value::String(text))) if field.name() == "aggregate_value" => {
@@ -241,13 +258,16 @@ fn elements(value: &Value, kind: &Kind, names: &mut EnumNames) -> Result<Vec<Str
         printed.push(element);
         check_text_size(bytes)
     };
+
     match (value, kind) {
-        (Value::List(list), _) => list
-            .iter()
-            .try_for_each(|element| push(single(element, kind, names)?))?,
+        (Value::List(list), _) => {
+            for element in list {
+                push(single(element, kind, names)?)?;
+            }
+        }
         (Value::Map(map), Kind::Message(entry)) => {
             let mut entries: Vec<_> = map.iter().collect();
-            entries.sort_by_key(|entry| entry.0);
+            entries.sort_by_key(|&(key, _)| key);
             for (key, value) in entries {
                 let key = single(&key.clone().into(), kind, names)?;
                 let value = single(value, &entry.map_entry_value_field().kind(), names)?;
@@ -259,6 +279,7 @@ fn elements(value: &Value, kind: &Kind, names: &mut EnumNames) -> Result<Vec<Str
     Ok(printed)
 }
 
+/// Returns a value that is not repeated, in the text format.
 fn single(value: &Value, kind: &Kind, names: &mut EnumNames) -> Result<String, SchemaError> {
     Ok(match value {
         Value::Bool(value) => value.to_string(),
@@ -281,6 +302,7 @@ fn single(value: &Value, kind: &Kind, names: &mut EnumNames) -> Result<String, S
     })
 }
 
+/// Returns a message in the text format, such as `{ a: 1, b: [2, 3] }`.
 fn aggregate(message: &DynamicMessage, names: &mut EnumNames) -> Result<String, SchemaError> {
     let fields = message.fields().map(|(field, value)| {
         let name = match field.kind() {
@@ -289,9 +311,14 @@ fn aggregate(message: &DynamicMessage, names: &mut EnumNames) -> Result<String, 
         };
         (name, field.kind(), value)
     });
-    let extensions = message
-        .extensions()
-        .map(|(one, value)| (format!("[{}]", one.full_name()), one.kind(), value));
+    let extensions = message.extensions().map(|(extension, value)| {
+        (
+            format!("[{}]", extension.full_name()),
+            extension.kind(),
+            value,
+        )
+    });
+
     let mut text = String::from("{");
     for (name, kind, value) in fields.chain(extensions) {
         let separator = if text.len() == 1 { "" } else { "," };

@@ -45,6 +45,7 @@ impl<'a> Node<'a> {
         self.get(field).and_then(Value::as_list).unwrap_or_default()
     }
 
+    /// Iterates over the messages in a repeated field.
     pub(crate) fn nodes(self, field: &'static str) -> impl Iterator<Item = Self> {
         self.list(field)
             .iter()

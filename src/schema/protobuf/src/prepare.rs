@@ -1,6 +1,9 @@
 //! Checks and adjustments of a parsed file, before it is added to a descriptor pool.
 //!
-//! The pool stores every full name, compares every field with every range, and assumes that map entries are well formed.
+//! The pool stores every full name, compares every field with every range, and assumes that map
+//! entries are well formed. [`Preparation::run`] therefore visits every definition to limit names
+//! and ranges and to check map entries. On the way it adjusts option names and defaults, and
+//! collects the counts that the compiler limits.
 
 use std::collections::HashSet;
 
@@ -45,7 +48,7 @@ pub(crate) struct Preparation<'a> {
     pub(crate) uses_confluent_meta: bool,
     /// The last parts of the names of the custom options that are used, other than those of `confluent/meta.proto`.
     custom_options: HashSet<String>,
-    /// The names of the file's extensions, without their scopes.
+    /// The simple names of the file's extensions.
     extensions: HashSet<String>,
 }
 
@@ -64,23 +67,26 @@ impl<'a> Preparation<'a> {
             custom_options: HashSet::new(),
             extensions: HashSet::new(),
         };
-        let scope = pass.define(0, file.package())?;
+
+        let scope_bytes = pass.define(0, file.package())?;
         pass.qualify(options!(file));
-        pass.fields(scope, &mut file.extension)?;
-        pass.enums(scope, &mut file.enum_type)?;
-        pass.messages(scope, &mut file.message_type)?;
+        pass.fields(scope_bytes, &mut file.extension)?;
+        pass.enums(scope_bytes, &mut file.enum_type)?;
+        pass.messages(scope_bytes, &mut file.message_type)?;
+
         for service in &mut file.service {
-            let scope = pass.define(scope, service.name())?;
+            let scope_bytes = pass.define(scope_bytes, service.name())?;
             pass.qualify(options!(service));
             for method in &mut service.method {
-                pass.define(scope, method.name())?;
+                pass.define(scope_bytes, method.name())?;
                 pass.qualify(options!(method));
             }
         }
         Ok(pass)
     }
 
-    /// Returns the last parts of the names of the custom options that no extension in any scope can match.
+    /// Returns the last parts of the names of the custom options that match no extension, wherever
+    /// it is declared.
     pub(crate) fn undeclared_options(&self) -> HashSet<String> {
         let mut names = &self.custom_options - &self.extensions;
         for extension in self.pool.all_extensions() {
@@ -89,15 +95,16 @@ impl<'a> Preparation<'a> {
         names
     }
 
-    /// Counts a definition in a scope whose name has `scope` bytes, and returns the length of its own scope's name.
-    fn define(&mut self, scope: usize, name: &str) -> Result<usize, SchemaError> {
+    /// Counts a definition whose full name has a prefix of `scope_bytes`, and limits the length of
+    /// that name. Returns the length of the prefix for the definitions nested in it.
+    fn define(&mut self, scope_bytes: usize, name: &str) -> Result<usize, SchemaError> {
         self.definitions += 1;
         check_limit(
             "the length of a full name",
-            scope + name.len(),
+            scope_bytes + name.len(),
             FULL_NAME_BYTES_MAX,
         )?;
-        Ok(scope + name.len() + 1)
+        Ok(scope_bytes + name.len() + 1)
     }
 
     /// Makes the full names of imported options absolute.
@@ -117,6 +124,7 @@ impl<'a> Preparation<'a> {
                 kind,
                 Some("file" | "message" | "field" | "enum" | "enum_value")
             );
+
             self.uses_confluent_meta |= is_meta;
             if is_imported || is_meta {
                 part.name_part = format!(".{name}");
@@ -128,20 +136,23 @@ impl<'a> Preparation<'a> {
 
     fn messages(
         &mut self,
-        scope: usize,
+        scope_bytes: usize,
         messages: &mut [DescriptorProto],
     ) -> Result<(), SchemaError> {
         for message in messages {
-            let scope = self.define(scope, message.name())?;
+            let scope_bytes = self.define(scope_bytes, message.name())?;
+
+            // A message's ranges exclude their end.
             let reserved = message
                 .reserved_range
                 .iter()
-                .map(|one| (one.start(), one.end().saturating_sub(1)));
+                .map(|range| (range.start(), range.end().saturating_sub(1)));
             let extensions = message
                 .extension_range
                 .iter()
-                .map(|one| (one.start(), one.end().saturating_sub(1)));
+                .map(|range| (range.start(), range.end().saturating_sub(1)));
             check_ranges(message.name(), reserved.chain(extensions).collect())?;
+
             if options!(message).any(|option| flag(option, "map_entry") == Some(true)) {
                 check_map_entry(message)?;
             }
@@ -150,43 +161,48 @@ impl<'a> Preparation<'a> {
                 self.qualify(options!(range));
             }
             for oneof in &mut message.oneof_decl {
-                self.define(scope, oneof.name())?;
+                self.define(scope_bytes, oneof.name())?;
                 self.qualify(options!(oneof));
             }
-            self.fields(scope, &mut message.field)?;
-            self.fields(scope, &mut message.extension)?;
-            self.enums(scope, &mut message.enum_type)?;
-            self.messages(scope, &mut message.nested_type)?;
+
+            self.fields(scope_bytes, &mut message.field)?;
+            self.fields(scope_bytes, &mut message.extension)?;
+            self.enums(scope_bytes, &mut message.enum_type)?;
+            self.messages(scope_bytes, &mut message.nested_type)?;
         }
         Ok(())
     }
 
     fn fields(
         &mut self,
-        scope: usize,
+        scope_bytes: usize,
         fields: &mut [FieldDescriptorProto],
     ) -> Result<(), SchemaError> {
         for field in fields {
-            self.define(scope, field.name())?;
+            self.define(scope_bytes, field.name())?;
             if field.extendee.is_some() {
                 self.extensions.insert(field.name().to_owned());
             }
             self.qualify(options!(field));
+
             if field.type_name.is_some() {
-                self.enum_defaults += usize::from(field.default_value.is_some());
+                // Of the named types, only an enum can have a default.
+                if field.default_value.is_some() {
+                    self.enum_defaults += 1;
+                }
             } else if field.r#type() == Type::String {
                 let what = "the size of a string field's default in bytes";
                 check_limit(what, field.default_value().len(), STRING_DEFAULT_BYTES_MAX)?;
             }
-            // The parser writes 1e300 with all its digits, which Python's runtime rejects.
-            if matches!(
-                (&field.type_name, field.r#type()),
-                (None, Type::Float | Type::Double)
-            ) && let Ok(number) = field.default_value().parse::<f64>()
-            {
+
+            // Shorten float defaults. The parser writes 1e300 with all its digits, which Python's runtime rejects.
+            let is_float =
+                field.type_name.is_none() && matches!(field.r#type(), Type::Float | Type::Double);
+            if is_float && let Ok(number) = field.default_value().parse::<f64>() {
                 field.default_value = Some(literal::float(number));
             }
-            // The pool chooses a field's encoding before it interprets options.
+            // Interpret `packed` here, because the pool chooses a field's encoding before it
+            // interprets options.
             if let Some(options) = &mut field.options {
                 let list = &mut options.uninterpreted_option;
                 if let Some(position) = list
@@ -202,20 +218,20 @@ impl<'a> Preparation<'a> {
 
     fn enums(
         &mut self,
-        scope: usize,
+        scope_bytes: usize,
         enums: &mut [EnumDescriptorProto],
     ) -> Result<(), SchemaError> {
-        for one in enums {
-            self.define(scope, one.name())?;
-            self.largest_enum = self.largest_enum.max(one.value.len());
-            let reserved = one
+        for enumeration in enums {
+            self.define(scope_bytes, enumeration.name())?;
+            self.largest_enum = self.largest_enum.max(enumeration.value.len());
+            let reserved = enumeration
                 .reserved_range
                 .iter()
                 .map(|range| (range.start(), range.end()));
-            check_ranges(one.name(), reserved.collect())?;
-            self.qualify(options!(one));
-            for value in &mut one.value {
-                self.define(scope, value.name())?;
+            check_ranges(enumeration.name(), reserved.collect())?;
+            self.qualify(options!(enumeration));
+            for value in &mut enumeration.value {
+                self.define(scope_bytes, value.name())?;
                 self.qualify(options!(value));
             }
         }
@@ -241,9 +257,11 @@ fn check_ranges(owner: &str, mut ranges: Vec<(i32, i32)>) -> Result<(), SchemaEr
         RANGES_MAX,
     )?;
     ranges.sort_unstable();
-    if ranges.iter().any(|range| range.0 > range.1)
-        || ranges.windows(2).any(|pair| pair[0].1 >= pair[1].0)
-    {
+    let has_empty = ranges.iter().any(|(first, last)| first > last);
+    let has_overlap = ranges
+        .array_windows()
+        .any(|[(_, last), (next_first, _)]| last >= next_first);
+    if has_empty || has_overlap {
         return Err(invalid_schema(format!(
             "'{owner}' has empty or overlapping number ranges"
         )));

@@ -1,8 +1,12 @@
 //! Printing of a `FileDescriptorProto` as `.proto` text.
 //!
-//! A message's fields come first, then its oneofs, messages, enums and extensions, as in Confluent's canonical text.
-//! Map fields and groups declare a nested message where they stand, so other declarations are moved before them as
-//! far as is needed for every message to keep its index.
+//! [`print()`] arranges the declarations of the file and of each message in a [`Scope`], and then
+//! writes them line by line. A message's fields come first, then its oneofs, messages, enums and
+//! extensions, as in Confluent's canonical text.
+//!
+//! Records address messages by index, so every nested message must keep its index when the text is
+//! parsed again. Map fields and groups declare a nested message where they stand. If message 0 is
+//! `Item` and message 1 is the entry of a map field, `Item` is therefore printed before that field.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,11 +47,19 @@ pub(crate) fn print(file: &DynamicMessage, order: Order) -> Result<String, Schem
     Ok(printer.text)
 }
 
-/// A field, and the index and descriptor of the message that it declares if it is a map or a group.
+/// A field or an extension.
 #[derive(Clone, Copy)]
 struct Field<'a> {
     node: Node<'a>,
-    declares: Option<(usize, Node<'a>)>,
+    /// The message that the field declares, if it is a map or a group.
+    declares: Option<NestedMessage<'a>>,
+}
+
+/// A message and its index among the messages of its scope.
+#[derive(Clone, Copy)]
+struct NestedMessage<'a> {
+    index: usize,
+    node: Node<'a>,
 }
 
 /// A declaration other than a plain field.
@@ -65,7 +77,7 @@ struct Scope<'a> {
     fields: Vec<Field<'a>>,
     /// The oneofs without groups.
     oneofs: Vec<Block<'a>>,
-    /// The blocks that declare messages, by the index of the first.
+    /// The blocks that declare messages, by the index of their first message.
     indexed: BTreeMap<usize, Block<'a>>,
     /// The extensions that are not groups.
     extensions: Vec<Field<'a>>,
@@ -74,6 +86,8 @@ struct Scope<'a> {
 }
 
 impl<'a> Scope<'a> {
+    /// Arranges the declarations of a file or message. `messages` is the name of the descriptor's field that lists its
+    /// messages.
     fn new(
         name: String,
         node: Node<'a>,
@@ -84,74 +98,100 @@ impl<'a> Scope<'a> {
             name,
             ..Self::default()
         };
-        let mut by_name = BTreeMap::new();
+
+        // Every message is a block of its own, until a map field or a group claims it.
+        let mut unclaimed = BTreeMap::new();
         for (index, message) in node.nodes(messages).enumerate() {
-            by_name.insert(message.name(), (index, message));
+            unclaimed.insert(
+                message.name(),
+                NestedMessage {
+                    index,
+                    node: message,
+                },
+            );
             scope.indexed.insert(index, Block::Message(message));
         }
+
+        // Separate the plain fields from the members of oneofs. A proto3 optional field counts as plain.
         let mut oneofs: Vec<_> = node
             .nodes("oneof_decl")
             .map(|oneof| (oneof, Vec::new()))
             .collect();
         for field in sorted(node.nodes("field"), is_sorted, |field| field.int("number")) {
-            let field = scope.claim(field, &mut by_name)?;
+            let field = scope.claim(field, &mut unclaimed)?;
             if field.node.get("oneof_index").is_none() || field.node.flag("proto3_optional") {
                 scope.fields.push(field);
-            } else {
-                let oneof = usize::try_from(field.node.int("oneof_index"))
-                    .ok()
-                    .and_then(|at| oneofs.get_mut(at));
-                oneof
-                    .ok_or_else(|| invalid_schema("a field's oneof index is out of range"))?
-                    .1
-                    .push(field);
+                continue;
             }
+            let index = usize::try_from(field.node.int("oneof_index")).ok();
+            let Some((_, members)) = index.and_then(|index| oneofs.get_mut(index)) else {
+                return Err(invalid_schema("a field's oneof index is out of range"));
+            };
+            members.push(field);
         }
         order_by_message_index(&mut scope.fields);
-        // This leaves out the synthetic oneofs of optional fields.
-        let oneofs = oneofs.into_iter().filter(|oneof| !oneof.1.is_empty());
-        for (oneof, mut fields) in sorted(oneofs, is_sorted, |oneof| oneof.1[0].node.int("number"))
-        {
-            order_by_message_index(&mut fields);
-            match fields.iter().find_map(|field| field.declares) {
-                Some((index, _)) => _ = scope.indexed.insert(index, Block::Oneof(oneof, fields)),
-                None => scope.oneofs.push(Block::Oneof(oneof, fields)),
+
+        // Drop the synthetic oneofs of optional fields, which are now empty. A oneof with a group must be printed
+        // at the index of the group's message.
+        let oneofs = oneofs
+            .into_iter()
+            .filter(|(_, members)| !members.is_empty());
+        for (oneof, mut members) in sorted(oneofs, is_sorted, |(_, members)| {
+            members[0].node.int("number")
+        }) {
+            order_by_message_index(&mut members);
+            match members.iter().find_map(|field| field.declares) {
+                Some(message) => {
+                    _ = scope
+                        .indexed
+                        .insert(message.index, Block::Oneof(oneof, members))
+                }
+                None => scope.oneofs.push(Block::Oneof(oneof, members)),
             }
         }
-        for field in sorted(node.nodes("extension"), is_sorted, |one| {
-            (one.string("extendee"), one.int("number"))
-        }) {
-            let field = scope.claim(field, &mut by_name)?;
+
+        // The same holds for an extension that is a group.
+        let extensions = sorted(node.nodes("extension"), is_sorted, |field| {
+            (field.string("extendee"), field.int("number"))
+        });
+        for field in extensions {
+            let field = scope.claim(field, &mut unclaimed)?;
             match field.declares {
-                Some((index, _)) => _ = scope.indexed.insert(index, Block::Extend(vec![field])),
+                Some(message) => {
+                    _ = scope
+                        .indexed
+                        .insert(message.index, Block::Extend(vec![field]))
+                }
                 None => scope.extensions.push(field),
             }
         }
         Ok(scope)
     }
 
-    /// Takes the message that a map field or group declares out of those that are printed on their own.
+    /// Returns the field for `node`. If it is a map or a group, it takes over the message that it declares, which is then
+    /// no longer printed as a block of its own.
     fn claim(
         &mut self,
         node: Node<'a>,
-        messages: &mut BTreeMap<&str, (usize, Node<'a>)>,
+        messages: &mut BTreeMap<&str, NestedMessage<'a>>,
     ) -> Result<Field<'a>, SchemaError> {
         let full_name = node.string("type_name");
         let local = full_name
             .strip_prefix(&self.name)
             .and_then(|rest| rest.strip_prefix('.'));
         let name = local.unwrap_or(full_name);
-        let declares = messages.get(name).copied().filter(|&(_, message)| {
+        let declares = messages.get(name).copied().filter(|message| {
             if is_group(node) {
                 name.to_ascii_lowercase() == node.name()
             } else {
-                is_map(node, message)
+                is_map(node, message.node)
             }
         });
+
         match declares {
-            Some((index, _)) => {
+            Some(message) => {
                 messages.remove(name);
-                self.indexed.remove(&index);
+                self.indexed.remove(&message.index);
             }
             None if is_group(node) => {
                 return Err(invalid_schema(format!(
@@ -165,6 +205,7 @@ impl<'a> Scope<'a> {
     }
 }
 
+/// Collects `items`, and sorts them by `key` only if `is_sorted` is set.
 fn sorted<T, K: Ord>(
     items: impl Iterator<Item = T>,
     is_sorted: bool,
@@ -177,14 +218,15 @@ fn sorted<T, K: Ord>(
     items
 }
 
-/// Orders the fields that declare messages by the indexes of those, and leaves the other fields in place.
+/// Orders the fields that declare messages by the indexes of their messages, and leaves the other
+/// fields in place.
 fn order_by_message_index(fields: &mut [Field<'_>]) {
     let declaring = fields
         .iter()
         .copied()
         .filter(|field| field.declares.is_some());
     let ordered = sorted(declaring, true, |field| {
-        field.declares.map(|message| message.0)
+        field.declares.map(|message| message.index)
     });
     for (slot, field) in fields
         .iter_mut()
@@ -213,6 +255,8 @@ fn is_map(field: Node<'_>, entry: Node<'_>) -> bool {
         options.flag("map_entry")
             && options.0.fields().count() + options.0.extensions().count() == 1
     };
+
+    // The entry must have nothing that `map<K, V>` cannot express.
     field.int("label") == Label::Repeated as i32
         && field.get("extendee").is_none()
         && entry.name().strip_suffix("Entry") == Some(&camel_case(field.name(), true))
@@ -228,6 +272,8 @@ fn is_map(field: Node<'_>, entry: Node<'_>) -> bool {
             .all(is_plain)
 }
 
+/// Removes underscores and capitalizes the letters after them. With `capitalize`, the first letter
+/// too.
 fn camel_case(name: &str, mut capitalize: bool) -> String {
     let mut result = String::new();
     for c in name.chars() {
@@ -278,6 +324,7 @@ impl Printer {
         self.line("}")
     }
 
+    /// Returns each option of `node` as `name = value`.
     fn options(&mut self, node: Node<'_>) -> Result<Vec<String>, SchemaError> {
         let options = literal::options(node, &mut self.enum_names)?;
         Ok(options
@@ -287,33 +334,50 @@ impl Printer {
     }
 
     fn option_statements(&mut self, node: Node<'_>) -> Result<(), SchemaError> {
-        self.options(node)?
-            .iter()
-            .try_for_each(|option| self.line(&format!("option {option};")))
+        for option in self.options(node)? {
+            self.line(&format!("option {option};"))?;
+        }
+        Ok(())
     }
 
-    /// Returns the options in brackets that follow a field, enum value or range, starting with `first`.
+    /// Returns the options in brackets that follow a field, enum value or range, starting with `leading`.
     fn option_list(
         &mut self,
         node: Node<'_>,
-        mut first: Vec<String>,
+        mut leading: Vec<String>,
     ) -> Result<String, SchemaError> {
-        first.extend(self.options(node)?);
-        Ok(if first.is_empty() {
+        leading.extend(self.options(node)?);
+        Ok(if leading.is_empty() {
             String::new()
         } else {
-            format!(" [{}]", first.join(", "))
+            format!(" [{}]", leading.join(", "))
         })
     }
 
+    /// Prints everything that follows the `syntax` statement.
     fn file(&mut self, file: Node<'_>) -> Result<(), SchemaError> {
+        let package = file.string("package");
         let mut scope = String::new();
-        if let package = file.string("package")
-            && !package.is_empty()
-        {
+        if !package.is_empty() {
             self.line(&format!("package {};", literal::dotted_name(package)?))?;
             scope = format!(".{package}");
         }
+
+        self.imports(file)?;
+        if !self.options(file)?.is_empty() {
+            self.line("")?;
+            self.option_statements(file)?;
+        }
+
+        self.declarations(scope, file, "message_type")?;
+        for service in file.nodes("service") {
+            self.service(service)?;
+        }
+        Ok(())
+    }
+
+    fn imports(&mut self, file: Node<'_>) -> Result<(), SchemaError> {
+        // The descriptor lists public and weak imports as indexes into `dependency`.
         let indexes = |field| {
             file.list(field)
                 .iter()
@@ -323,32 +387,28 @@ impl Printer {
         let public = indexes("public_dependency");
         let weak = indexes("weak_dependency");
         let imports = file.strings("dependency").zip(0..).map(|(path, index)| {
-            let weak = if weak.contains(&index) { "weak " } else { "" };
-            (
-                if public.contains(&index) {
-                    "public "
-                } else {
-                    weak
-                },
-                path,
-            )
+            let modifier = if public.contains(&index) {
+                "public "
+            } else if weak.contains(&index) {
+                "weak "
+            } else {
+                ""
+            };
+            (modifier, path)
         });
         let imports = sorted(imports, self.is_sorted, |import| *import);
+
         if !imports.is_empty() {
             self.line("")?;
         }
         for (modifier, path) in imports {
             self.line(&format!("import {modifier}{};", quote(path)))?;
         }
-        if !self.options(file)?.is_empty() {
-            self.line("")?;
-            self.option_statements(file)?;
-        }
-        self.declarations(scope, file, "message_type")?;
-        file.nodes("service")
-            .try_for_each(|service| self.service(service))
+        Ok(())
     }
 
+    /// Prints the fields, oneofs, messages, enums and extensions of a file or message with the full
+    /// name `name`.
     fn declarations(
         &mut self,
         name: String,
@@ -356,18 +416,24 @@ impl Printer {
         messages: &'static str,
     ) -> Result<(), SchemaError> {
         let mut scope = Scope::new(name, node, messages, self.is_sorted)?;
+
+        // Before a field that declares a message, print the messages with lower indexes.
         for field in std::mem::take(&mut scope.fields) {
-            if let Some((index, _)) = field.declares {
-                self.blocks_before(&mut scope, index)?;
+            if let Some(message) = field.declares {
+                self.blocks_before(&mut scope, message.index)?;
             }
             self.field(&mut scope, field, false)?;
         }
         for oneof in std::mem::take(&mut scope.oneofs) {
             self.block(&mut scope, oneof)?;
         }
+
         self.blocks_before(&mut scope, usize::MAX)?;
-        node.nodes("enum_type")
-            .try_for_each(|one| self.enumeration(one))?;
+        for enumeration in node.nodes("enum_type") {
+            self.enumeration(enumeration)?;
+        }
+
+        // Consecutive extensions of the same message share one `extend` block.
         let extensions = std::mem::take(&mut scope.extensions);
         for fields in
             extensions.chunk_by(|a, b| a.node.string("extendee") == b.node.string("extendee"))
@@ -377,6 +443,7 @@ impl Printer {
         Ok(())
     }
 
+    /// Prints the remaining blocks whose first message has an index below `index`.
     fn blocks_before(&mut self, scope: &mut Scope<'_>, index: usize) -> Result<(), SchemaError> {
         while let Some(entry) = scope
             .indexed
@@ -400,23 +467,24 @@ impl Printer {
             }
             Block::Oneof(oneof, fields) => {
                 self.open(&format!("oneof {}", identifier(oneof.name())?), Some(oneof))?;
-                fields
-                    .into_iter()
-                    .try_for_each(|field| self.field(scope, field, true))?;
+                for field in fields {
+                    self.field(scope, field, true)?;
+                }
             }
             Block::Extend(fields) => {
                 self.open(
                     &format!("extend {}", type_name(fields[0].node.string("extendee"))?),
                     None,
                 )?;
-                fields
-                    .into_iter()
-                    .try_for_each(|field| self.field(scope, field, false))?;
+                for field in fields {
+                    self.field(scope, field, false)?;
+                }
             }
         }
         self.close()
     }
 
+    /// Prints a message or a group, whose opening line is `header`.
     fn message(
         &mut self,
         parent: &mut Scope<'_>,
@@ -431,6 +499,7 @@ impl Printer {
             message,
             "nested_type",
         )?;
+
         for node in sorted(message.nodes("extension_range"), self.is_sorted, |range| {
             range.int("start")
         }) {
@@ -455,20 +524,34 @@ impl Printer {
             _ if in_oneof || (self.is_proto3 && !node.flag("proto3_optional")) => "",
             _ => "optional ",
         };
-        let mut first = Vec::new();
+
+        // The default and the JSON name are written like options. Omit a JSON name that is the
+        // default one.
+        let mut leading = Vec::new();
         if node.get("default_value").is_some() {
-            first.push(format!("default = {}", literal::default_value(node)?));
+            leading.push(format!("default = {}", literal::default_value(node)?));
         }
         if node.get("json_name").is_some() && node.string("json_name") != camel_case(name, false) {
-            first.push(format!("json_name = {}", quote(node.string("json_name"))));
+            leading.push(format!("json_name = {}", quote(node.string("json_name"))));
         }
-        let tail = format!("= {}{}", node.int("number"), self.option_list(node, first)?);
-        let Some((index, message)) = field.declares else {
+        let tail = format!(
+            "= {}{}",
+            node.int("number"),
+            self.option_list(node, leading)?
+        );
+
+        // A plain field is one line.
+        let Some(NestedMessage {
+            index,
+            node: message,
+        }) = field.declares
+        else {
             return self.line(&format!(
                 "{label}{} {name} {tail};",
                 literal::field_type(node)?
             ));
         };
+
         if index != scope.printed {
             return Err(invalid_schema(format!(
                 "no .proto text has the message of '{name}' at index {index}"
@@ -481,6 +564,7 @@ impl Printer {
                 message,
             );
         }
+
         scope.printed += 1;
         let types: Vec<String> = message
             .nodes("field")
@@ -491,26 +575,28 @@ impl Printer {
 
     fn reserved(&mut self, node: Node<'_>, is_enum: bool) -> Result<(), SchemaError> {
         // A message's ranges exclude their end, and an enum's include it.
-        let bounds = |one: Node<'_>| {
-            (
-                one.int("start"),
-                one.int("end").saturating_sub((!is_enum).into()),
-            )
+        let bounds = |range: Node<'_>| {
+            let end = range.int("end");
+            let last = if is_enum { end } else { end.saturating_sub(1) };
+            (range.int("start"), last)
         };
         let mut ranges = sorted(
             node.nodes("reserved_range").map(bounds),
             self.is_sorted,
             |range| *range,
         );
+
+        // The normalized text merges adjacent ranges.
         if self.is_sorted {
-            ranges.dedup_by(|next, last| {
-                let is_adjacent = last.1.checked_add(1) == Some(next.0);
+            ranges.dedup_by(|(next_start, next_last), (_, last)| {
+                let is_adjacent = last.checked_add(1) == Some(*next_start);
                 if is_adjacent {
-                    last.1 = next.1;
+                    *last = *next_last;
                 }
                 is_adjacent
             });
         }
+
         for (first, last) in ranges {
             self.line(&format!("reserved {};", range(first, last, is_enum)))?;
         }
@@ -523,8 +609,10 @@ impl Printer {
     fn enumeration(&mut self, node: Node<'_>) -> Result<(), SchemaError> {
         self.open(&format!("enum {}", identifier(node.name())?), Some(node))?;
         self.reserved(node, true)?;
-        let others = sorted(node.nodes("value").skip(1), self.is_sorted, |one| {
-            (one.int("number"), one.name())
+
+        // The first value is the default, so it stays first.
+        let others = sorted(node.nodes("value").skip(1), self.is_sorted, |value| {
+            (value.int("number"), value.name())
         });
         for value in node.nodes("value").take(1).chain(others) {
             let name = identifier(value.name())?;
@@ -544,6 +632,7 @@ impl Printer {
             &format!("service {}", identifier(service.name())?),
             Some(service),
         )?;
+
         for method in service.nodes("method") {
             let stream = |flag| if method.flag(flag) { "stream " } else { "" };
             let header = format!(
@@ -567,14 +656,18 @@ impl Printer {
 
 /// Prints an inclusive range.
 fn range(first: i32, last: i32, is_enum: bool) -> String {
-    let is_max = match is_enum {
-        true => last == i32::MAX,
-        // The second is the maximum in a message with `message_set_wire_format`.
-        false => last == FIELD_NUMBER_MAX || last == i32::MAX - 1,
+    let is_max = if is_enum {
+        last == i32::MAX
+    } else {
+        // A message with `message_set_wire_format` has the higher maximum.
+        last == FIELD_NUMBER_MAX || last == i32::MAX - 1
     };
-    match (first == last, is_max) {
-        (true, _) => first.to_string(),
-        (false, true) => format!("{first} to max"),
-        (false, false) => format!("{first} to {last}"),
+
+    if first == last {
+        first.to_string()
+    } else if is_max {
+        format!("{first} to max")
+    } else {
+        format!("{first} to {last}")
     }
 }

@@ -1,7 +1,10 @@
 //! Conversion of records between Protobuf's JSON mapping and Confluent's wire format.
 //!
-//! A payload starts with the path to its message in the file: a count and that many indexes, all zigzag varints.
-//! The path `[0]` is abbreviated to a count of 0.
+//! A payload starts with the path to its message in the file: a count and that many indexes, all
+//! zigzag varints. The path `[0]` is abbreviated to a count of 0.
+//!
+//! `prost-reflect` does the conversion, but has no limits on memory or time. JSON and binary input
+//! are therefore measured first, by [`check_json`] and [`Reader::scan`].
 
 use std::io;
 
@@ -25,6 +28,7 @@ const RECORD_DEPTH: &str = "the record's nesting depth";
 const RECORD_STEPS: &str = "the number of steps to convert the record";
 const RECORD_VALUES: &str = "the number of values in the record";
 
+/// Converts JSON to a payload of the named message, or of the first message.
 pub(crate) fn encode(
     file: &FileDescriptor,
     json: &str,
@@ -32,11 +36,13 @@ pub(crate) fn encode(
 ) -> Result<Vec<u8>, SchemaError> {
     check_json(json)?;
     let kind = find_message(file, message)?;
+
     let mut deserializer = serde_json::Deserializer::from_str(json);
     let body = DynamicMessage::deserialize(kind.clone(), &mut deserializer)
         .map_err(invalid_record)?
         .encode_to_vec();
     deserializer.end().map_err(invalid_record)?;
+
     // Reading it back applies the limits of `decode`, also inside `Any`.
     Reader {
         checks_required: true,
@@ -45,20 +51,25 @@ pub(crate) fn encode(
     .read(&kind, &body, 1)?;
 
     let mut payload = Vec::new();
-    // A descriptor's path alternates between a field number of descriptor.proto and an index.
-    let indexes: Vec<i32> = kind.path().iter().copied().skip(1).step_by(2).collect();
-    let indexes = if indexes == [0] {
-        &[]
-    } else {
-        indexes.as_slice()
-    };
-    encode_varint(2 * indexes.len() as u64, &mut payload);
-    indexes
-        .iter()
-        .for_each(|&index| encode_varint(2 * index as u64, &mut payload));
+    write_indexes(&kind, &mut payload);
     payload.extend(body);
     check_limit(RECORD_SIZE, payload.len(), RECORD_BYTES_MAX)?;
     Ok(payload)
+}
+
+/// Appends the path to `message` in its file.
+fn write_indexes(message: &MessageDescriptor, payload: &mut Vec<u8>) {
+    // A descriptor's path alternates between a field number of descriptor.proto and an index.
+    let mut indexes: Vec<i32> = message.path().iter().copied().skip(1).step_by(2).collect();
+    if indexes == [0] {
+        indexes.clear();
+    }
+
+    // The zigzag encoding of a number that is not negative is twice that number.
+    encode_varint(2 * indexes.len() as u64, payload);
+    for index in indexes {
+        encode_varint(2 * index as u64, payload);
+    }
 }
 
 /// The names that fields have in JSON.
@@ -78,12 +89,14 @@ pub(crate) fn decode(
     check_limit(RECORD_SIZE, payload.len(), RECORD_BYTES_MAX)?;
     let kind = read_indexes(file, &mut payload)?;
     let message = Reader::default().read(&kind, payload, 1)?;
+
     let options = SerializeOptions::new()
         .use_proto_field_name(names == FieldNames::Proto)
         .skip_default_fields(false);
     let mut output = BoundedOutput(Vec::new());
     match message.serialize_with_options(&mut serde_json::Serializer::new(&mut output), &options) {
         Ok(()) => String::from_utf8(output.0).map_err(invalid_record),
+        // The only I/O error is that of the output's size limit.
         Err(error) if error.is_io() => Err(SchemaError::LimitExceeded {
             what: RECORD_SIZE,
             limit: RECORD_BYTES_MAX,
@@ -92,6 +105,8 @@ pub(crate) fn decode(
     }
 }
 
+/// Returns the file's message with this name, with or without the package, or else the first
+/// message.
 fn find_message(
     file: &FileDescriptor,
     name: Option<&str>,
@@ -109,6 +124,7 @@ fn find_message(
         .ok_or_else(|| invalid_record(format!("the schema has no message '{name}'")))
 }
 
+/// Consumes the path at the start of `payload`, and returns the message that it selects.
 pub(crate) fn read_indexes(
     file: &FileDescriptor,
     payload: &mut &[u8],
@@ -120,6 +136,7 @@ pub(crate) fn read_indexes(
         )),
     };
     let missing = |index| invalid_record(format!("the schema has no message at index {index}"));
+
     let count = next()?;
     let index = if count == 0 { 0 } else { next()? };
     let mut message = file.messages().nth(index).ok_or_else(|| missing(index))?;
@@ -139,25 +156,28 @@ fn check_json(json: &str) -> Result<(), SchemaError> {
     let mut in_string = false;
     // The encoder measures a value again for each message around it.
     let mut steps = 0;
+
     let mut bytes = json.bytes();
     while let Some(byte) = bytes.next() {
-        match (in_string, byte) {
-            (_, b'"') => in_string = !in_string,
-            (true, b'\\') => _ = bytes.next(),
-            (false, b'{' | b'[') => {
+        match byte {
+            b'"' => in_string = !in_string,
+            b'\\' if in_string => _ = bytes.next(),
+            _ if in_string => {}
+            b'{' | b'[' => {
                 depth += 1;
                 values += 1;
                 steps += depth;
                 check_limit(RECORD_DEPTH, depth, DEPTH_MAX)?;
             }
-            (false, b'}' | b']') => depth = depth.saturating_sub(1),
-            (false, b',') => {
+            b'}' | b']' => depth = depth.saturating_sub(1),
+            b',' => {
                 values += 1;
                 steps += depth;
             }
             _ => {}
         }
     }
+
     check_limit(RECORD_VALUES, values, VALUES_MAX)?;
     check_limit(RECORD_STEPS, steps, STEPS_MAX)
 }
@@ -165,6 +185,7 @@ fn check_json(json: &str) -> Result<(), SchemaError> {
 /// A decoder of one record and of the messages in its `Any` values, which share one set of limits.
 #[derive(Default)]
 struct Reader {
+    /// Whether a missing required field is an error.
     checks_required: bool,
     bytes: usize,
     values: usize,
@@ -172,6 +193,7 @@ struct Reader {
 }
 
 impl Reader {
+    /// Measures, decodes and inspects one message.
     fn read(
         &mut self,
         kind: &MessageDescriptor,
@@ -184,6 +206,7 @@ impl Reader {
             self.bytes,
             4 * RECORD_BYTES_MAX,
         )?;
+
         self.scan(Some(kind), &mut &*bytes, depth)?;
         let message = DynamicMessage::decode(kind.clone(), bytes).map_err(invalid_record)?;
         self.inspect(&message, depth)?;
@@ -208,19 +231,31 @@ impl Reader {
         self.charge(0, kind.map_or(0, |kind| kind.fields().len()))?;
         while !bytes.is_empty() {
             let (number, wire_type) = decode_key(bytes).map_err(invalid_record)?;
-            // Setting a member of a oneof clears the others, and extensions are searched linearly.
-            let (field, steps) = match kind.map(|kind| (kind, kind.get_field(number))) {
-                Some((_, Some(field))) => (
-                    Some(field.kind()),
-                    field.containing_oneof().map_or(0, |one| one.fields().len()),
-                ),
-                Some((kind, None)) => (
-                    kind.get_extension(number).map(|one| one.kind()),
-                    kind.extensions().len(),
-                ),
+
+            // Find the field's type, and the work of setting it. Setting a member of a oneof clears the others, and
+            // extensions are searched linearly.
+            let (field, steps) = match kind {
                 None => (None, 0),
+                Some(message) => match message.get_field(number) {
+                    Some(field) => {
+                        let members = field
+                            .containing_oneof()
+                            .map_or(0, |oneof| oneof.fields().len());
+                        (Some(field.kind()), members)
+                    }
+                    None => {
+                        let extension = message.get_extension(number);
+                        (
+                            extension.map(|extension| extension.kind()),
+                            message.extensions().len(),
+                        )
+                    }
+                },
             };
+
             self.charge(1, steps)?;
+
+            // Skip the field's content.
             let length = match wire_type {
                 WireType::EndGroup => break,
                 WireType::StartGroup => {
@@ -237,7 +272,12 @@ impl Reader {
                 .and_then(|length| bytes.split_off(..length));
             let mut content = content
                 .ok_or_else(|| invalid_record(format!("the field {number} is truncated")))?;
-            match field.filter(|_| wire_type == WireType::LengthDelimited) {
+
+            // Length-delimited content may hold further values: a message, or packed scalars.
+            if wire_type != WireType::LengthDelimited {
+                continue;
+            }
+            match field {
                 None | Some(Kind::String | Kind::Bytes) => {}
                 Some(Kind::Message(child)) => self.scan(Some(&child), &mut content, depth + 1)?,
                 Some(packed) => self.charge(packed_count(&packed, content), 0)?,
@@ -257,6 +297,7 @@ impl Reader {
                 .ok_or_else(|| invalid_record(format!("an Any has the unknown type '{name}'")))?;
             return self.read(&content, &any.value, depth + 1).map(drop);
         }
+
         let is_missing =
             |field: &_| !message.has_field(field) && field.cardinality() == Cardinality::Required;
         if self.checks_required
@@ -267,11 +308,10 @@ impl Reader {
                 field.full_name()
             )));
         }
-        for value in message
-            .fields()
-            .map(|one| one.1)
-            .chain(message.extensions().map(|one| one.1))
-        {
+
+        let field_values = message.fields().map(|(_, value)| value);
+        let extension_values = message.extensions().map(|(_, value)| value);
+        for value in field_values.chain(extension_values) {
             let children: Vec<&DynamicMessage> = match value {
                 Value::List(list) => list.iter().filter_map(Value::as_message).collect(),
                 Value::Map(map) => map.values().filter_map(Value::as_message).collect(),
@@ -286,10 +326,12 @@ impl Reader {
     }
 }
 
+/// Returns the number of values in a packed repeated field.
 fn packed_count(kind: &Kind, content: &[u8]) -> usize {
     match kind.wire_type() {
         WireType::ThirtyTwoBit => content.len() / 4,
         WireType::SixtyFourBit => content.len() / 8,
+        // Each varint ends with a byte that has no continuation bit.
         _ => content.iter().filter(|&&byte| byte < 0x80).count(),
     }
 }

@@ -1,4 +1,8 @@
 //! Limits on `.proto` text, checked without recursion before the recursive parser sees it.
+//!
+//! [`sanitize`] splits the text into comments, strings, words and symbols, and copies all but the
+//! comments. It tracks just enough syntax to limit nesting, the length of names, and the constructs
+//! that the parser copies many times.
 
 use std::fmt::Write;
 
@@ -23,6 +27,8 @@ pub(crate) fn sanitize(text: &str) -> Result<String, SchemaError> {
     let mut scanner = Scanner::default();
     let mut rest = text.trim_start_matches('\u{feff}');
     while let Some(first) = rest.chars().next() {
+        // Process one token, and find its length. A block comment is reduced to a space and its
+        // line breaks.
         let length = if first == '#' || rest.starts_with("//") {
             rest.find('\n').unwrap_or(rest.len())
         } else if let Some(comment) = rest.strip_prefix("/*") {
@@ -44,6 +50,7 @@ pub(crate) fn sanitize(text: &str) -> Result<String, SchemaError> {
         };
         rest = &rest[length..];
     }
+
     if scanner.has_words {
         Ok(scanner.output)
     } else {
@@ -55,24 +62,32 @@ fn is_word(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
 }
 
+/// The state of the pass over the text.
 #[derive(Default)]
 struct Scanner {
     output: String,
     has_words: bool,
     /// The closing brackets that are expected, innermost last.
     brackets: Vec<char>,
+    /// The number of dots since the last separator.
     name_dots: usize,
     /// The length of the last dotted name. The parser copies the name in an `extend` to each of its fields.
     name_bytes: usize,
     is_after_dot: bool,
+    /// The `extensions` statement that is being scanned.
     extensions: Option<ExtensionsStatement>,
-    /// The parser copies the options of an `extensions` statement to each of its ranges.
+    /// The size of the copies that the parser will make. It copies the options of an `extensions`
+    /// statement to each of its ranges.
     copied_option_bytes: usize,
 }
 
+/// A statement such as `extensions 1 to 9, 20 [options];`.
 struct ExtensionsStatement {
+    /// The number of open brackets at the keyword.
     depth: usize,
+    /// The number of commas between its ranges so far.
     commas: usize,
+    /// The position in the output at which its options start.
     options_start: Option<usize>,
 }
 
@@ -88,6 +103,7 @@ impl Scanner {
         if word == "edition" && !self.has_words {
             return Err(editions_error());
         }
+
         if word == "extensions" && self.extensions.is_none() {
             let depth = self.brackets.len();
             self.extensions = Some(ExtensionsStatement {
@@ -96,6 +112,8 @@ impl Scanner {
                 options_start: None,
             });
         }
+
+        // A word starts a new name unless it follows a dot.
         if !std::mem::take(&mut self.is_after_dot) {
             self.name_bytes = 0;
         }
@@ -123,6 +141,7 @@ impl Scanner {
             '=' | ';' | ',' | ':' | '-' | '+' | '/' | ' ' | '\t'..='\r' => {}
             _ => return Err(self.error(&format!("unexpected character {symbol:?}"))),
         }
+
         if symbol == '.' {
             // In `optional .a.B`, the keyword is not part of the name.
             if !self.output.ends_with(is_word) && self.name_dots == 1 {
@@ -133,6 +152,7 @@ impl Scanner {
         if matches!(symbol, '=' | ';' | ',' | ':' | '{') {
             self.name_dots = 0;
         }
+
         self.output.push(symbol);
         check_limit(
             "the number of dots in a name",
@@ -146,9 +166,15 @@ impl Scanner {
         )
     }
 
+    /// Follows the current `extensions` statement, and limits the option bytes that the parser will
+    /// copy.
     fn track_extensions(&mut self, symbol: char) -> Result<(), SchemaError> {
         let depth = self.brackets.len();
-        let Some(statement) = self.extensions.as_mut().filter(|one| one.depth == depth) else {
+        let Some(statement) = self
+            .extensions
+            .as_mut()
+            .filter(|statement| statement.depth == depth)
+        else {
             return Ok(());
         };
         match symbol {
@@ -190,6 +216,7 @@ impl Scanner {
                         return Ok(at + 1);
                     }
                 }
+                // Write each byte of a multi-byte character as an octal escape.
                 Some(byte) => _ = write!(self.output, "\\{byte:03o}"),
             }
             at += 1;

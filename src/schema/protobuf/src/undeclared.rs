@@ -16,9 +16,16 @@ use crate::node::Node;
 /// The field numbers and list indexes that lead from a file's descriptor to a definition.
 type DefinitionPath = Vec<(u32, usize)>;
 
-/// For each definition that had undeclared options, an encoded options message with only those.
+/// The undeclared options that were taken out of a file.
 #[derive(Default)]
-pub(crate) struct UndeclaredOptions(Vec<(DefinitionPath, Vec<u8>)>);
+pub(crate) struct UndeclaredOptions(Vec<TakenOptions>);
+
+/// The undeclared options of one definition.
+struct TakenOptions {
+    path: DefinitionPath,
+    /// An encoded options message that has only the undeclared options.
+    encoded: Vec<u8>,
+}
 
 /// Returns a name without its scope.
 pub(crate) fn last_part(name: &str) -> &str {
@@ -40,6 +47,8 @@ impl UndeclaredOptions {
         Ok(taken)
     }
 
+    /// Takes the options out of `definition`, which is at `path`, and out of all definitions inside
+    /// it.
     fn take_from(
         &mut self,
         definition: &mut DynamicMessage,
@@ -49,8 +58,12 @@ impl UndeclaredOptions {
         for (field, value) in definition.fields_mut() {
             match value {
                 Value::Message(options) if field.name() == "options" => {
-                    self.0
-                        .extend(split_off(options, names).map(|it| (path.clone(), it)));
+                    if let Some(encoded) = split_off(options, names) {
+                        self.0.push(TakenOptions {
+                            path: path.clone(),
+                            encoded,
+                        });
+                    }
                 }
                 Value::List(children) => {
                     let children = children.iter_mut().filter_map(Value::as_message_mut);
@@ -67,7 +80,7 @@ impl UndeclaredOptions {
 
     /// Adds the options to the descriptor of the compiled file, as uninterpreted ones.
     pub(crate) fn restore(&self, file: &mut DynamicMessage) -> Result<(), SchemaError> {
-        for (path, encoded) in &self.0 {
+        for TakenOptions { path, encoded } in &self.0 {
             let definition = path
                 .iter()
                 .try_fold(&mut *file, |parent, &(number, index)| {
@@ -75,7 +88,11 @@ impl UndeclaredOptions {
                     children.get_mut(index)?.as_message_mut()
                 });
             let options = definition
-                .and_then(|it| it.get_field_by_name_mut("options")?.as_message_mut())
+                .and_then(|definition| {
+                    definition
+                        .get_field_by_name_mut("options")?
+                        .as_message_mut()
+                })
                 .ok_or_else(|| invalid_schema("its definitions are inconsistent"))?;
             options.merge(encoded.as_slice()).map_err(invalid_schema)?;
         }
@@ -83,16 +100,19 @@ impl UndeclaredOptions {
     }
 }
 
+/// Removes the undeclared options from an options message and returns them encoded, or `None` if
+/// there are none.
 fn split_off(options: &mut DynamicMessage, names: &HashSet<String>) -> Option<Vec<u8>> {
     const FIELD: &str = "uninterpreted_option";
     let is_undeclared = |option: &mut Value| {
         let first = option
             .as_message()
-            .and_then(|it| Node(it).nodes("name").next());
+            .and_then(|option| Node(option).nodes("name").next());
         first.is_some_and(|part| {
             part.flag("is_extension") && names.contains(last_part(part.string("name_part")))
         })
     };
+
     let mut undeclared = DynamicMessage::new(options.descriptor());
     let all = options.get_field_by_name_mut(FIELD)?.as_list_mut()?;
     let list = all.extract_if(.., is_undeclared).collect();

@@ -10,6 +10,7 @@ pub(crate) fn value_type(kind: &Kind, expansion: &mut TypeExpansion<Kind>) -> Va
         Kind::Uint32 | Kind::Fixed32 | Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => {
             ValueType::Int64
         }
+        // The largest unsigned 64-bit integer has 20 digits.
         Kind::Uint64 | Kind::Fixed64 => ValueType::Decimal {
             precision: 20,
             scale: 0,
@@ -24,8 +25,13 @@ pub(crate) fn value_type(kind: &Kind, expansion: &mut TypeExpansion<Kind>) -> Va
 
 fn message_type(message: &MessageDescriptor, expansion: &mut TypeExpansion<Kind>) -> ValueType {
     let mut numbered = |number| {
-        (message.get_field(number)).map_or(ValueType::Any, |field| field_type(&field, expansion))
+        message
+            .get_field(number)
+            .map_or(ValueType::Any, |field| field_type(&field, expansion))
     };
+
+    // The JSON mapping treats maps and the well-known types specially. A map entry's value is field
+    // 2, and a wrapper's value is field 1.
     match message.full_name().strip_prefix("google.protobuf.") {
         _ if message.is_map_entry() => ValueType::Map(numbered(2).into()),
         Some("Timestamp") => ValueType::Timestamp,
