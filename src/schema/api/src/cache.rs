@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Maximum entries, and their total weight, which is an estimate of their memory in bytes.
+/// The maximum number of entries.
 const ENTRIES_MAX: usize = 1_000;
+/// The maximum total weight of the entries. A weight is an estimate of memory in bytes.
 const WEIGHT_MAX: usize = 32 << 20;
 
-/// A map whose entries expire. At a limit, those that expire first are evicted.
+/// A map whose entries expire. When a limit is reached, the entries that expire soonest are
+/// evicted.
 #[derive(Debug)]
 pub(crate) struct ExpiringCache<K, V>(Mutex<BTreeMap<K, Entry<V>>>);
 
@@ -32,19 +34,22 @@ impl<K: Ord + Clone, V: Clone> ExpiringCache<K, V> {
         Some(entry.value.clone())
     }
 
-    /// Adds an entry, and frees those that have expired.
+    /// Adds or replaces an entry, and frees the entries that have expired.
     pub(crate) fn insert(&self, key: K, value: V, weight: usize, now: Instant, lifetime: Duration) {
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         entries.retain(|other, entry| *other != key && now < entry.expires);
-        let mut total = weight + entries.values().map(|entry| entry.weight).sum::<usize>();
-        while total > WEIGHT_MAX || entries.len() >= ENTRIES_MAX {
+
+        // Evict until the new entry fits. An entry above the weight limit is still added, alone.
+        let mut total_weight = weight + entries.values().map(|entry| entry.weight).sum::<usize>();
+        while total_weight > WEIGHT_MAX || entries.len() >= ENTRIES_MAX {
             let Some((first, entry)) = entries.iter().min_by_key(|(_, entry)| entry.expires) else {
                 break;
             };
-            total -= entry.weight;
+            total_weight -= entry.weight;
             let first = first.clone();
             entries.remove(&first);
         }
+
         let entry = Entry {
             value,
             weight,

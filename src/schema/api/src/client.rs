@@ -1,4 +1,7 @@
 //! A blocking client for a registry with Confluent's REST API.
+//!
+//! Most methods of [`RegistryClient`] send one request. The methods that are called for every
+//! record (`schema`, `latest`, `has_schema` and `decode`) cache their results for a few seconds.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -19,9 +22,10 @@ use crate::{
 };
 
 const CONTENT_TYPE: &str = "application/vnd.schemaregistry.v1+json";
-/// How long a schema is cached by id. It never changes, but the permission to read it may.
+/// How long a schema is cached by id. A schema never changes, but the permission to read it may.
 const SCHEMA_LIFETIME: Duration = Duration::from_secs(10);
-/// How long a subject's latest version is cached, and the failure to get a schema.
+/// How long the id of a subject's latest version is cached, and how long a failure to get a schema
+/// is.
 const LOOKUP_LIFETIME: Duration = Duration::from_secs(2);
 
 /// A failure of a [`RegistryClient`].
@@ -63,6 +67,7 @@ impl From<RestError> for RegistryError {
             RestError::Unreachable(reason) => Self::Unreachable(reason),
             RestError::InvalidResponse(reason) => Self::InvalidResponse(reason),
             RestError::Rejected(status, body) => {
+                // The body may not be Confluent's error object, for example if a proxy responded.
                 let error = serde_json::from_slice(&body).unwrap_or_else(|_| ErrorBody {
                     error_code: status.as_u16().into(),
                     message: format!("HTTP status {status}"),
@@ -111,7 +116,7 @@ pub struct RegistryClient {
     rest: RestClient,
     by_id: Arc<ExpiringCache<i32, Result<RegisteredSchema>>>,
     latest_ids: Arc<ExpiringCache<String, i32>>,
-    /// The subjects and ids that belong together.
+    /// The pairs of subject and schema id that [`Self::has_schema`] has confirmed.
     uses: Arc<ExpiringCache<(String, i32), ()>>,
 }
 
@@ -197,11 +202,14 @@ impl RegistryClient {
         let subject = escape(subject);
         let path = format!("/compatibility/subjects/{subject}/versions?verbose=true");
         let response: Response = self.call(Method::POST, &path, json!(source).to_string())?;
-        Ok(match (response.is_compatible, response.messages) {
-            (true, _) => Vec::new(),
-            (false, messages) if messages.is_empty() => vec!["no reason was given".to_owned()],
-            (false, messages) => messages,
-        })
+
+        if response.is_compatible {
+            return Ok(Vec::new());
+        }
+        if response.messages.is_empty() {
+            return Ok(vec!["no reason was given".to_owned()]);
+        }
+        Ok(response.messages)
     }
 
     /// Deletes one version or a whole subject, and returns the deleted versions. A permanent deletion must follow a
@@ -249,6 +257,7 @@ impl RegistryClient {
         if let Some(cached) = self.by_id.get(&id, Instant::now()) {
             return cached;
         }
+
         let (loaded, weight, lifetime) = match self.load(id) {
             Ok((schema, weight)) => (Ok(schema), weight, SCHEMA_LIFETIME),
             Err(error) => (Err(error.clone()), error.to_string().len(), LOOKUP_LIFETIME),
@@ -264,6 +273,8 @@ impl RegistryClient {
         if self.uses.get(&key, Instant::now()).is_some() {
             return Ok(true);
         }
+
+        // Cache only a positive result, so that a new registration is seen at once.
         let path = format!("/schemas/ids/{id}/subjects");
         let subjects: Vec<String> = self.call(Method::GET, &path, String::new())?;
         let has_schema = subjects.contains(&key.0);
@@ -280,6 +291,7 @@ impl RegistryClient {
         if let Some(id) = self.latest_ids.get(&key, Instant::now()) {
             return self.schema(id);
         }
+
         let id = self.version(subject, None)?.id;
         let weight = subject.len();
         let now = Instant::now();
@@ -310,6 +322,7 @@ impl RegistryClient {
         let dependencies: Vec<_> = texts
             .map(|(name, text)| Dependency { name, text })
             .collect();
+
         let schema = Schema::parse(source.schema_type, &source.schema, &dependencies)?;
         let weight = schema.memory_bytes(source.schema.len() + closure.bytes);
         let schema = Arc::new(schema);
@@ -324,14 +337,20 @@ impl RegistryClient {
             }
             let count = closure.names.len();
             check_limit("the number of referenced schemas", count, DEPENDENCIES_MAX)?;
+
+            // Include deleted versions: a soft-deleted schema may reference a schema that was
+            // deleted later.
             // A soft-deleted schema may reference one that was deleted after it.
             let subject = escape(&reference.subject);
             let version = reference.version;
             let path = format!("/subjects/{subject}/versions/{version}?deleted=true");
             let source: SchemaSource = self.call(Method::GET, &path, String::new())?;
+
             closure.bytes += source.schema.len();
             let what = "the size of the referenced schemas in bytes";
             check_limit(what, closure.bytes, DEPENDENCY_BYTES_MAX)?;
+
+            // Add a schema after its own references, which is the order that parsing needs.
             self.resolve(&source.references, closure)?;
             closure.texts.push((reference.name.clone(), source.schema));
         }
@@ -346,9 +365,11 @@ impl RegistryClient {
 /// The schemas that one schema references, directly or indirectly.
 #[derive(Default)]
 struct ReferenceClosure {
+    /// The names of the references visited so far.
     names: HashSet<String>,
-    /// Names and texts, each after those that it references.
+    /// The name and text of each schema, listed after the schemas that it references.
     texts: Vec<(String, String)>,
+    /// The total size of the texts.
     bytes: usize,
 }
 

@@ -66,6 +66,8 @@ impl CompatibilityLevel {
     /// # Errors
     /// The comparison exceeds a limit.
     pub fn check(self, new: &Schema, old: &Schema) -> Result<Vec<String>, SchemaError> {
+        // A direction is a reader, a writer, and a note that tells the user which is the new
+        // schema.
         let backward = (new, old, "the new schema is the reader");
         let forward = (old, new, "the new schema is the writer");
         let directions: &[_] = match self {
@@ -74,10 +76,15 @@ impl CompatibilityLevel {
             Self::Forward | Self::ForwardTransitive => &[forward],
             Self::Full | Self::FullTransitive => &[backward, forward],
         };
+
         let mut messages = Vec::new();
         for (reader, writer, roles) in directions {
             let found = reader.incompatibilities(writer)?;
-            messages.extend(found.iter().map(|one| format!("{one} ({roles})")));
+            messages.extend(
+                found
+                    .iter()
+                    .map(|incompatibility| format!("{incompatibility} ({roles})")),
+            );
         }
         Ok(messages)
     }
@@ -94,7 +101,7 @@ impl FromStr for CompatibilityLevel {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut all = Self::ALL.into_iter();
-        all.find(|one| one.name().eq_ignore_ascii_case(text))
+        all.find(|level| level.name().eq_ignore_ascii_case(text))
             .ok_or_else(|| format!("expected one of {}", Self::ALL.map(Self::name).join(", ")))
     }
 }

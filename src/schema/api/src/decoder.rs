@@ -6,7 +6,8 @@ use tailwater_client::Record;
 
 use crate::{RegistryClient, RegistryError, schema_id_header};
 
-/// Converts keys and values that have a schema id to JSON, and leaves all others as they are. It blocks.
+/// A converter of keys and values that have a schema id to JSON. It leaves all other data
+/// unchanged, and blocks while it fetches a schema.
 #[derive(Debug)]
 pub struct RecordDecoder {
     /// `None` if there is no registry, or it cannot be used.
@@ -40,16 +41,22 @@ impl RecordDecoder {
         decoded
     }
 
+    /// Returns the record's key or value as JSON, or `None` if it has no schema id or cannot be
+    /// decoded.
     fn decode_part(&mut self, record: &Record, is_key: bool) -> Option<String> {
         let registry = self.registry.as_ref()?;
         let bytes = if is_key { &record.key } else { &record.value };
         let name = schema_id_header(is_key).as_bytes();
         let header = record.headers.iter().rfind(|header| header.key == name);
         let header = header.and_then(|header| header.value.as_deref());
+
         let error = match registry.decode(bytes.as_deref()?, header) {
             Ok(decoded) => return decoded.map(|decoded| decoded.json),
             Err(error) => error,
         };
+
+        // Stop using a registry that is unreachable or rejects the credentials. Otherwise every
+        // record could wait for a timeout.
         // Otherwise every record could wait for a timeout.
         if let RegistryError::Unreachable(_) | RegistryError::Rejected { status: 401, .. } = error {
             self.registry = None;

@@ -57,6 +57,7 @@ impl RestClient {
             let reason = "expected an http:// or https:// URL without credentials or a query";
             return Err(RestError::InvalidUrl(reason.to_owned()));
         }
+
         Ok(Self {
             agent: http::agent(REQUEST_TIMEOUT, false, trust).map_err(RestError::InvalidUrl)?,
             url: url.trim_end_matches('/').to_owned(),
@@ -95,6 +96,8 @@ impl RestClient {
         let request = request
             .body(body)
             .map_err(|error| RestError::InvalidUrl(error.to_string()))?;
+
+        // Do not follow redirects, which could send the credentials to another server.
         let request = self.agent.configure_request(request).max_redirects(0);
         let request = request
             .timeout_connect(Some(CONNECT_TIMEOUT))
@@ -103,12 +106,14 @@ impl RestClient {
             .agent
             .run(request.build())
             .map_err(|error| self.unreachable(&error))?;
+
         match response.status() {
             status if status.is_success() => Ok(response),
             status => Err(RestError::Rejected(status, self.read(response)?)),
         }
     }
 
+    /// Reads a response's body, up to [`RESPONSE_BYTES_MAX`].
     fn read(&self, mut response: Response<Body>) -> Result<Vec<u8>, RestError> {
         let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX);
         body.read_to_vec().map_err(|error| self.unreachable(&error))
@@ -143,6 +148,7 @@ pub fn is_confidential(url: &str) -> bool {
 
 /// Percent-encodes a path segment.
 pub fn escape(segment: &str) -> String {
+    // Form encoding writes a space as `+`, which a path would take literally.
     let encoded: String = form_urlencoded::byte_serialize(segment.as_bytes()).collect();
     encoded.replace('+', "%20")
 }

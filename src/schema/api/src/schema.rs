@@ -9,7 +9,7 @@ use tailwater_schema_format::{Dependency, Incompatibility, SchemaError, ValueTyp
 use tailwater_schema_json::JsonSchema;
 use tailwater_schema_protobuf::ProtobufSchema;
 
-/// The typical size of a parsed schema, as a multiple of that of its text.
+/// The typical size of a parsed schema, as a multiple of the size of its text.
 const PARSED_BYTES_PER_TEXT_BYTE: usize = 16;
 
 /// A schema format. Its names are the REST API's: `AVRO`, `PROTOBUF` and `JSON`.
@@ -52,7 +52,7 @@ impl FromStr for SchemaType {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut all = Self::ALL.into_iter();
-        all.find(|one| one.name().eq_ignore_ascii_case(text))
+        all.find(|schema_type| schema_type.name().eq_ignore_ascii_case(text))
             .ok_or_else(|| "expected AVRO, PROTOBUF or JSON".to_owned())
     }
 }
@@ -112,7 +112,8 @@ pub enum Schema {
 }
 
 impl Schema {
-    /// Parses a schema. `dependencies` has all that it references, directly or not, each after its own references.
+    /// Parses a schema. `dependencies` must list every schema that it references, directly or
+    /// indirectly, each after its own references.
     ///
     /// # Errors
     /// The schema or a dependency is invalid, or exceeds a limit.

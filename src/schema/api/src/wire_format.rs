@@ -43,16 +43,20 @@ pub fn schema_id_header(is_key: bool) -> &'static str {
 /// Returns the schema id and the payload of a key or value, given its [`schema_id_header`] if it has one. In a header,
 /// Protobuf's message indexes follow the id, and are put before the payload.
 pub fn split_schema_id(bytes: &[u8], header: Option<&[u8]>) -> Option<(i32, Vec<u8>)> {
-    let split = |bytes: &[u8]| {
-        let (id, rest) = bytes.strip_prefix(&[MAGIC])?.split_first_chunk()?;
-        // No registry assigns the id 0, with which a small big-endian number would otherwise begin.
-        let id = i32::from_be_bytes(*id);
-        (id > 0).then(|| (id, rest.to_vec()))
-    };
-    match header.and_then(split) {
-        Some((id, indexes)) => Some((id, [&indexes, bytes].concat())),
-        None => split(bytes),
+    if let Some((id, message_indexes)) = header.and_then(split_id_prefix) {
+        return Some((id, [message_indexes, bytes].concat()));
     }
+    let (id, payload) = split_id_prefix(bytes)?;
+    Some((id, payload.to_vec()))
+}
+
+/// Splits the magic byte and the schema id off the start of `bytes`.
+fn split_id_prefix(bytes: &[u8]) -> Option<(i32, &[u8])> {
+    let (id, rest) = bytes.strip_prefix(&[MAGIC])?.split_first_chunk()?;
+    let id = i32::from_be_bytes(*id);
+
+    // Reject 0, which no registry assigns. A small big-endian number would otherwise look like an id.
+    (id > 0).then_some((id, rest))
 }
 
 #[cfg(test)]
