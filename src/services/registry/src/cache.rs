@@ -11,7 +11,7 @@ use crate::model::Fingerprint;
 use crate::references::Resolved;
 use crate::worker::{SchemaText, Task, TaskRunner};
 
-/// The maximum memory of a generation: its texts, and a constant for each.
+/// The maximum memory of a generation: its texts, and [`ENTRY_BYTES`] for each entry.
 const GENERATION_BYTES_MAX: usize = 16 << 20;
 const ENTRY_BYTES: usize = 4 << 10;
 
@@ -42,10 +42,19 @@ impl TextCache {
         } else {
             ("canonical", Task::Canonical)
         };
+
+        // The key covers everything on which the result depends.
         let own = [form, source.schema_type.name(), &source.schema].map(str::as_bytes);
         let others = resolved.iter();
-        let others = others.flat_map(|it| [it.reference.name.as_bytes(), &it.schema.fingerprint.0]);
+        let others = others.flat_map(|dependency| {
+            [
+                dependency.reference.name.as_bytes(),
+                &dependency.schema.fingerprint.0,
+            ]
+        });
         let key = Fingerprint::of(own.into_iter().chain(others));
+
+        // Release the lock before parsing, which can take long.
         let previous = {
             let mut generations = lock(&self.0);
             if let Some(text) = generations.current.get(&key) {
@@ -59,6 +68,8 @@ impl TextCache {
                 .concat()
                 .into(),
         };
+
+        // Add the text to the current generation, starting a new one if it is full.
         let bytes = ENTRY_BYTES + text.len();
         let mut generations = lock(&self.0);
         if generations.current_bytes + bytes > GENERATION_BYTES_MAX {

@@ -1,7 +1,10 @@
-//! The operations that parse schemas: finding a schema in a subject, and checking its compatibility.
+//! The operations that parse schemas: finding a schema in a subject, and checking its
+//! compatibility.
 //!
-//! They run on blocking threads, and lock the state only briefly. So the state may change meanwhile: a
-//! [`Registration`] records what it was based on, and the writer verifies that.
+//! A handler copies what the state says about a request's schema into a [`Candidate`], and an
+//! [`Analyzer`] then examines the candidate on a blocking thread. The state is locked only briefly,
+//! so it may change in the meantime. A [`Registration`] therefore records what it was based on, and
+//! the writer verifies that this still holds.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -45,6 +48,7 @@ pub(crate) struct Candidate {
     normalize: bool,
     /// The subject's versions in ascending order, including soft-deleted ones.
     versions: Vec<Version>,
+    /// The subject's [revision](State::revision) when `versions` was copied.
     revision: u64,
     config: ScopeConfig,
     mode: Mode,
@@ -64,7 +68,7 @@ pub(crate) struct Placement {
 pub(crate) struct Conflict {
     pub(crate) version: i32,
     pub(crate) messages: Vec<String>,
-    /// The subjects that the version references, whose contents the messages may reveal.
+    /// The subjects that the version references. The messages may reveal their contents.
     pub(crate) subjects: BTreeSet<String>,
 }
 
@@ -78,7 +82,8 @@ pub(crate) enum Prepared {
 }
 
 impl Candidate {
-    /// Resolves the schema's references. With `is_new`, they must not be soft-deleted, except in an import.
+    /// Resolves the schema's references. If the schema `is_new`, its references must not be
+    /// soft-deleted, except in an import.
     pub(crate) fn new(
         state: &State,
         subject: &str,
@@ -89,26 +94,31 @@ impl Candidate {
     ) -> Result<Self, ApiError> {
         let config = state.config(subject);
         let mode = state.mode(subject);
-        for reference in source.references.iter_mut().filter(|it| it.version == -1) {
-            let latest = state.versions(&reference.subject, false).next_back();
-            let missing = || {
-                format!(
+
+        // Replace version -1 with the number of the referenced subject's latest version.
+        for reference in &mut source.references {
+            if reference.version != -1 {
+                continue;
+            }
+            let Some(latest) = state.versions(&reference.subject, false).next_back() else {
+                return Err(ApiError::InvalidSchema(format!(
                     "the referenced subject '{}' does not exist",
                     reference.subject
-                )
+                )));
             };
-            reference.version = latest
-                .ok_or_else(|| ApiError::InvalidSchema(missing()))?
-                .number;
+            reference.version = latest.number;
         }
+
         let normalize = normalize || config.normalize == Some(true);
         if normalize {
             source.references.sort();
             source.references.dedup();
         }
+
+        let allows_deleted = !is_new || mode == Mode::Import;
         Ok(Self {
             subject: subject.to_owned(),
-            dependencies: resolve(state, &source.references, !is_new || mode == Mode::Import)?,
+            dependencies: resolve(state, &source.references, allows_deleted)?,
             source,
             is_type_omitted: false,
             normalize,
@@ -124,8 +134,12 @@ impl Candidate {
         self.config.compatibility_level.unwrap_or_default()
     }
 
+    /// Returns the versions that are not soft-deleted, newest first.
     fn live_versions(&self) -> impl Iterator<Item = &Version> {
-        self.versions.iter().rev().filter(|it| !it.is_deleted)
+        self.versions
+            .iter()
+            .rev()
+            .filter(|version| !version.is_deleted)
     }
 
     fn check_deadline(&self) -> Result<(), ApiError> {
@@ -138,19 +152,30 @@ impl Candidate {
         }
     }
 
-    /// Returns the data contract of a new version: that of the latest one, so that clients keep applying its rules.
+    /// Returns the data contract for a new version. It is copied from the latest version, so that
+    /// clients keep applying its rules.
     fn inherited_contract(&self) -> Result<Extra, ApiError> {
-        let is_set = |name: &&str| self.config.extra.get(*name).is_some_and(|it| !is_blank(it));
+        let is_set = |name: &&str| {
+            self.config
+                .extra
+                .get(*name)
+                .is_some_and(|value| !is_blank(value))
+        };
         if let Some(name) = CONTRACT_SETTINGS.into_iter().find(is_set) {
             return Err(ApiError::NotPermitted(format!(
                 "The configuration has {name}, which this registry cannot apply to a new version. Delete the \
                  configuration to register without it"
             )));
         }
+
+        // Copy the contract without the property that names the old version.
         let latest = self.live_versions().next();
-        let mut contract = latest.map_or_else(Extra::new, |it| it.schema.contract.clone());
+        let mut contract =
+            latest.map_or_else(Extra::new, |version| version.schema.contract.clone());
         let metadata = contract.get_mut("metadata");
-        if let Some(Value::Object(properties)) = metadata.and_then(|it| it.get_mut("properties")) {
+        if let Some(Value::Object(properties)) =
+            metadata.and_then(|metadata| metadata.get_mut("properties"))
+        {
             properties.remove("confluent:version");
         }
         contract.retain(|_, value| !is_blank(value));
@@ -185,6 +210,7 @@ pub(crate) struct Analyzer<'a> {
 }
 
 impl Analyzer<'_> {
+    /// Resolves a stored schema's references, which may be soft-deleted.
     fn dependencies(&self, stored: &StoredSchema) -> Result<Vec<Resolved>, ApiError> {
         resolve(&self.catalog.read(), &stored.source.references, true)
     }
@@ -207,6 +233,7 @@ impl Analyzer<'_> {
         cache.text(self.run, source, dependencies, candidate.normalize)
     }
 
+    /// Returns the text with which the candidate would be stored. Fails if its schema is invalid.
     fn parse(&self, candidate: &Candidate) -> Result<Parsed, ApiError> {
         let text = self
             .text(candidate, &candidate.source)
@@ -221,7 +248,8 @@ impl Analyzer<'_> {
         Ok(Parsed { text, digest })
     }
 
-    /// Returns whether a stored schema is the candidate's. Each stored schema is parsed for this at most twice.
+    /// Returns whether a stored schema equals the candidate's. A stored schema is parsed at most
+    /// twice for this purpose: once for its canonical text, and once for its normalized text.
     fn is_same(
         &self,
         candidate: &Candidate,
@@ -238,9 +266,13 @@ impl Analyzer<'_> {
         if new.schema_type != old.schema_type || !has_same_references {
             return Ok(false);
         }
+
         if old.schema == *parsed.text {
             return Ok(true);
         }
+
+        // Another registry may have formatted the stored text differently, so compare with the form
+        // that this registry would give it.
         let known = if candidate.normalize {
             &stored.normalized
         } else {
@@ -254,18 +286,23 @@ impl Analyzer<'_> {
             };
             known.get_or_init(|| digest);
         }
+
         Ok(known.get() == Some(&Some(parsed.digest)))
     }
 
-    /// Returns the highest version that has the candidate's schema and satisfies `filter`. It prefers one that is not
-    /// soft-deleted.
+    /// Returns the highest version that has the candidate's schema and satisfies `filter`. A live
+    /// version takes precedence over a soft-deleted one.
     fn find<'a>(
         &self,
         candidate: &'a Candidate,
         parsed: &Parsed,
         filter: impl Fn(&Version) -> bool,
     ) -> Result<Option<&'a Version>, ApiError> {
-        let deleted = candidate.versions.iter().rev().filter(|it| it.is_deleted);
+        let deleted = candidate
+            .versions
+            .iter()
+            .rev()
+            .filter(|version| version.is_deleted);
         for version in candidate.live_versions().chain(deleted) {
             candidate.check_deadline()?;
             if filter(version) && self.is_same(candidate, parsed, &version.schema)? {
@@ -289,7 +326,8 @@ impl Analyzer<'_> {
         found.cloned().ok_or(ApiError::SchemaNotFound)
     }
 
-    /// Checks the candidate against one version, or else against those that the subject's level asks for.
+    /// Checks the candidate against the version `only`, or else against the versions that the
+    /// subject's compatibility level requires.
     pub(crate) fn check(
         &self,
         candidate: &Candidate,
@@ -299,36 +337,51 @@ impl Analyzer<'_> {
         self.conflicts(candidate, only)
     }
 
+    /// Compares a valid candidate with earlier versions, newest first, until
+    /// [`INCOMPATIBILITIES_MAX`] messages are collected.
     fn conflicts(
         &self,
         candidate: &Candidate,
         only: Option<i32>,
     ) -> Result<Vec<Conflict>, ApiError> {
         self.run_on(candidate, Task::CheckNew)?;
+
+        // Select the versions to compare with.
         let level = candidate.level();
         let count = match level {
             CompatibilityLevel::None => 0,
             _ if level.is_transitive() => usize::MAX,
             _ => 1,
         };
+
         let versions = candidate.live_versions();
-        let versions = versions.filter(|it| only.is_none_or(|number| number == it.number));
+        let versions =
+            versions.filter(|version| only.is_none_or(|number| number == version.number));
+
         let mut conflicts = Vec::new();
         let mut room = INCOMPATIBILITIES_MAX;
         for version in versions.take(count) {
             candidate.check_deadline()?;
             let mut subjects = BTreeSet::new();
             let compared = self.dependencies(&version.schema).and_then(|resolved| {
-                subjects.extend(resolved.iter().map(|it| it.reference.subject.clone()));
+                subjects.extend(
+                    resolved
+                        .iter()
+                        .map(|dependency| dependency.reference.subject.clone()),
+                );
                 let old = SchemaText::new(&version.schema.source, &resolved);
                 self.run_on(candidate, Task::Compare(level, old))
             });
+
+            // A version that cannot be compared counts as a conflict, and not as an error of the
+            // request.
             let mut messages = match compared {
                 Err(error @ ApiError::InvalidSchema(_)) => {
                     vec![format!("cannot be compared: {error}")]
                 }
                 compared => compared?,
             };
+
             messages.truncate(room);
             room -= messages.len();
             if !messages.is_empty() {
@@ -345,20 +398,26 @@ impl Analyzer<'_> {
         Ok(conflicts)
     }
 
-    /// Does the expensive part of a registration.
+    /// Does the expensive part of a registration: looks for the schema in the subject, and checks
+    /// its compatibility.
     pub(crate) fn prepare(
         &self,
         candidate: &Candidate,
         placement: Placement,
     ) -> Result<Prepared, ApiError> {
         let parsed = self.parse(candidate)?;
+
+        // Registering a schema that the subject already has changes nothing.
         let same = self.find(candidate, &parsed, |version| {
             placement.id.is_none_or(|id| id == version.id)
-                && placement.version.is_none_or(|it| it == version.number)
+                && placement
+                    .version
+                    .is_none_or(|number| number == version.number)
         })?;
         if let Some(version) = same.filter(|version| !version.is_deleted) {
             return Ok(Prepared::Existing(version.id));
         }
+
         check_registration_mode(&candidate.subject, candidate.mode, placement)?;
         if candidate.mode != Mode::Import {
             let conflicts = self.conflicts(candidate, None)?;
@@ -366,13 +425,16 @@ impl Analyzer<'_> {
                 return Ok(Prepared::Incompatible(conflicts));
             }
         }
+
+        // If the request names an id that already has this schema, share the stored schema.
         let imported = placement
             .id
             .and_then(|id| self.catalog.read().schema(id).cloned());
         let schema = match imported {
             Some(schema) if self.is_same(candidate, &parsed, &schema)? => schema,
             _ => {
-                // The text of a soft-deleted version leads to its id, whichever registry has written it.
+                // Reuse the text of a soft-deleted version, so that the schema gets its old id back
+                // even if another registry formatted the text.
                 let source = same.map(|version| version.schema.source.clone());
                 let source = source.unwrap_or_else(|| SchemaSource {
                     schema_type: candidate.source.schema_type,
@@ -382,6 +444,7 @@ impl Analyzer<'_> {
                 StoredSchema::new(source, candidate.inherited_contract()?)
             }
         };
+
         Ok(Prepared::New(Box::new(Registration {
             subject: candidate.subject.clone(),
             schema,

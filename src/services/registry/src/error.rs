@@ -110,11 +110,12 @@ impl ApiError {
 
     /// Returns the HTTP status, which is the first three digits of the error code.
     pub(crate) fn status(&self) -> StatusCode {
-        let digits = match (self, self.error_code()) {
-            (Self::Service { status, .. }, _) => return *status,
-            (_, code @ ..1000) => code,
-            (_, code) => code / 100,
-        };
+        if let Self::Service { status, .. } = self {
+            return *status;
+        }
+
+        let code = self.error_code();
+        let digits = if code < 1000 { code } else { code / 100 };
         StatusCode::from_u16(digits as u16).expect("error codes start with a status")
     }
 }

@@ -75,11 +75,14 @@ pub async fn serve(
 ) -> io::Result<()> {
     let context = ServiceContext::new("registry", config.service, listener.local_addr()?);
     let context = context.map_err(io::Error::other)?;
+
+    // One task follows the topic into memory, and another appends the writes that handlers queue.
     let store = Store::new(Arc::clone(&context), config.storage, &config.topic);
     let (writer, queue) = Writer::new(Arc::clone(&store));
     let mut tasks = JoinSet::new();
     tasks.spawn(Follower::new(Arc::clone(&store)).run());
     tasks.spawn(writer.run());
+
     let options = ServerOptions {
         connections_max: 2048,
         connections_per_address_max: 1024,

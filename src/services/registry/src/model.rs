@@ -32,6 +32,7 @@ impl Fingerprint {
     pub(crate) fn of<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut context = Context::new(&SHA256);
         for part in parts {
+            // Prefix each part with its length, so that different splits have different digests.
             context.update(&(part.len() as u64).to_le_bytes());
             context.update(part);
         }
@@ -48,9 +49,11 @@ pub(crate) struct StoredSchema {
     pub(crate) contract: Extra,
     /// The digest of the source and the contract.
     pub(crate) fingerprint: Fingerprint,
-    /// The digests of this registry's canonical and normalized texts, or `None` if the schema is invalid. They are
-    /// computed on first use, and differ from the stored text if another registry has written it.
+    /// The digest of this registry's canonical text, or `None` if the schema is invalid. It is
+    /// computed on first use. The canonical text may differ from the stored text if another
+    /// registry wrote the schema.
     pub(crate) canonical: OnceLock<Option<Fingerprint>>,
+    /// The same for the normalized text.
     pub(crate) normalized: OnceLock<Option<Fingerprint>>,
 }
 
@@ -80,6 +83,7 @@ pub(crate) struct Version {
     pub(crate) id: i32,
     pub(crate) is_deleted: bool,
     pub(crate) schema: Arc<StoredSchema>,
+    /// The other members of the version's record, which another registry wrote.
     pub(crate) extra: Option<Arc<Extra>>,
 }
 

@@ -1,4 +1,8 @@
-//! The rules for writes: which records a command appends, given the state. It does no I/O and parses no schemas.
+//! The rules for writes: which records a command appends, given the state.
+//!
+//! The writer passes each [`Command`] to [`Batch::plan`], which checks it against the committed
+//! state and adds its records to the batch. The batch then becomes one transaction. This module
+//! does no I/O and parses no schemas.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -18,7 +22,8 @@ use crate::subject::GLOBAL;
 
 /// The size of the state at which only deletions are accepted.
 pub(crate) const STATE_BYTES_MAX: usize = 1 << 30;
-/// The same for the subjects `sites.SITE.*` of one edge site, which may exceed it by a batch.
+/// The size at which the subjects `sites.SITE.*` of one edge site accept only deletions. They may
+/// exceed it by one batch.
 const SITE_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of versions of a subject, including soft-deleted ones.
 pub(crate) const VERSIONS_MAX: usize = 10_000;
@@ -84,19 +89,29 @@ pub(crate) enum Decision {
 
 /// The records of one transaction.
 ///
-/// Commands are planned against the committed state, so those of a batch must be independent: either registrations
-/// under different subjects, or one command of another kind.
+/// Commands are planned against the committed state, so the commands of a batch must be
+/// independent: either registrations under different subjects, or one command of another kind.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     pub(crate) records: Vec<Record>,
     bytes: usize,
+    /// Whether the batch takes no further command.
     is_closed: bool,
+    /// The subjects of the batch's registrations.
     subjects: BTreeSet<String>,
+    /// The ids of the batch's registrations, which the state does not have yet.
     ids: HashMap<Fingerprint, i32>,
+    /// The highest id of the batch's registrations.
     max_id: i32,
 }
 
-type Plan = Result<(Vec<Change>, Value), ApiError>;
+/// The effect of a command other than a registration.
+struct Plan {
+    /// The records to append; empty if the command changes nothing.
+    changes: Vec<Change>,
+    /// The body of the response.
+    response: Value,
+}
 
 impl Batch {
     /// Adds a command's records, unless it is rejected, stale or deferred.
@@ -111,7 +126,8 @@ impl Batch {
         if self.is_closed || !is_independent {
             return Ok(Decision::Deferred);
         }
-        let (changes, response) = match command {
+
+        let Plan { changes, response } = match command {
             Command::Register(new) => return self.register(state, new),
             Command::DeleteVersion {
                 subject,
@@ -135,15 +151,20 @@ impl Batch {
             } => set_mode(state, scope, *mode, *is_forced),
             Command::DeleteMode { scope } => delete_mode(state, scope),
         }?;
+
+        // A deletion also needs a tombstone for each other encoding of its key in the topic.
         for change in changes {
             let key = change.key();
             let value = change.value();
             if value.is_none() {
-                let aliases = state.key_aliases(&key);
-                aliases.for_each(|alias| self.push(alias.to_vec(), None));
+                for alias in state.key_aliases(&key) {
+                    self.push(alias.to_vec(), None);
+                }
             }
             self.push(key, value);
         }
+
+        // Later commands would be planned against a state that lacks these changes.
         self.is_closed = !self.records.is_empty();
         Ok(Decision::Accepted(response))
     }
@@ -158,14 +179,17 @@ impl Batch {
         });
     }
 
+    /// Adds the record of a new version, unless the registration is stale or exceeds a limit.
     fn register(&mut self, state: &State, new: &Registration) -> Result<Decision, ApiError> {
         if !new.is_current(state) {
             return Ok(Decision::Stale);
         }
+
         check_capacity(state.bytes() + self.bytes)?;
         check_site_capacity(state, &new.subject)?;
         let number = new.version_number(state)?;
         let id = self.id_for(state, new)?;
+
         let version = Version {
             number,
             id,
@@ -182,15 +206,19 @@ impl Batch {
                 "its record has {bytes} bytes, and the limit is {RECORD_BYTES_MAX}"
             )));
         }
+
         self.push(key, value);
         self.subjects.insert(new.subject.clone());
-        // An import may give one schema two ids, and `ids` would then forget the first.
+        // Close the batch if an import gives one schema two ids, because `ids` remembers only one
+        // of them.
         let earlier = self.ids.insert(new.schema.fingerprint, id);
         self.is_closed |= earlier.is_some_and(|earlier| earlier != id);
         self.max_id = self.max_id.max(id);
         Ok(Decision::Accepted(json!({"id": id})))
     }
 
+    /// Returns the requested id, or else the id that the schema already has, or else the next
+    /// unused id.
     fn id_for(&self, state: &State, new: &Registration) -> Result<i32, ApiError> {
         let fingerprint = new.schema.fingerprint;
         if let Some(id) = new.placement.id {
@@ -201,6 +229,7 @@ impl Batch {
                 _ => Ok(id),
             };
         }
+
         let known = state.id_of(fingerprint);
         let known = known.or_else(|| self.ids.get(&fingerprint).copied());
         let next = self.max_id.max(state.max_id()).checked_add(1);
@@ -210,10 +239,13 @@ impl Batch {
 }
 
 impl Registration {
+    /// Returns whether everything that the compatibility check relied on is unchanged.
     fn is_current(&self, state: &State) -> bool {
         let references = &self.schema.source.references;
         let fingerprints = |all: &[Resolved]| -> BTreeSet<_> {
-            all.iter().map(|one| one.schema.fingerprint).collect()
+            all.iter()
+                .map(|dependency| dependency.schema.fingerprint)
+                .collect()
         };
         state.revision(&self.subject) == self.revision
             && state.mode(&self.subject) == self.mode
@@ -222,26 +254,41 @@ impl Registration {
                 .is_ok_and(|now| fingerprints(&now) == fingerprints(&self.dependencies))
     }
 
+    /// Returns the number of the new version, or fails if the requested number cannot be used.
     fn version_number(&self, state: &State) -> Result<i32, ApiError> {
         let subject = &self.subject;
-        let last = state.versions(subject, true).next_back();
-        let next = last.map_or(0, |version| version.number).checked_add(1);
-        let is_full = state.versions(subject, true).count() >= VERSIONS_MAX;
-        let number = match (self.placement.version, next) {
-            (Some(number), _) if !is_full && self.mode == Mode::Import => number,
-            (Some(number), Some(next)) if number != next && !is_full => {
-                let problem = format!("the subject's next version is {next}, not {number}");
-                return Err(ApiError::InvalidSchema(problem));
-            }
-            (_, Some(next)) if !is_full => next,
-            _ => {
-                return Err(ApiError::NotPermitted(format!(
-                    "Subject '{subject}' cannot have more versions: the limit is {VERSIONS_MAX}, numbered up to {}. \
+        let too_many = || {
+            ApiError::NotPermitted(format!(
+                "Subject '{subject}' cannot have more versions: the limit is {VERSIONS_MAX}, numbered up to {}. \
                      Delete some permanently",
-                    i32::MAX
-                )));
+                i32::MAX
+            ))
+        };
+        if state.versions(subject, true).count() >= VERSIONS_MAX {
+            return Err(too_many());
+        }
+
+        // An import may choose any number. Any other request can only confirm the next number.
+        let number = match self.placement.version {
+            Some(requested) if self.mode == Mode::Import => requested,
+            requested => {
+                let last = state.versions(subject, true).next_back();
+                let next = last
+                    .map_or(0, |version| version.number)
+                    .checked_add(1)
+                    .ok_or_else(too_many)?;
+                if let Some(number) = requested
+                    && number != next
+                {
+                    let problem = format!("the subject's next version is {next}, not {number}");
+                    return Err(ApiError::InvalidSchema(problem));
+                }
+                next
             }
         };
+
+        // An existing version may be written again only with the same schema and id.
+
         let Ok(taken) = state.version(subject, number.into(), true) else {
             return Ok(number);
         };
@@ -305,45 +352,56 @@ pub(crate) fn check_capacity(bytes: usize) -> Result<(), ApiError> {
 
 /// Checks that an edge site's subjects may grow, so that a stolen site cannot fill the registry.
 fn check_site_capacity(state: &State, subject: &str) -> Result<(), ApiError> {
-    match subject
+    let Some((site, _)) = subject
         .strip_prefix("sites.")
         .and_then(|rest| rest.split_once('.'))
-    {
-        Some((site, _)) if state.bytes_with_prefix(&format!("sites.{site}.")) >= SITE_BYTES_MAX => {
-            Err(ApiError::NotPermitted(format!(
-                "The subjects of site '{site}' have reached their limit of {SITE_BYTES_MAX} bytes. Delete schemas permanently"
-            )))
-        }
-        _ => Ok(()),
+    else {
+        return Ok(());
+    };
+
+    if state.bytes_with_prefix(&format!("sites.{site}.")) >= SITE_BYTES_MAX {
+        return Err(ApiError::NotPermitted(format!(
+            "The subjects of site '{site}' have reached their limit of {SITE_BYTES_MAX} bytes. Delete schemas permanently"
+        )));
     }
+    Ok(())
 }
 
 /// Returns the tombstones for a subject's configuration and mode, which end with its last version.
 fn delete_settings(state: &State, subject: &str) -> Vec<Change> {
-    let config = state.own_config(subject);
-    let mode = state.own_mode(subject);
-    let config = config.map(|_| Change::Config(subject.to_owned(), None));
-    let mode = mode.map(|_| Change::Mode(subject.to_owned(), None));
-    config.into_iter().chain(mode).collect()
+    let mut changes = Vec::new();
+    if state.own_config(subject).is_some() {
+        changes.push(Change::Config(subject.to_owned(), None));
+    }
+    if state.own_mode(subject).is_some() {
+        changes.push(Change::Mode(subject.to_owned(), None));
+    }
+    changes
 }
 
+/// Plans the soft or permanent deletion of one version.
 fn delete_version(
     state: &State,
     subject: &str,
     selector: VersionSelector,
     is_permanent: bool,
-) -> Plan {
+) -> Result<Plan, ApiError> {
     let with_deleted = is_permanent || selector != VersionSelector::Latest;
     let version = state.version(subject, selector, with_deleted)?;
     let name = subject.to_owned();
     let number = version.number;
     check_writable(subject, state.mode(subject))?;
-    match (version.is_deleted, is_permanent) {
-        (true, false) => return Err(ApiError::VersionSoftDeleted(name, number)),
-        (false, true) => return Err(ApiError::VersionNotSoftDeleted(name, number)),
-        _ => {}
+
+    // A version is soft-deleted first, and only then deleted permanently.
+    if version.is_deleted && !is_permanent {
+        return Err(ApiError::VersionSoftDeleted(name, number));
     }
-    // A soft-deleted schema can still be fetched by id, and then needs its references.
+    if !version.is_deleted && is_permanent {
+        return Err(ApiError::VersionNotSoftDeleted(name, number));
+    }
+
+    // A permanent deletion is also blocked by soft-deleted referrers. They can still be fetched by id, and then need
+    // their references.
     if state
         .referrers(subject, number, is_permanent)
         .next()
@@ -351,35 +409,52 @@ fn delete_version(
     {
         return Err(ApiError::ReferenceExists(name, number));
     }
+
     if is_permanent {
-        let tombstone = Change::Schema(name, number, None);
-        return Ok((
-            vec![Change::MaxId(state.max_id()), tombstone],
-            json!(number),
-        ));
+        // Record the highest id, so that it is not assigned again once its record is compacted away.
+        let changes = vec![
+            Change::MaxId(state.max_id()),
+            Change::Schema(name, number, None),
+        ];
+        return Ok(Plan {
+            changes,
+            response: json!(number),
+        });
     }
+
     let deleted = Version {
         is_deleted: true,
         ..version.clone()
     };
     let mut changes = vec![Change::Schema(name, number, Some(deleted))];
-    if state.versions(subject, false).nth(1).is_none() {
+    let is_last_live_version = state.versions(subject, false).nth(1).is_none();
+    if is_last_live_version {
         changes.extend(delete_settings(state, subject));
     }
-    Ok((changes, json!(number)))
+    Ok(Plan {
+        changes,
+        response: json!(number),
+    })
 }
 
-fn delete_subject(state: &State, subject: &str, is_permanent: bool) -> Plan {
+fn delete_subject(state: &State, subject: &str, is_permanent: bool) -> Result<Plan, ApiError> {
     let last = state
         .version(subject, VersionSelector::Latest, true)?
         .number;
     check_writable(subject, state.mode(subject))?;
     let name = || subject.to_owned();
-    match (state.require_subject(subject, false).is_ok(), is_permanent) {
-        (false, false) => return Err(ApiError::SubjectSoftDeleted(name())),
-        (true, true) => return Err(ApiError::SubjectNotSoftDeleted(name())),
-        _ => {}
+
+    // A subject is soft-deleted first, and only then deleted permanently.
+    let is_live = state.require_subject(subject, false).is_ok();
+    if !is_live && !is_permanent {
+        return Err(ApiError::SubjectSoftDeleted(name()));
     }
+    if is_live && is_permanent {
+        return Err(ApiError::SubjectNotSoftDeleted(name()));
+    }
+
+    // No other subject may reference the versions that are deleted.
+
     let versions = state.versions(subject, is_permanent);
     let numbers: Vec<i32> = versions.map(|version| version.number).collect();
     for number in &numbers {
@@ -388,17 +463,23 @@ fn delete_subject(state: &State, subject: &str, is_permanent: bool) -> Plan {
             return Err(ApiError::ReferenceExists(name(), *number));
         }
     }
+
     let mut changes = Vec::new();
     if is_permanent {
+        // Record the highest id, then write tombstones for the versions and for the soft deletion's own record.
         changes.push(Change::MaxId(state.max_id()));
-        changes.extend(numbers.iter().map(|it| Change::Schema(name(), *it, None)));
+        for &number in &numbers {
+            changes.push(Change::Schema(name(), number, None));
+        }
+        changes.push(Change::DeleteSubject(name(), None));
+    } else {
+        changes.push(Change::DeleteSubject(name(), Some(last)));
     }
-    changes.push(Change::DeleteSubject(
-        name(),
-        (!is_permanent).then_some(last),
-    ));
     changes.extend(delete_settings(state, subject));
-    Ok((changes, json!(numbers)))
+    Ok(Plan {
+        changes,
+        response: json!(numbers),
+    })
 }
 
 fn set_config(
@@ -406,34 +487,55 @@ fn set_config(
     scope: &str,
     level: Option<CompatibilityLevel>,
     normalize: Option<bool>,
-) -> Plan {
+) -> Result<Plan, ApiError> {
     check_writable(scope, state.mode(scope))?;
     let old = state.own_config(scope);
     if old.is_none() {
         check_capacity(state.bytes())?;
     }
+
+    // Apply the given settings, and write a record only if that changes something.
     let mut config = old.cloned().unwrap_or_default();
     config.compatibility_level = level.or(config.compatibility_level);
     config.normalize = normalize.or(config.normalize);
+    let mut changes = Vec::new();
+    if config != old.cloned().unwrap_or_default() {
+        changes.push(Change::Config(scope.to_owned(), Some(config)));
+    }
+
+    // The response repeats the settings of the request.
     let mut response = serde_json::Map::new();
-    response.extend(level.map(|level| ("compatibility".to_owned(), json!(level))));
-    response.extend(normalize.map(|normalize| ("normalize".to_owned(), json!(normalize))));
-    let is_changed = config != old.cloned().unwrap_or_default();
-    let change = is_changed.then(|| Change::Config(scope.to_owned(), Some(config)));
-    Ok((Vec::from_iter(change), response.into()))
+    if let Some(level) = level {
+        response.insert("compatibility".to_owned(), json!(level));
+    }
+    if let Some(normalize) = normalize {
+        response.insert("normalize".to_owned(), json!(normalize));
+    }
+    Ok(Plan {
+        changes,
+        response: response.into(),
+    })
 }
 
-fn delete_config(state: &State, scope: &str) -> Plan {
+fn delete_config(state: &State, scope: &str) -> Result<Plan, ApiError> {
     check_writable(scope, state.mode(scope))?;
     let old = state.own_config(scope);
     if old.is_none() && scope != GLOBAL {
         return Err(ApiError::SubjectNotFound(scope.to_owned()));
     }
-    let change = old.map(|_| Change::Config(scope.to_owned(), None));
-    Ok((Vec::from_iter(change), json!(state.config(scope))))
+
+    let mut changes = Vec::new();
+    if old.is_some() {
+        changes.push(Change::Config(scope.to_owned(), None));
+    }
+    Ok(Plan {
+        changes,
+        response: json!(state.config(scope)),
+    })
 }
 
-fn set_mode(state: &State, scope: &str, mode: Mode, is_forced: bool) -> Plan {
+fn set_mode(state: &State, scope: &str, mode: Mode, is_forced: bool) -> Result<Plan, ApiError> {
+    // A scope that has schemas enters import mode only if the request forces it.
     let has_versions = |subject: &str| state.require_subject(subject, false).is_ok();
     let is_in_use = || match scope {
         GLOBAL => state.subjects("", None).any(|name| has_versions(name)),
@@ -445,20 +547,34 @@ fn set_mode(state: &State, scope: &str, mode: Mode, is_forced: bool) -> Plan {
             describe_scope(scope)
         )));
     }
+
     let old = state.own_mode(scope);
     if old.is_none() {
         check_capacity(state.bytes())?;
     }
-    let change = (old != Some(mode)).then(|| Change::Mode(scope.to_owned(), Some(mode)));
-    Ok((Vec::from_iter(change), json!({"mode": mode})))
+
+    let mut changes = Vec::new();
+    if old != Some(mode) {
+        changes.push(Change::Mode(scope.to_owned(), Some(mode)));
+    }
+    Ok(Plan {
+        changes,
+        response: json!({"mode": mode}),
+    })
 }
 
-fn delete_mode(state: &State, scope: &str) -> Plan {
+fn delete_mode(state: &State, scope: &str) -> Result<Plan, ApiError> {
     let old = state.own_mode(scope);
     if old.is_none() && scope != GLOBAL {
         return Err(ApiError::SubjectNotFound(scope.to_owned()));
     }
-    let change = old.map(|_| Change::Mode(scope.to_owned(), None));
-    let response = json!({"mode": old.unwrap_or_default()});
-    Ok((Vec::from_iter(change), response))
+
+    let mut changes = Vec::new();
+    if old.is_some() {
+        changes.push(Change::Mode(scope.to_owned(), None));
+    }
+    Ok(Plan {
+        changes,
+        response: json!({"mode": old.unwrap_or_default()}),
+    })
 }

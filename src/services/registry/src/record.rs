@@ -1,4 +1,12 @@
 //! The records of the `_schemas` topic, in Confluent's format.
+//!
+//! Keys and values are JSON, and the key's `keytype` says what the record is about. [`Change`] is
+//! the decoded form. A version of a subject looks like this:
+//!
+//! ```text
+//!   key:   {"keytype":"SCHEMA","subject":"orders-value","version":1,"magic":1}
+//!   value: {"subject":"orders-value","version":1,"id":7,"schema":"...","deleted":false}
+//! ```
 
 use std::sync::Arc;
 
@@ -11,18 +19,20 @@ use crate::model::{
 };
 use crate::subject::{GLOBAL, unqualified};
 
-/// The key of the record that holds the highest id. Other registries ignore NOOP records. The space keeps compaction
-/// from replacing it with one of their own.
+/// The key of the record that holds the highest id. Other registries ignore NOOP records. The space
+/// makes the key differ from that of their own NOOP records, so that compaction does not replace
+/// this record with one of those.
 const MAX_ID_KEY: &str = r#"{"keytype":"NOOP", "magic":0}"#;
 
 /// The decoded key and value of a record. A value of `None` is a tombstone, and the subject of a configuration, mode
 /// or `ClearSubject` may be [`GLOBAL`].
 #[derive(Debug, Clone)]
 pub(crate) enum Change {
+    /// Sets the version of a subject with this number.
     Schema(String, i32, Option<Version>),
     Config(String, Option<ScopeConfig>),
     Mode(String, Option<Mode>),
-    /// Soft-deletes the subject's versions up to this one.
+    /// Soft-deletes the subject's versions up to and including this number.
     DeleteSubject(String, Option<i32>),
     /// Removes the subject's soft-deleted versions. Only other registries write it.
     ClearSubject(String),
@@ -58,6 +68,7 @@ struct Key<S> {
     magic: u8,
 }
 
+/// The value of a SCHEMA record.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct SchemaValue {
@@ -105,7 +116,8 @@ impl SchemaValue {
             subject: Some(subject.to_owned()),
             version: Some(version.number),
             id: version.id,
-            schema_type: Some(source.schema_type).filter(|it| *it != SchemaType::Avro),
+            schema_type: Some(source.schema_type)
+                .filter(|schema_type| *schema_type != SchemaType::Avro),
             references: Some(source.references).filter(|all| !all.is_empty()),
             extra,
             schema: source.schema,
@@ -114,9 +126,12 @@ impl SchemaValue {
     }
 
     fn into_version(mut self, number: i32) -> Version {
+        // Separate the data contract, which is part of the schema's identity, from the other extra
+        // members.
         let fields = CONTRACT_FIELDS.into_iter();
         let contract = fields.filter_map(|name| self.extra.remove_entry(name));
         let contract = contract.filter(|(_, value)| !is_blank(value)).collect();
+
         let source = SchemaSource {
             schema_type: self.schema_type.unwrap_or_default(),
             schema: self.schema,
@@ -137,28 +152,38 @@ fn parse<'a, T: Deserialize<'a>>(value: Option<&'a [u8]>) -> serde_json::Result<
 }
 
 impl Change {
-    /// Decodes a record without parsing its schema. Returns `None` for one that has no effect.
+    /// Decodes a record without parsing its schema. Returns `None` for a record that has no effect.
     pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Option<Self>, RecordError> {
         if key == MAX_ID_KEY.as_bytes() {
-            return Ok(parse::<MaxIdValue>(value)?.map(|it| Self::MaxId(it.max_id)));
+            return Ok(parse::<MaxIdValue>(value)?.map(|value| Self::MaxId(value.max_id)));
         }
         let key: Key<String> = serde_json::from_slice(key)?;
         // Each context has ids of its own, which would collide with those of the default context.
         let subject = unqualified(key.subject.as_deref().unwrap_or(GLOBAL));
         let subject = subject.ok_or(RecordError::OtherContext)?.to_owned();
+
         let value = value.filter(|value| !value.is_empty());
         Ok(Some(match key.keytype.as_str() {
             "SCHEMA" => {
+                // If only the id can be read, report it, so that it is not assigned again.
                 let unreadable = |error| match parse::<IdValue>(value) {
-                    Ok(Some(it)) => RecordError::UnreadableSchema(it.id),
+                    Ok(Some(partial)) => RecordError::UnreadableSchema(partial.id),
                     _ => RecordError::Json(error),
                 };
                 let value = parse::<SchemaValue>(value).map_err(unreadable)?;
+
                 let number = key.version.unwrap_or(0);
-                if subject == GLOBAL || number < 1 || value.as_ref().is_some_and(|it| it.id < 0) {
+                if subject == GLOBAL
+                    || number < 1
+                    || value.as_ref().is_some_and(|value| value.id < 0)
+                {
                     return Err(RecordError::InvalidField);
                 }
-                Self::Schema(subject, number, value.map(|it| it.into_version(number)))
+                Self::Schema(
+                    subject,
+                    number,
+                    value.map(|value| value.into_version(number)),
+                )
             }
             "CONFIG" => {
                 let mut config = parse::<ScopeConfig>(value)?;
@@ -167,10 +192,10 @@ impl Change {
                 }
                 Self::Config(subject, config)
             }
-            "MODE" => Self::Mode(subject, parse::<ModeValue>(value)?.map(|it| it.mode)),
+            "MODE" => Self::Mode(subject, parse::<ModeValue>(value)?.map(|value| value.mode)),
             "DELETE_SUBJECT" => {
                 let value = parse::<DeleteSubjectValue>(value)?;
-                Self::DeleteSubject(subject, value.map(|it| it.version))
+                Self::DeleteSubject(subject, value.map(|value| value.version))
             }
             "CLEAR_SUBJECT" if value.is_some() => Self::ClearSubject(subject),
             "CLEAR_SUBJECT" | "NOOP" => return Ok(None),
@@ -188,6 +213,8 @@ impl Change {
             Self::ClearSubject(subject) => ("CLEAR_SUBJECT", subject, None),
             Self::MaxId(_) => return MAX_ID_KEY.into(),
         };
+
+        // Only SCHEMA keys have a version, and only they have magic 1.
         to_json(&Key {
             keytype,
             subject: Some(subject.as_str()).filter(|subject| *subject != GLOBAL),

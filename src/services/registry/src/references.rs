@@ -16,8 +16,9 @@ pub(crate) struct Resolved {
     pub(crate) schema: Arc<StoredSchema>,
 }
 
-/// Returns all schemas that `references` lead to, each after its own references. Of references with the same name the
-/// first one counts. `with_deleted` applies to the direct references: indirect ones may always be soft-deleted.
+/// Returns all schemas that `references` lead to, each after its own references. If several
+/// references have the same name, the first counts. `with_deleted` applies only to the direct
+/// references; indirect references may always be soft-deleted.
 pub(crate) fn resolve(
     state: &State,
     references: &[Reference],
@@ -35,8 +36,10 @@ pub(crate) fn resolve(
 
 struct Resolver<'a> {
     state: &'a State,
+    /// The names of the references visited so far.
     names: HashSet<&'a str>,
-    /// The versions that are being visited. Its length, and so the recursion, is limited by that of `names`.
+    /// The subjects and versions that are being visited, outermost first. The limit on `names` also
+    /// limits this path, and so the recursion.
     path: Vec<(&'a str, i32)>,
     resolved: Vec<Resolved>,
 }
@@ -48,6 +51,8 @@ impl<'a> Resolver<'a> {
             let found = state.version(&reference.subject, reference.version.into(), with_deleted);
             let version =
                 found.map_err(|_| self.error(reference, "does not exist or is deleted"))?;
+
+            // Check for a cycle before skipping a known name, which would hide it.
             let key = (reference.subject.as_str(), version.number);
             if self.path.contains(&key) {
                 return Err(self.error(reference, "is part of a cycle"));
@@ -57,6 +62,8 @@ impl<'a> Resolver<'a> {
             }
             let count = self.names.len();
             check_limit("the number of referenced schemas", count, DEPENDENCIES_MAX)?;
+
+            // Add the schema after its own references.
             self.path.push(key);
             self.visit(&version.schema.source.references, true)?;
             self.path.pop();
@@ -71,7 +78,8 @@ impl<'a> Resolver<'a> {
         Ok(())
     }
 
-    /// Describes a broken reference. It names only a direct one, because the caller may not be allowed to see others.
+    /// Describes a broken reference. The message names only a direct reference, because the caller
+    /// may not be allowed to see the indirect ones.
     fn error(&self, reference: &Reference, problem: &str) -> ApiError {
         let (relation, (subject, version)) = match self.path.first() {
             Some(direct) => ("has a reference that ", *direct),

@@ -29,10 +29,12 @@ impl Service for RegistryService {
         }
         let reason = "the registry needs Kafka credentials of its own for the topic _schemas: name a client \
                       properties file with --registry-client-config, or use --secure";
+
+        // Fail if the operator asked for the registry. If it is enabled only by default, skip it
+        // with a warning.
         if settings.is_set("services") {
             return Err(reason.to_owned());
         }
-        // It is only enabled by default.
         settings.warn(self.name(), &format!("not started, because {reason}"));
         Ok(None)
     }

@@ -1,4 +1,8 @@
-//! The registry's state machine: the result of applying the topic's records in order. It does no I/O.
+//! The registry's state machine: the result of applying the topic's records in order.
+//!
+//! [`State::apply`] is the only way in which records change the state. The subjects and their
+//! versions are the primary data. They are indexed by id, fingerprint and reference, mostly in
+//! ordered sets of pairs that are searched by their first element. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -24,6 +28,7 @@ pub(crate) type VersionKey = (Arc<str>, i32);
 struct Subject {
     /// Never empty.
     versions: BTreeMap<i32, Version>,
+    /// The state's revision when the subject's versions last changed.
     revision: u64,
 }
 
@@ -31,8 +36,11 @@ struct Subject {
 #[derive(Debug, Default)]
 pub(crate) struct State {
     subjects: BTreeMap<Arc<str>, Subject>,
+    /// The schemas by id.
     schemas: BTreeMap<i32, Arc<StoredSchema>>,
+    /// Pairs of a schema's fingerprint and an id of that schema.
     ids_by_fingerprint: BTreeSet<(Fingerprint, i32)>,
+    /// Pairs of an id and a version that has the id.
     versions_by_id: BTreeSet<(i32, VersionKey)>,
     /// Pairs of a referenced version and a version that references it.
     referrers: BTreeSet<(VersionKey, VersionKey)>,
@@ -42,20 +50,26 @@ pub(crate) struct State {
     /// tombstone for each, or the old record would reappear once compaction has dropped the tombstone.
     key_aliases: BTreeSet<(Vec<u8>, Vec<u8>)>,
     max_id: i32,
+    /// The number of changes applied so far.
     revision: u64,
+    /// The estimated memory use.
     bytes: usize,
     /// The offset of the next record to apply.
     pub(crate) position: i64,
 }
 
+/// Returns the estimated memory of one version.
 fn version_bytes(subject: &str, version: &Version) -> usize {
     let source = &version.schema.source;
     let contract = &version.schema.contract;
-    let reference = |one: &Reference| REFERENCE_BYTES + one.name.len() + 2 * one.subject.len();
-    let references: usize = source.references.iter().map(reference).sum();
+    let reference_bytes = |reference: &Reference| {
+        REFERENCE_BYTES + reference.name.len() + 2 * reference.subject.len()
+    };
+    let references: usize = source.references.iter().map(reference_bytes).sum();
+
     let extras = version.extra.as_deref().into_iter().chain([contract]);
     let extras = extras.filter(|extra| !extra.is_empty());
-    let extras: usize = extras.map(|it| ENTRY_BYTES + to_json(it).len()).sum();
+    let extras: usize = extras.map(|extra| ENTRY_BYTES + to_json(extra).len()).sum();
     ENTRY_BYTES + subject.len() + source.schema.len() + references + extras
 }
 
@@ -69,7 +83,9 @@ fn set_scoped<T: serde::Serialize>(
     let size = |value: &T| ENTRY_BYTES + scope.len() + to_json(value).len();
     *bytes += value.as_ref().map_or(0, size);
     *bytes -= map.remove(&scope).as_ref().map_or(0, size);
-    map.extend(value.map(|value| (scope, value)));
+    if let Some(value) = value {
+        map.insert(scope, value);
+    }
 }
 
 impl State {
@@ -89,12 +105,14 @@ impl State {
         decoded: Result<Option<Change>, RecordError>,
     ) -> Result<(), RecordError> {
         if let Err(RecordError::UnreadableSchema(id)) = decoded {
-            // Another registry has assigned the id, so data may carry it.
+            // Skip the record but reserve its id. Another registry has assigned the id, so data may
+            // carry it.
             self.max_id = self.max_id.max(id);
         }
         let Some(change) = decoded? else {
             return Ok(());
         };
+
         self.revision += 1;
         self.track_alias(key, &change);
         match change {
@@ -105,10 +123,13 @@ impl State {
             }
             Change::Mode(scope, mode) => set_scoped(&mut self.modes, &mut self.bytes, scope, mode),
             Change::DeleteSubject(subject, last) => {
-                if let (Some(subject), Some(last)) = (self.subjects.get_mut(&*subject), last) {
+                if let Some(last) = last
+                    && let Some(subject) = self.subjects.get_mut(&*subject)
+                {
                     subject.revision = self.revision;
-                    let versions = subject.versions.range_mut(..=last);
-                    versions.for_each(|(_, version)| version.is_deleted = true);
+                    for (_, version) in subject.versions.range_mut(..=last) {
+                        version.is_deleted = true;
+                    }
                 }
             }
             Change::ClearSubject(scope) => self.clear_deleted(&scope),
@@ -117,6 +138,7 @@ impl State {
         Ok(())
     }
 
+    /// Updates `key_aliases` if the record's `key` is not encoded as this registry would encode it.
     fn track_alias(&mut self, key: &[u8], change: &Change) {
         let own = change.key();
         if own == key {
@@ -131,19 +153,28 @@ impl State {
                 | Change::Mode(_, None)
                 | Change::DeleteSubject(_, None)
         );
+
         if is_tombstone {
-            self.bytes -= size * usize::from(self.key_aliases.remove(&pair));
-        } else {
-            self.bytes += size * usize::from(self.key_aliases.insert(pair));
+            if self.key_aliases.remove(&pair) {
+                self.bytes -= size;
+            }
+        } else if self.key_aliases.insert(pair) {
+            self.bytes += size;
         }
     }
 
+    /// Adds a version, replacing any version with the same number. Fails if other versions use its
+    /// id for a different schema text.
     fn insert(&mut self, subject: &str, mut version: Version) -> Result<(), RecordError> {
         let id = version.id;
         let number = version.number;
         self.max_id = self.max_id.max(id);
+
+        // Versions with the same id share one stored schema.
         if let Some(known) = self.schemas.get(&id) {
-            let is_other = |key: &VersionKey| (&*key.0, key.1) != (subject, number);
+            let is_other = |(other_subject, other_number): &VersionKey| {
+                &**other_subject != subject || *other_number != number
+            };
             if known.fingerprint == version.schema.fingerprint {
                 version.schema = Arc::clone(known);
             } else if known.source.schema != version.schema.source.schema
@@ -153,6 +184,8 @@ impl State {
             }
         }
         self.remove(subject, number);
+
+        // Update the indexes, which share the allocation of the subject's name.
         let known = self.subjects.get_key_value(subject);
         let name = known.map_or_else(|| Arc::from(subject), |(name, _)| Arc::clone(name));
         let key = (Arc::clone(&name), number);
@@ -166,6 +199,7 @@ impl State {
             self.referrers.insert((target, key.clone()));
         }
         self.versions_by_id.insert((id, key));
+
         self.bytes += version_bytes(subject, &version);
         let subject = self.subjects.entry(name).or_default();
         subject.revision = self.revision;
@@ -173,6 +207,7 @@ impl State {
         Ok(())
     }
 
+    /// Removes a version if it exists, together with its index entries.
     fn remove(&mut self, name: &str, number: i32) {
         let Some(subject) = self.subjects.get_mut(name) else {
             return;
@@ -184,12 +219,15 @@ impl State {
         if subject.versions.is_empty() {
             self.subjects.remove(name);
         }
+
         self.bytes -= version_bytes(name, &version);
         let key: VersionKey = (Arc::from(name), number);
         for reference in &version.schema.source.references {
             let target = (Arc::from(&*reference.subject), reference.version);
             self.referrers.remove(&(target, key.clone()));
         }
+
+        // Forget the schema once no version has its id.
         let id = version.id;
         self.versions_by_id.remove(&(id, key));
         let is_unused = self.versions_with_id(id).next().is_none();
@@ -198,14 +236,17 @@ impl State {
         }
     }
 
+    /// Removes the soft-deleted versions of a subject, or of all subjects for [`GLOBAL`].
     fn clear_deleted(&mut self, scope: &str) {
         let names: Vec<Arc<str>> = match scope {
             GLOBAL => self.subjects.keys().cloned().collect(),
             _ => vec![Arc::from(scope)],
         };
         for name in names {
-            let deleted = self.versions(&name, true).filter(|it| it.is_deleted);
-            for number in deleted.map(|it| it.number).collect::<Vec<_>>() {
+            let deleted = self
+                .versions(&name, true)
+                .filter(|version| version.is_deleted);
+            for number in deleted.map(|version| version.number).collect::<Vec<_>>() {
                 self.remove(&name, number);
             }
         }
@@ -260,15 +301,18 @@ impl State {
         let found = self.subjects.get(subject);
         match found.and_then(|subject| subject.versions.get(&number)) {
             Some(version) if with_deleted || !version.is_deleted => Ok(version),
+            // Report a missing subject in preference to a missing version.
             _ => self
                 .require_subject(subject, with_deleted)
                 .and(Err(ApiError::VersionNotFound(number))),
         }
     }
 
-    /// Returns a number that differs whenever the subject's versions do.
+    /// Returns a number that changes whenever the subject's versions change.
     pub(crate) fn revision(&self, subject: &str) -> u64 {
-        self.subjects.get(subject).map_or(0, |it| it.revision)
+        self.subjects
+            .get(subject)
+            .map_or(0, |subject| subject.revision)
     }
 
     pub(crate) fn schema(&self, id: i32) -> Option<&Arc<StoredSchema>> {
@@ -278,13 +322,18 @@ impl State {
     /// Returns the lowest id of the schema that has this fingerprint.
     pub(crate) fn id_of(&self, fingerprint: Fingerprint) -> Option<i32> {
         let range = (fingerprint, i32::MIN)..=(fingerprint, i32::MAX);
-        self.ids_by_fingerprint.range(range).next().map(|it| it.1)
+        self.ids_by_fingerprint
+            .range(range)
+            .next()
+            .map(|&(_, id)| id)
     }
 
     /// Returns the versions that have an id, including soft-deleted ones, sorted by subject.
     pub(crate) fn versions_with_id(&self, id: i32) -> impl Iterator<Item = &VersionKey> {
         let range = self.versions_by_id.range((id, VersionKey::default())..);
-        range.take_while(move |it| it.0 == id).map(|it| &it.1)
+        range
+            .take_while(move |(other_id, _)| *other_id == id)
+            .map(|(_, key)| key)
     }
 
     /// Returns the versions that reference a version directly, with their subjects.
@@ -297,7 +346,7 @@ impl State {
         let target: VersionKey = (Arc::from(subject), number);
         let start = (target.clone(), VersionKey::default());
         let pairs = self.referrers.range(start..);
-        let pairs = pairs.take_while(move |pair| pair.0 == target);
+        let pairs = pairs.take_while(move |(referenced, _)| *referenced == target);
         pairs.filter_map(move |(_, (name, number))| {
             let version = self.version(name, (*number).into(), with_deleted);
             Some((name, version.ok()?))
@@ -314,6 +363,8 @@ impl State {
         let global = self.configs.get(GLOBAL);
         let own = self.configs.get(scope).or(global);
         let mut config = own.cloned().unwrap_or_default();
+
+        // A setting that the subject's configuration lacks falls back to the global one.
         let level = config.compatibility_level;
         let level = level.or_else(|| global?.compatibility_level);
         config.compatibility_level = Some(level.unwrap_or_default());
@@ -337,8 +388,8 @@ impl State {
     /// Returns the other encodings of a key that are in the topic.
     pub(crate) fn key_aliases<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         let range = self.key_aliases.range((key.to_vec(), Vec::new())..);
-        let pairs = range.take_while(move |pair| pair.0 == key);
-        pairs.map(|pair| pair.1.as_slice())
+        let pairs = range.take_while(move |(own_key, _)| own_key == key);
+        pairs.map(|(_, alias)| alias.as_slice())
     }
 
     /// Returns the highest id ever assigned.
@@ -360,7 +411,7 @@ impl State {
                 subject
                     .versions
                     .values()
-                    .map(move |it| version_bytes(name, it))
+                    .map(move |version| version_bytes(name, version))
             })
             .sum()
     }
@@ -383,8 +434,11 @@ impl State {
             assert!(!subject.versions.is_empty());
             for version in subject.versions.values() {
                 let key = (Arc::clone(name), version.number);
-                for one in &version.schema.source.references {
-                    referrers.insert(((Arc::from(&*one.subject), one.version), key.clone()));
+                for reference in &version.schema.source.references {
+                    referrers.insert((
+                        (Arc::from(&*reference.subject), reference.version),
+                        key.clone(),
+                    ));
                 }
                 ids.insert((version.id, key));
                 assert!(version.id <= self.max_id);

@@ -42,18 +42,27 @@ fn is_topic_name(name: &str) -> bool {
         && name.chars().all(is_topic_character)
 }
 
-/// Returns the topic whose ACLs apply to a subject.
+/// Returns the topic whose ACLs apply to a subject: `orders` for `orders-value` and `orders-key`.
 ///
-/// The result is only used for the ACL check: subjects are stored under their exact names. So the subjects of topic
-/// `T` are reachable only with permissions on `T`, whatever other names map to it.
+/// The result is used only for the ACL check; subjects are stored under their exact names. The
+/// subjects of a topic are therefore reachable only with permissions on that topic, even if other
+/// names map to it too.
 pub(crate) fn acl_topic(subject: &str) -> String {
     let topic = subject.strip_suffix("-value");
     let topic = topic.or_else(|| subject.strip_suffix("-key"));
     if let Some(topic) = topic.filter(|topic| is_topic_name(topic)) {
         return topic.to_owned();
     }
+
+    // Turn any other subject into a valid topic name.
     let characters = subject.chars().take(TOPIC_BYTES_MAX);
-    let replaced = characters.map(|one| if is_topic_character(one) { one } else { '_' });
+    let replaced = characters.map(|character| {
+        if is_topic_character(character) {
+            character
+        } else {
+            '_'
+        }
+    });
     let topic: String = replaced.collect();
     if is_topic_name(&topic) {
         topic

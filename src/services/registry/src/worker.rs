@@ -1,4 +1,8 @@
-//! The parsing and comparing of schemas, in worker processes. The registry's own process never parses a schema.
+//! The parsing and comparing of schemas, in worker processes.
+//!
+//! Schemas are untrusted, and a parser that overflows its stack or runs out of memory ends its
+//! process. The registry's own process therefore never parses a schema. [`run_in_worker`] sends a
+//! schema and a [`Task`] to a worker, which runs [`serve`].
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +19,7 @@ use tokio::time::sleep;
 use crate::error::ApiError;
 use crate::references::Resolved;
 
-/// The limits of one task.
+/// The memory limit of a worker.
 const MEMORY_BYTES_MAX: usize = 512 << 20;
 const TASK_TIMEOUT: Duration = Duration::from_secs(20);
 const CANCELLATION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -25,15 +29,15 @@ const CANCELLATION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct SchemaText {
     schema_type: SchemaType,
     text: String,
-    /// The name and text of each.
+    /// The name and text of each schema that it references, directly or indirectly.
     dependencies: Vec<(String, String)>,
 }
 
 impl SchemaText {
     pub(crate) fn new(source: &SchemaSource, resolved: &[Resolved]) -> Self {
-        let dependency = |one: &Resolved| {
-            let name = &one.reference.name;
-            let text = &one.schema.source.schema;
+        let dependency = |resolved: &Resolved| {
+            let name = &resolved.reference.name;
+            let text = &resolved.schema.source.schema;
             (name.clone(), text.clone())
         };
         Self {
@@ -90,13 +94,14 @@ pub(crate) fn run_here(text: SchemaText, task: Task) -> Result<Vec<String>, ApiE
 pub(crate) fn serve() -> io::Result<()> {
     let channel = WorkerChannel::open(c"tailwater-schema")?;
     channel.limit_memory(MEMORY_BYTES_MAX)?;
-    // The tasks of one request are about the same schema.
+    // Keep the last parsed schema, because the tasks of one request are about the same schema.
     let mut last: Option<(SchemaText, Result<Schema, SchemaError>)> = None;
     loop {
         let (text, task): (SchemaText, Task) = channel.receive()?;
         last.take_if(|(known, _)| *known != text);
         let (_, schema) = last.get_or_insert_with(|| (text.clone(), text.parse()));
         let schema = schema.as_ref().map_err(SchemaError::clone);
+
         let outcome = schema.and_then(|schema| task.run(schema));
         channel.send(&outcome.map_err(|error| match error {
             SchemaError::InvalidSchema(message) => message,
@@ -115,12 +120,15 @@ pub(crate) fn run_in_worker(
     let busy = |resource| ApiError::from(ServiceError::Busy(resource));
     let invalid = |reason: &str| ApiError::InvalidSchema(reason.to_owned());
     let mut worker = pool.take(principal, false).map_err(|_| busy("processes"))?;
+
     let cancelled = async {
         while cancellation.check().is_ok() {
             sleep(CANCELLATION_CHECK_INTERVAL).await;
         }
     };
     Handle::current().block_on(async {
+        // Wait for the response, unless the worker is evicted, the request is cancelled, or the
+        // task takes too long.
         let evicted = worker.watch();
         let exchange = async {
             worker.send(request).await?;
@@ -132,6 +140,8 @@ pub(crate) fn run_in_worker(
             () = cancelled => return Err(ServiceError::TimedOut.into()),
             () = sleep(TASK_TIMEOUT) => return Err(ServiceError::TimedOut.into()),
         };
+
+        // Only a worker that has responded can be reused.
         match outcome {
             Ok((outcome, _)) => {
                 pool.release(worker);
@@ -142,6 +152,9 @@ pub(crate) fn run_in_worker(
             }
             Err(_) => {}
         }
+
+        // The exchange failed. The way in which the worker ended tells whether the schema is at
+        // fault.
         Err(match worker.stop().await {
             WorkerExit::OutOfMemory => invalid("it needs more than 512 MiB of memory"),
             WorkerExit::StackOverflow => invalid("it is nested too deeply"),

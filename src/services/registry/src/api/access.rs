@@ -1,4 +1,5 @@
-//! Authorization: the broker's ACLs for the caller decide, through the topic that each subject maps to.
+//! Authorization. Each subject maps to a topic, and the broker's ACLs on that topic decide what the
+//! caller may do with the subject.
 
 use tailwater_security::Operation;
 
@@ -34,10 +35,13 @@ impl Call {
     ) -> Result<Vec<T>, ApiError> {
         let subjects: Vec<&str> = items.iter().map(subject).collect();
         let allowed = self.permissions(Operation::Describe, &subjects).await?;
-        let items = items.into_iter().zip(allowed);
-        Ok(items
-            .filter_map(|(item, may)| may.then_some(item))
-            .collect())
+        let mut readable = Vec::new();
+        for (item, is_allowed) in items.into_iter().zip(allowed) {
+            if is_allowed {
+                readable.push(item);
+            }
+        }
+        Ok(readable)
     }
 
     /// Returns whether the caller may read all of the subjects.
@@ -60,6 +64,7 @@ impl Call {
             };
             return Err(self.deny(operation, "cluster", "kafka-cluster", reason));
         }
+
         if self.permissions(operation, &[scope]).await? == [true] {
             return Ok(());
         }

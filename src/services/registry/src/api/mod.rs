@@ -1,4 +1,8 @@
 //! The REST API.
+//!
+//! All routes lead to [`handle`], which wraps the request in a [`Call`] and matches its path in
+//! [`route_read`] or [`route_write`]. The endpoints are methods of `Call`, in the modules `reads`
+//! and `writes`.
 
 mod access;
 mod reads;
@@ -42,6 +46,7 @@ const ROUTES: [&str; 7] = [
     "/compatibility/{*path}",
 ];
 
+/// The state that all requests share.
 struct Registry {
     store: Arc<Store>,
     queue: WriteQueue,
@@ -67,10 +72,11 @@ pub(crate) fn router(store: Arc<Store>, queue: WriteQueue) -> Router {
         write_shares: WriteShares::default(),
         workers: ProcessPool::new("registry"),
     };
-    let router = Router::new().route(MASTER_AVAILABLE_PATH, get(master_available));
-    let router = ROUTES
-        .iter()
-        .fold(router, |router, path| router.route(path, any(handle)));
+
+    let mut router = Router::new().route(MASTER_AVAILABLE_PATH, get(master_available));
+    for path in ROUTES {
+        router = router.route(path, any(handle));
+    }
     router.with_state(Arc::new(registry))
 }
 
@@ -78,6 +84,7 @@ async fn master_available(State(registry): State<Arc<Registry>>) -> Response {
     Json(json!({"master_available": registry.store.check_ready().is_ok()})).into_response()
 }
 
+/// Serves one request, and converts its result to a response in Confluent's format.
 async fn handle(
     State(registry): State<Arc<Registry>>,
     Extension(caller): Extension<Caller>,
@@ -101,6 +108,7 @@ async fn handle(
             headers,
             body,
         };
+
         let segments = path_segments(uri.path())?;
         let path: Vec<&str> = segments.iter().map(String::as_str).collect();
         match method {
@@ -108,6 +116,7 @@ async fn handle(
             _ => Box::pin(route_write(&call, method.as_str(), &path)).await,
         }
     };
+
     let mut response = match served.await {
         Ok(body) => body.into_response(),
         Err(error) => error_response(error.status(), error.error_code(), &error.to_string()),

@@ -17,7 +17,7 @@ use crate::state::{State, VersionKey};
 use crate::subject::{self, GLOBAL};
 
 impl Call {
-    /// Reads the state as it is.
+    /// Reads the state without catching up with the topic.
     pub(super) fn peek<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         read(&self.registry.store.catalog.read())
     }
@@ -39,7 +39,9 @@ impl Call {
         let mut serialized = None;
         if self.params.is_serialized()? && stored.source.schema_type == SchemaType::Protobuf {
             let stored = Arc::clone(stored);
-            serialized = self.analyze(move |it| it.serialized(&stored)).await?;
+            serialized = self
+                .analyze(move |analyzer| analyzer.serialized(&stored))
+                .await?;
         }
         Ok(serialized.map_or(Cow::Borrowed(stored.source.schema.as_str()), Cow::Owned))
     }
@@ -53,13 +55,18 @@ impl Call {
 
     /// Fails unless the caller may read one of the subjects that have the id.
     async fn require_id(&self, id: i32) -> Result<(), ApiError> {
-        // Nearly always the first subject decides, so the others are not collected.
+        // Check the first subject alone before collecting all of them, because it nearly always
+        // decides.
         for count in [1, usize::MAX] {
             let uses = |state: &State| state.versions_with_id(id).take(count).cloned().collect();
             let mut uses: Vec<VersionKey> = self.peek(uses);
-            uses.dedup_by(|next, previous| next.0 == previous.0);
+            uses.dedup_by(|(next, _), (previous, _)| next == previous);
             for chunk in uses.chunks(SUBJECTS_PER_CHECK) {
-                if !self.readable(chunk.to_vec(), |it| &it.0).await?.is_empty() {
+                if !self
+                    .readable(chunk.to_vec(), |(subject, _)| subject)
+                    .await?
+                    .is_empty()
+                {
                     return Ok(());
                 }
             }
@@ -73,6 +80,7 @@ impl Call {
         subject::parse_prefix(self.params.text("subject"))?;
         let find = |state: &State| state.schema(id).cloned().ok_or(ApiError::IdNotFound(id));
         let stored = self.read(find).await?;
+
         let mut allowed = self.require_id(id).await;
         if allowed == Err(ApiError::IdNotFound(id)) {
             // The schema may just have been registered under a subject that the caller can read.
@@ -80,6 +88,7 @@ impl Call {
             self.peek(find)?;
             allowed = self.require_id(id).await;
         }
+
         if allowed == Err(ApiError::IdNotFound(id)) {
             let reason = format!("schema {id} needs Describe on the topic of one of its subjects");
             return Err(self.deny(Operation::Describe, "schema", &id.to_string(), reason));
@@ -87,18 +96,19 @@ impl Call {
         allowed.map(|()| stored)
     }
 
+    /// Serves `GET /schemas/ids/{id}`, or with `is_text_only` its `/schema` variant.
     pub(super) async fn get_schema(&self, id: i32, is_text_only: bool) -> Reply {
         let stored = self.schema_by_id(id).await?;
         let text = self.formatted(&stored).await?;
         if is_text_only {
             return Ok(text.into_owned().into_bytes());
         }
+
         let mut view = SchemaView::of_schema(&stored);
         view.schema = &text;
-        view.max_id = self
-            .params
-            .flag("fetchMaxId")
-            .then(|| self.peek(State::max_id));
+        if self.params.flag("fetchMaxId") {
+            view.max_id = Some(self.peek(State::max_id));
+        }
         reply(&view)
     }
 
@@ -108,19 +118,27 @@ impl Call {
         let with_deleted = self.params.flag("deleted");
         self.refresh().await;
         self.schema_by_id(id).await?;
+
         let mut uses: Vec<VersionKey> = self.peek(|state| {
-            let is_listed =
-                |it: &&VersionKey| state.version(&it.0, it.1.into(), with_deleted).is_ok();
+            let is_listed = |(subject, number): &&VersionKey| {
+                state
+                    .version(subject, (*number).into(), with_deleted)
+                    .is_ok()
+            };
             state
                 .versions_with_id(id)
                 .filter(is_listed)
                 .cloned()
                 .collect()
         });
+
         if !with_versions {
-            uses.dedup_by(|next, previous| next.0 == previous.0);
+            uses.dedup_by(|(next, _), (previous, _)| next == previous);
         }
-        let uses = self.readable(uses, |it| &it.0).await?.into_iter();
+        let uses = self
+            .readable(uses, |(subject, _)| subject)
+            .await?
+            .into_iter();
         page.of(uses.map(|(subject, version)| {
             if with_versions {
                 json!({"subject": subject, "version": version})
@@ -130,7 +148,7 @@ impl Call {
         }))
     }
 
-    /// Fills a page from the readable subjects that start with `subjectPrefix`, a bounded number at a time.
+    /// Fills a page by calling `visit` for each readable subject that starts with `subjectPrefix`.
     async fn scan(
         &self,
         mut visit: impl FnMut(&State, &str, &mut Page) -> Result<(), ApiError>,
@@ -139,7 +157,10 @@ impl Call {
         let mut page = self.params.page()?;
         let mut after = None::<Arc<str>>;
         self.refresh().await;
+
         while !page.is_full() {
+            // Take the subjects in chunks, because the state cannot stay locked while permissions
+            // are checked.
             let names: Vec<Arc<str>> = self.peek(|state| {
                 let names = state.subjects(prefix, after.as_deref());
                 names.take(SUBJECTS_PER_CHECK).cloned().collect()
@@ -148,6 +169,7 @@ impl Call {
             if after.is_none() {
                 break;
             }
+
             for name in self.readable(names, |name| name).await? {
                 self.peek(|state| visit(state, &name, &mut page))?;
             }
@@ -167,7 +189,8 @@ impl Call {
 
     pub(super) async fn list_subjects(&self) -> Reply {
         self.scan(|state, name, page| {
-            if self.is_selected(state.versions(name, false).next_back().is_none()) {
+            let is_deleted = state.versions(name, false).next_back().is_none();
+            if self.is_selected(is_deleted) {
                 page.push(&name)
             } else {
                 Ok(())
@@ -184,9 +207,11 @@ impl Call {
         };
         self.scan(|state, name, page| {
             let versions = state.versions(name, self.params.flag("deleted"));
-            let versions: Vec<&Version> = versions.rev().take(count).collect();
-            let mut ascending = versions.into_iter().rev();
-            ascending.try_for_each(|version| page.push(&SchemaView::of_version(name, version)))
+            let newest_first: Vec<&Version> = versions.rev().take(count).collect();
+            for version in newest_first.into_iter().rev() {
+                page.push(&SchemaView::of_version(name, version))?;
+            }
+            Ok(())
         })
         .await
     }
@@ -198,7 +223,9 @@ impl Call {
             state.require_subject(subject, with_deleted)?;
             let versions = state.versions(subject, true);
             let selected = versions.filter(|version| self.is_selected(version.is_deleted));
-            self.params.page()?.of(selected.map(|it| it.number))
+            self.params
+                .page()?
+                .of(selected.map(|version| version.number))
         })
         .await
     }
@@ -220,18 +247,20 @@ impl Call {
         }
     }
 
+    /// Lists the ids of the readable schemas that reference a version.
     pub(super) async fn list_referrers(&self, subject: &str, selector: VersionSelector) -> Reply {
         self.require(Operation::Describe, subject).await?;
         let referrers = self.read(|state| {
             let number = state.version(subject, selector, true)?.number;
             let referrers = state.referrers(subject, number, false);
             Ok(referrers
-                .map(|(name, it)| (Arc::clone(name), it.id))
+                .map(|(name, version)| (Arc::clone(name), version.id))
                 .collect())
         });
         let referrers: Vec<(Arc<str>, i32)> = referrers.await?;
-        let referrers = self.readable(referrers, |it| &it.0).await?;
-        let ids: BTreeSet<i32> = referrers.into_iter().map(|it| it.1).collect();
+
+        let referrers = self.readable(referrers, |(subject, _)| subject).await?;
+        let ids: BTreeSet<i32> = referrers.into_iter().map(|(_, id)| id).collect();
         self.params.page()?.of(ids)
     }
 

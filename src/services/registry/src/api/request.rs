@@ -55,7 +55,8 @@ pub(super) struct Params(HashMap<String, String>);
 
 impl Params {
     pub(super) fn parse(uri: &Uri) -> Result<Self, ApiError> {
-        let query = Query::try_from_uri(uri).map_err(|it| ApiError::BadRequest(it.body_text()))?;
+        let query = Query::try_from_uri(uri)
+            .map_err(|rejection| ApiError::BadRequest(rejection.body_text()))?;
         Ok(Self(query.0))
     }
 
@@ -105,10 +106,11 @@ fn parse_body<T: DeserializeOwned>(
         let media_type = value.to_str().unwrap_or_default().split(';').next();
         let media_type = media_type.unwrap_or_default().trim();
         let mut accepted = MEDIA_TYPES.into_iter().chain(["application/octet-stream"]);
-        if !accepted.any(|one| one.eq_ignore_ascii_case(media_type)) {
+        if !accepted.any(|known| known.eq_ignore_ascii_case(media_type)) {
             return Err(ApiError::UnsupportedMediaType);
         }
     }
+
     serde_json::from_slice(body).map_err(|error| {
         let message = error.to_string();
         if error.is_data() {
@@ -119,7 +121,7 @@ fn parse_body<T: DeserializeOwned>(
     })
 }
 
-/// Names the first member that asks for a feature that this registry lacks.
+/// Returns an error message for the first member that asks for a feature that this registry lacks.
 fn unsupported(extra: &Extra, is_feature: impl Fn(&str) -> bool) -> Option<String> {
     let mut members = extra.iter();
     let (name, _) = members.find(|(name, value)| is_feature(name) && !is_blank(value))?;
@@ -158,6 +160,8 @@ pub(super) fn parse_schema(
         "schemaTagsToRemove",
     ];
     let body: SchemaBody = parse_body(headers, body, ApiError::InvalidSchema)?;
+
+    // Reject data contracts and tags instead of silently dropping them.
     if let Some(problem) = unsupported(&body.extra, |name| FEATURES.contains(&name)) {
         return Err(ApiError::InvalidSchema(problem));
     }
@@ -165,6 +169,7 @@ pub(super) fn parse_schema(
         let problem = "`schema` must be a string; escape the JSON";
         return Err(ApiError::InvalidSchema(problem.to_owned()));
     };
+
     let is_type_omitted = matches!(body.schema_type.as_deref(), None | Some(""));
     let schema_type = match body.schema_type.as_deref() {
         None | Some("") => SchemaType::Avro,
@@ -172,6 +177,7 @@ pub(super) fn parse_schema(
             ApiError::InvalidSchema(format!("unknown schemaType {name:.40}: {problem}"))
         })?,
     };
+
     let mut references = body.references.unwrap_or_default();
     check_limit(
         "the number of references",
@@ -181,6 +187,7 @@ pub(super) fn parse_schema(
     for reference in &mut references {
         reference.subject = subject::parse(&reference.subject)?.to_owned();
     }
+
     let source = SchemaSource {
         schema_type,
         schema,

@@ -14,7 +14,8 @@ pub(super) const MEDIA_TYPES: [&str; 3] = [
     "application/json",
 ];
 
-/// The maximum size of a list. A longer one is an error, so that no client mistakes a part for the whole.
+/// The maximum size of a list. A longer list is an error, so that no client mistakes a part for the
+/// whole.
 const LIST_BYTES_MAX: usize = 16 << 20;
 
 /// The body of a successful response, or an error.
@@ -26,9 +27,12 @@ pub(super) fn reply(body: &impl Serialize) -> Reply {
 
 /// Chooses the response's media type from the `Accept` header.
 pub(super) fn content_type(headers: &HeaderMap) -> &'static str {
-    let accept = headers.get(header::ACCEPT).and_then(|it| it.to_str().ok());
+    let accept = headers
+        .get(header::ACCEPT)
+        .and_then(|value| value.to_str().ok());
     let mut types = MEDIA_TYPES.into_iter();
-    let accepted = types.find(|one| accept.is_some_and(|accept| accept.contains(one)));
+    let accepted =
+        types.find(|media_type| accept.is_some_and(|accept| accept.contains(media_type)));
     accepted.unwrap_or(MEDIA_TYPES[0])
 }
 
@@ -63,7 +67,8 @@ impl<'a> SchemaView<'a> {
             subject: None,
             version: None,
             id: None,
-            schema_type: Some(stored.source.schema_type).filter(|it| *it != SchemaType::Avro),
+            schema_type: Some(stored.source.schema_type)
+                .filter(|schema_type| *schema_type != SchemaType::Avro),
             references: &stored.source.references,
             contract: &stored.contract,
             extra: None,
@@ -87,7 +92,9 @@ impl<'a> SchemaView<'a> {
 
 /// The part of a list that `offset` and `limit` select, as a JSON array.
 pub(super) struct Page {
+    /// The number of items still to be skipped.
     to_skip: usize,
+    /// The number of items that the page still takes.
     room: usize,
     body: Vec<u8>,
 }
@@ -105,7 +112,7 @@ impl Page {
         self.room == 0
     }
 
-    /// Offers the list's next item.
+    /// Adds the list's next item, if it is within the page. Fails once the page is too large.
     pub(super) fn push(&mut self, item: &impl Serialize) -> Result<(), ApiError> {
         if self.to_skip > 0 {
             self.to_skip -= 1;
@@ -116,6 +123,7 @@ impl Page {
             }
             self.body.extend(to_json(item));
         }
+
         if self.body.len() < LIST_BYTES_MAX {
             Ok(())
         } else {
@@ -132,7 +140,9 @@ impl Page {
 
     /// Selects the page from a whole list.
     pub(super) fn of<T: Serialize>(mut self, items: impl IntoIterator<Item = T>) -> Reply {
-        items.into_iter().try_for_each(|item| self.push(&item))?;
+        for item in items {
+            self.push(&item)?;
+        }
         self.finish()
     }
 }

@@ -1,26 +1,29 @@
-//! Each principal's share of the writer's queue. Its further requests wait behind its own, so they do not delay others.
+//! Each principal's share of the writer's queue. A principal that has used up its share waits for
+//! its own writes, so it does not delay other principals.
 
 use tailwater_service::Budget;
 
 use crate::planner::Command;
 
-/// The weight of a principal's queued writes. A small registration weighs 1.
+/// The maximum total weight of a principal's queued writes. A small registration weighs 1.
 const WRITE_WEIGHT_MAX: usize = 256;
 /// The weight of a command that needs a transaction of its own.
 const TRANSACTION_WEIGHT: usize = 64;
+/// The size of schema text that adds 1 to a registration's weight.
 const BYTES_PER_WEIGHT: usize = 16 << 10;
 
 pub(super) struct WriteShares(Budget);
 
 impl Default for WriteShares {
     fn default() -> Self {
-        // The queue has a limit of its own.
+        // The total is effectively unlimited, because the queue has a limit of its own.
         Self(Budget::with_share(1 << 24, WRITE_WEIGHT_MAX))
     }
 }
 
 impl WriteShares {
-    /// Waits until `principal` may queue a command. The permit is that share.
+    /// Waits until `principal` may queue a command. The command's weight counts until the returned
+    /// permit is dropped.
     pub(super) async fn acquire(&self, principal: &str, command: &Command) -> impl Send + use<> {
         let weight = match command {
             Command::Register(new) => 1 + new.schema.source.schema.len() / BYTES_PER_WEIGHT,

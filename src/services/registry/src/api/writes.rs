@@ -1,4 +1,9 @@
 //! The endpoints that take a schema or change the state.
+//!
+//! A registration is optimistic: the handler checks the schema against a copy of the subject's
+//! state, and submits it to the writer. If the subject has changed meanwhile, the writer reports
+//! the registration as stale and the handler starts again. Other writes need no parsing, and go
+//! straight to the writer.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -29,7 +34,8 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for which a request that can be served from memory waits for the end of the topic.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A lock for each subject with contended registrations. Without it, each commit would make all the others stale.
+/// A lock for each subject with contended registrations. Without the lock, each commit would make
+/// all other pending registrations of the subject stale.
 #[derive(Default)]
 pub(super) struct SubjectLocks(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>);
 
@@ -37,6 +43,8 @@ impl SubjectLocks {
     async fn acquire(&self, subject: &str) -> OwnedMutexGuard<()> {
         let mutex = {
             let mut all = lock(&self.0);
+
+            // Forget the locks that nobody holds or waits for.
             all.retain(|_, mutex| mutex.strong_count() > 0);
             let entry = all.entry(subject.to_owned()).or_default();
             let mutex = entry.upgrade().unwrap_or_default();
@@ -54,7 +62,7 @@ impl Call {
         caught_up == Ok(Ok(()))
     }
 
-    /// Catches up with the topic, for as long as the write's time limit allows.
+    /// Catches up with the topic, retrying until the caller's timeout cancels it.
     async fn catch_up_for_write(&self) {
         while self.registry.store.catch_up().await.is_err() {}
     }
@@ -71,10 +79,13 @@ impl Call {
         schema: &Submitted,
         is_new: bool,
     ) -> Result<Candidate, ApiError> {
+        // Authorize the direct references first, so that an error does not reveal whether they
+        // exist.
         for reference in &schema.source.references {
             self.require(Operation::Describe, &reference.subject)
                 .await?;
         }
+
         let normalize = self.params.flag("normalize");
         let create = |state: &State| {
             let deadline = Instant::now() + COMPARISON_TIMEOUT;
@@ -89,8 +100,12 @@ impl Call {
         };
         let mut candidate = self.read(create).await?;
         candidate.is_type_omitted = schema.is_type_omitted;
+
+        // Resolving has found the indirect references, which need permission too.
         let dependencies = candidate.dependencies.iter();
-        let subjects: Vec<&str> = dependencies.map(|it| &*it.reference.subject).collect();
+        let subjects: Vec<&str> = dependencies
+            .map(|dependency| &*dependency.reference.subject)
+            .collect();
         if !self.may_read_all(&subjects).await? {
             let reason =
                 "the schema indirectly references a subject that needs Describe".to_owned();
@@ -116,7 +131,8 @@ impl Call {
             .await?
     }
 
-    /// Returns the messages of conflicts, without those that could describe a subject that the caller may not read.
+    /// Returns the messages of `conflicts`. Messages that could describe a subject that the caller
+    /// may not read are replaced.
     async fn messages(&self, conflicts: Vec<Conflict>) -> Result<Vec<String>, ApiError> {
         let mut all = Vec::new();
         for conflict in conflicts {
@@ -130,21 +146,25 @@ impl Call {
             all.extend(
                 messages
                     .iter()
-                    .map(|it| format!("version {version}: {it:.2000}")),
+                    .map(|message| format!("version {version}: {message:.2000}")),
             );
         }
         Ok(all)
     }
 
+    /// Serves `POST /subjects/{subject}`: finds the version that has the submitted schema.
     pub(super) async fn look_up(&self, subject: &str) -> Reply {
         self.require(Operation::Describe, subject).await?;
         let (schema, _) = parse_schema(&self.headers, &self.body)?;
         let with_deleted = self.params.flag("deleted");
+
+        // After a miss, catch up once and try again, because another instance may just have
+        // written.
         let mut is_fresh = false;
         loop {
             let candidate = self.candidate(subject, &schema, false).await?;
             match self
-                .analyze(move |it| it.look_up(&candidate, with_deleted))
+                .analyze(move |analyzer| analyzer.look_up(&candidate, with_deleted))
                 .await
             {
                 Err(error) if error.status() == StatusCode::NOT_FOUND && !is_fresh => {
@@ -156,10 +176,13 @@ impl Call {
         }
     }
 
+    /// Serves `POST /compatibility/...`: checks the submitted schema without registering it.
     pub(super) async fn check(&self, subject: &str, selector: Option<VersionSelector>) -> Reply {
         self.require(Operation::Describe, subject).await?;
         let (schema, _) = parse_schema(&self.headers, &self.body)?;
         self.registry.store.catch_up().await?;
+
+        // Find the version to compare with. `None` leaves the choice to the compatibility level.
         let only = self.peek(|state| match selector {
             None => Ok(None),
             // Any schema may become the first version.
@@ -168,10 +191,13 @@ impl Call {
             }
             Some(selector) => state
                 .version(subject, selector, false)
-                .map(|it| Some(it.number)),
+                .map(|version| Some(version.number)),
         })?;
+
         let candidate = self.candidate(subject, &schema, true).await?;
-        let conflicts = self.analyze(move |it| it.check(&candidate, only)).await?;
+        let conflicts = self
+            .analyze(move |analyzer| analyzer.check(&candidate, only))
+            .await?;
         let mut body = json!({"is_compatible": conflicts.is_empty()});
         if self.params.flag("verbose") {
             body["messages"] = self.messages(conflicts).await?.into();
@@ -186,23 +212,26 @@ impl Call {
         self.with_write_timeout(registered).await
     }
 
-    /// Checks and submits a registration, again whenever the writer finds that its check is out of date.
+    /// Checks and submits a registration, and repeats both whenever the writer finds that the check
+    /// is out of date.
     async fn register_until_current(
         &self,
         subject: &str,
         schema: &Submitted,
         placement: Placement,
     ) -> Reply {
-        // Serializers register their schema when they start. If it exists, that works even during an election.
+        // Try to catch up, but go on regardless. Serializers register their schema when they start,
+        // and an existing schema can be returned even during a leader election.
         let mut is_fresh = self.refresh().await;
-        let mut turn = None;
+        let mut subject_guard = None;
         loop {
             let candidate = self.candidate(subject, schema, true).await?;
-            let registration = match self
-                .analyze(move |it| it.prepare(&candidate, placement))
-                .await?
-            {
+            let prepared = self
+                .analyze(move |analyzer| analyzer.prepare(&candidate, placement))
+                .await?;
+            let registration = match prepared {
                 Prepared::Existing(id) => return reply(&json!({"id": id})),
+                // Any other result is valid only for an up-to-date state.
                 _ if !is_fresh => {
                     self.catch_up_for_write().await;
                     is_fresh = true;
@@ -214,27 +243,36 @@ impl Call {
                 }
                 Prepared::New(registration) => registration,
             };
+
             if placement.id.is_some() {
-                // As for entering import mode: while it lasts, any other writer could use up all ids.
+                // Choosing an id needs the same permission as entering import mode. Otherwise any
+                // writer could use up all ids while that mode lasts.
                 self.require(Operation::AlterConfigs, GLOBAL).await?;
             }
+
             let command = Command::Register(registration);
             if let Some(body) = self.submit("RegisterSchema", subject, command).await? {
                 return reply(&body);
             }
-            if turn.is_none() {
-                turn = Some(self.registry.subject_locks.acquire(subject).await);
+
+            // The registration was stale, so the subject is contended. Hold its lock for the
+            // remaining attempts.
+            if subject_guard.is_none() {
+                subject_guard = Some(self.registry.subject_locks.acquire(subject).await);
             }
         }
     }
 
-    /// Queues a command once the caller's share of the queue has room, and waits for its outcome.
+    /// Queues a command once the caller's share of the queue has room. Returns the response body,
+    /// or `None` for a stale registration.
     async fn submit(
         &self,
         operation: &str,
         scope: &str,
         command: Command,
     ) -> Result<Option<Value>, ApiError> {
+        // The writer writes the audit entry, because this request may be cancelled before the
+        // commit.
         let (resource_type, resource) = match scope {
             GLOBAL => ("cluster", "kafka-cluster"),
             _ => ("subject", scope),
@@ -249,6 +287,7 @@ impl Call {
             };
             caller.audit_change(&operation, resource_type, &resource, details);
         };
+
         let shares = &self.registry.write_shares;
         let principal = self.caller.principal();
         let _permit = shares.acquire(&principal, &command).await;
@@ -286,6 +325,8 @@ impl Call {
                 },
             ),
         };
+
+        // The operation's name in the audit log.
         let adverb = if is_permanent { "Permanently" } else { "" };
         self.execute(&format!("Delete{noun}{adverb}"), name, command)
             .await

@@ -1,4 +1,8 @@
 //! The task that reads the topic and applies its committed records to the state.
+//!
+//! Once the topic exists, [`Follower::run`] runs two loops: [`fetch`] applies records, and
+//! [`probe`] looks up the topic's id and end offset. A failure of either restarts both. If the
+//! topic was deleted or truncated, the state is discarded and loaded again.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -30,6 +34,7 @@ pub(crate) struct Follower {
     store: Arc<Store>,
     /// The topic that the state was read from.
     topic_id: Option<TopicId>,
+    /// The time at which a loaded topic was first found missing.
     missing_since: Option<Instant>,
 }
 
@@ -47,17 +52,24 @@ impl Follower {
         let mut logged = String::new();
         loop {
             let Err(error) = Box::pin(self.follow()).await;
+
+            // Log a failure once, and not on every retry.
             let store = &self.store;
             let message = error.to_string();
             if message != logged {
                 warn!(topic = &*store.topic, %error, "cannot read the schema registry's topic");
                 logged.clone_from(&message);
             }
+
             // A loaded state is still served while the topic is unavailable.
             if matches!(error, StorageError::Unusable(_)) || store.check_ready().is_err() {
                 store.set_unready(Some(message.clone()));
             }
-            store.progress.send_modify(|it| it.failure = Some(message));
+            store
+                .progress
+                .send_modify(|progress| progress.failure = Some(message));
+
+            // The position is outside the log, so load the topic again from its start.
             if let StorageError::Kafka(error) = error
                 && error.error_code() == Some(ErrorCode::OffsetOutOfRange)
             {
@@ -67,7 +79,7 @@ impl Follower {
         }
     }
 
-    /// Discards the state, to load it from the start of this topic.
+    /// Discards the state, so that it is loaded from the start of the topic `topic_id`.
     fn reset(&mut self, topic_id: Option<TopicId>) {
         let store = &self.store;
         if self.topic_id.is_some() {
@@ -78,6 +90,7 @@ impl Follower {
             );
             store.set_unready(Some(format!("loading topic {topic}")));
         }
+
         self.topic_id = topic_id;
         store.catalog.write().reset();
         store.metrics.observe(&store.catalog.read());
@@ -91,6 +104,7 @@ impl Follower {
         });
     }
 
+    /// Connects and follows the topic until something fails.
     async fn follow(&mut self) -> Result<Infallible, StorageError> {
         let store = Arc::clone(&self.store);
         let mut client = store.connect().await?;
@@ -99,12 +113,17 @@ impl Follower {
             self.reset(Some(topic_id));
         }
         check_compaction(&mut client, &store.topic).await?;
+
+        // Continue where the state ends. An empty state starts at the log's start offset.
         let mut position = store.catalog.read().position;
         if position == 0 {
             position = offset(&store, &mut client, OffsetQuery::Earliest).await?;
             store.catalog.write().position = position;
-            store.progress.send_modify(|it| it.position = position);
+            store
+                .progress
+                .send_modify(|progress| progress.position = position);
         }
+
         let mut consumer = Consumer::new(store.connect().await?);
         consumer.assign(&store.topic, 0, position);
         tokio::select! {
@@ -113,7 +132,7 @@ impl Follower {
         }
     }
 
-    /// Serves an empty registry for as long as the topic does not exist.
+    /// Returns the topic's id once it exists. Until then, the registry serves an empty state.
     async fn wait_for_topic(
         &mut self,
         client: &mut Client<Tokio>,
@@ -125,18 +144,18 @@ impl Follower {
                 self.missing_since = None;
                 return Ok(topic_id);
             }
+
+            // A topic that was loaded counts as deleted only after the grace period.
             if self.topic_id.is_some() {
-                if self
-                    .missing_since
-                    .get_or_insert_with(Instant::now)
-                    .elapsed()
-                    < MISSING_GRACE
-                {
+                let missing_since = self.missing_since.get_or_insert_with(Instant::now);
+                if missing_since.elapsed() < MISSING_GRACE {
                     let problem = format!("topic {} is missing", store.topic);
                     return Err(StorageError::Transient(problem));
                 }
                 self.reset(None);
             }
+
+            // A missing topic ends at offset 0, which completes the waiting calls of `catch_up`.
             publish_end(&store, tickets, 0);
             store.set_unready(None);
             wait_for_next_probe(&store, tickets).await;
@@ -157,6 +176,7 @@ async fn describe(
         // Nobody waits for this field.
         false
     });
+
     let topic = cluster.topics.remove(&store.topic);
     let is_missing = |code| code == ErrorCode::UnknownTopicOrPartition.code();
     let Some(topic) = topic.filter(|topic| !is_missing(topic.error)) else {
@@ -179,6 +199,7 @@ async fn offset(
     offsets.first().copied().flatten().ok_or_else(missing)
 }
 
+/// Publishes the result of a probe that started when `tickets` tickets had been taken.
 fn publish_end(store: &Store, tickets: u64, end: i64) {
     store.progress.send_modify(|progress| {
         progress.probed_tickets = tickets;
@@ -187,6 +208,7 @@ fn publish_end(store: &Store, tickets: u64, end: i64) {
     });
 }
 
+/// Waits until a new ticket is taken, or the probe interval has passed.
 async fn wait_for_next_probe(store: &Store, served_tickets: u64) {
     let requested = async {
         while store.tickets.load(Ordering::SeqCst) == served_tickets {
@@ -210,8 +232,11 @@ async fn probe(
         }
         let end = offset(store, &mut client, OffsetQuery::Latest).await?;
         publish_end(store, tickets, end);
+
         if store.check_ready().is_err() {
-            store.wait_for(|it| it.position >= end, |_| ()).await;
+            store
+                .wait_for(|progress| progress.position >= end, |_| ())
+                .await;
             store.set_unready(None);
             let schemas = store.catalog.read().schema_count();
             info!(topic = &*store.topic, schemas, "loaded the schema registry");
@@ -220,6 +245,8 @@ async fn probe(
     }
 }
 
+/// Applies the topic's records as they arrive, until the state is far above its size limit or a
+/// fetch fails.
 async fn fetch(store: &Store, mut consumer: Consumer<Tokio>) -> Result<Infallible, StorageError> {
     loop {
         if store.catalog.read().bytes() > 2 * STATE_BYTES_MAX {
@@ -235,17 +262,19 @@ async fn fetch(store: &Store, mut consumer: Consumer<Tokio>) -> Result<Infallibl
     }
 }
 
+/// Applies fetched records to the state, and publishes the new position.
 fn apply(store: &Store, fetched: &Fetched) {
-    let changes = fetched.records.iter().map(|record| {
+    // Decode before locking the state, so that readers are blocked only briefly.
+    let mut changes = Vec::with_capacity(fetched.records.len());
+    for record in &fetched.records {
         let key = record.key.as_deref().unwrap_or_default();
-        (
+        changes.push((
             record.offset,
             key,
             Change::decode(key, record.value.as_deref()),
-        )
-    });
-    // Decoded before the state is locked.
-    let changes: Vec<_> = changes.collect();
+        ));
+    }
+
     let mut state = store.catalog.write();
     for (offset, key, change) in changes {
         if let Err(error) = state.apply(key, change)
@@ -257,9 +286,11 @@ fn apply(store: &Store, fetched: &Fetched) {
     state.position = fetched.next_offset;
     store.metrics.observe(&state);
     drop(state);
+
     let lag = fetched.end_offset - fetched.next_offset;
     store.metrics.lag.set(lag.max(0));
     store.progress.send_modify(|progress| {
+        // Only committed records are fetched, so seeing the writer's last record proves its commit.
         let mut offsets = fetched.records.iter().map(|record| Some(record.offset));
         progress.is_awaited_applied |= offsets.any(|offset| offset == progress.awaited_offset);
         progress.position = fetched.next_offset;

@@ -1,4 +1,11 @@
 //! The registry's topic: the follower applies it to the state, and the writer appends to it.
+//!
+//! Both share a [`Store`] with the request handlers, and publish their [`Progress`] through a watch
+//! channel.
+//!
+//! A *probe* is the follower's request for the topic's end offset. [`Store::catch_up`] needs a
+//! probe that starts after the call, so it takes a *ticket* from a counter. The follower reads the
+//! counter before each probe, and publishes that number with the result.
 
 mod follower;
 mod topic;
@@ -37,11 +44,13 @@ struct Progress {
     generation: u64,
     /// The offset of the next record to apply.
     position: i64,
-    /// The last stable offset, as of a probe that started after this many calls of [`Store::catch_up`].
+    /// The last stable offset that the latest probe found.
     end: i64,
+    /// The number of tickets that had been taken when the latest probe started.
     probed_tickets: u64,
-    /// The offset of the writer's last record, and whether it has been applied, which proves that it was committed.
+    /// The offset of the last record of the writer's current transaction.
     awaited_offset: Option<i64>,
+    /// Whether the record at `awaited_offset` has been applied, which proves that it was committed.
     is_awaited_applied: bool,
 }
 
@@ -54,6 +63,7 @@ pub(crate) struct Store {
     topic: Arc<str>,
     metrics: Metrics,
     progress: watch::Sender<Progress>,
+    /// The number of tickets that [`Store::catch_up`] has taken.
     tickets: AtomicU64,
     probe_requested: Notify,
 }
@@ -63,12 +73,16 @@ impl Store {
         kafka.reads_uncommitted = false;
         kafka.timeout = CLIENT_TIMEOUT;
         kafka.request_timeout = CLIENT_TIMEOUT;
+
+        // Share the callers' list of brokers only on the same listener. Another listener has other
+        // addresses, which callers must not use.
         // Another listener has other addresses, which callers must not use.
         let known_brokers = if kafka.bootstrap == context.kafka().bootstrap {
             context.known_brokers().clone()
         } else {
             KnownBrokers::default()
         };
+
         let store = Self {
             catalog: Catalog::default(),
             metrics: Metrics::register(&context),
@@ -93,7 +107,8 @@ impl Store {
     fn set_unready(&self, reason: Option<String>) {
         if self.progress.borrow().unready != reason {
             self.context.set_unready(reason.clone());
-            self.progress.send_modify(|it| it.unready = reason);
+            self.progress
+                .send_modify(|progress| progress.unready = reason);
         }
     }
 
@@ -129,17 +144,24 @@ impl Store {
     pub(crate) async fn catch_up(&self) -> Result<(), ApiError> {
         let caught_up = async {
             loop {
+                // Get the end offset from a probe that starts after this point.
                 let ticket = self.tickets.fetch_add(1, Ordering::SeqCst) + 1;
                 self.probe_requested.notify_one();
-                let is_probed = |it: &Progress| it.probed_tickets >= ticket;
-                let (generation, end) =
-                    self.wait_for(is_probed, |it| (it.generation, it.end)).await;
-                let is_done = |it: &Progress| it.position >= end || it.generation != generation;
-                if self.wait_for(is_done, |it| it.generation).await == generation {
+                let is_probed = |progress: &Progress| progress.probed_tickets >= ticket;
+                let (generation, end) = self
+                    .wait_for(is_probed, |progress| (progress.generation, progress.end))
+                    .await;
+
+                // Wait for the follower to reach it. A reset makes the offset meaningless, so start again after one.
+                let is_done = |progress: &Progress| {
+                    progress.position >= end || progress.generation != generation
+                };
+                if self.wait_for(is_done, |progress| progress.generation).await == generation {
                     return;
                 }
             }
         };
+
         let result = tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await;
         result.map_err(|_| ApiError::Unavailable(self.failure()))
     }

@@ -33,7 +33,7 @@ fn identity_prefix(error: &Error) -> &'static str {
     }
 }
 
-/// Checks that the topic's records have one order.
+/// Checks that the topic has at most one partition, so that its records are totally ordered.
 pub(super) fn check_partitions(topic: &Topic) -> Result<(), StorageError> {
     match topic.partitions.len() {
         0 | 1 => Ok(()),
@@ -50,8 +50,14 @@ pub(super) async fn check_compaction(
     topic: &str,
 ) -> Result<(), StorageError> {
     let configs = client.configs(topic).await?;
-    let policy = configs.into_iter().find(|it| it.name == "cleanup.policy");
-    match policy.and_then(|it| it.value).unwrap_or_default().trim() {
+    let policy = configs
+        .into_iter()
+        .find(|config| config.name == "cleanup.policy");
+    match policy
+        .and_then(|config| config.value)
+        .unwrap_or_default()
+        .trim()
+    {
         "compact" => Ok(()),
         policy => Err(StorageError::Unusable(format!(
             "topic {topic} has cleanup.policy={policy}, which would lose schemas; set it to compact"

@@ -1,8 +1,14 @@
 //! The task that appends to the topic, in transactions.
 //!
-//! All instances share one `transactional.id`, so an instance that starts to write fences the previous writer. In
-//! addition, a transaction is committed only if its records directly follow the state that it was planned against.
-//! That also covers writers that are not fenced, such as another registry that is still running.
+//! [`Writer::run`] repeats three steps: it plans a batch of queued writes against the state,
+//! commits the batch's records, and waits until the follower has read them back. Only then does it
+//! respond. A transaction whose commit was sent but whose outcome is unknown is *in doubt*, and is
+//! resolved before anything else is planned.
+//!
+//! All instances share one `transactional.id`, so an instance that starts to write fences the
+//! previous writer. In addition, a transaction is committed only if its records directly follow the
+//! state that it was planned against. This check also covers writers that are not fenced, such as
+//! another registry that is still running.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,7 +25,8 @@ use super::{Progress, Store};
 use crate::error::ApiError;
 use crate::planner::{Batch, Command, Decision};
 
-/// The number of writes that wait in the queue, and again in the writer. Further ones are rejected.
+/// The number of writes that can wait in the queue. As many again can wait in the writer. Further
+/// writes are rejected.
 const QUEUE_MAX: usize = 1024;
 /// The time after which the coordinator aborts the transaction of an instance that has died.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,6 +41,7 @@ type Reply = Result<Option<Value>, ApiError>;
 /// calls it, because a caller that disconnects cancels its request but not a commit.
 pub(crate) type Audit = Box<dyn FnOnce(Option<&Value>) + Send + Sync>;
 
+/// A queued command, with the means to report its outcome.
 struct Write {
     command: Command,
     audit: Audit,
@@ -48,6 +56,27 @@ impl Write {
         // The request may have timed out.
         self.reply.send(reply).ok();
     }
+}
+
+/// A write in the current transaction.
+struct InFlight {
+    write: Write,
+    /// The response body to send once the transaction is committed.
+    body: Value,
+}
+
+/// The records of the next transaction.
+struct PlannedBatch {
+    records: Vec<Record>,
+    /// The position of the state that they were planned against, at which they must start.
+    position: i64,
+}
+
+/// An offset in one generation of the state.
+#[derive(Default, PartialEq, Eq)]
+struct TopicEnd {
+    generation: u64,
+    position: i64,
 }
 
 /// The sending side of the writer's queue.
@@ -72,15 +101,18 @@ impl WriteQueue {
 pub(crate) struct Writer {
     store: Arc<Store>,
     receiver: mpsc::Receiver<Write>,
+    /// The writes that were taken from `receiver` and are not in a transaction.
     waiting: VecDeque<Write>,
     /// The writes of the current transaction, with their responses.
-    in_flight: Vec<(Write, Value)>,
+    in_flight: Vec<InFlight>,
     /// The offset of the current transaction's last record, from when its commit is sent until the outcome is known.
     in_doubt: Option<i64>,
+    /// The producer, once this instance has taken over. Any failure discards it.
     producer: Option<TransactionalProducer>,
-    /// The generation and position at which the topic ends if nobody else has written since this instance.
-    expected_end: (u64, i64),
-    /// The number of writes that get a transaction each, to find the one that a broker rejects as too large.
+    /// Where the topic ends if nobody else has written since this instance did.
+    expected_end: TopicEnd,
+    /// The number of coming writes that get a transaction each, in order to find the write that a
+    /// broker rejects as too large.
     isolated: usize,
 }
 
@@ -94,7 +126,7 @@ impl Writer {
             in_flight: Vec::new(),
             in_doubt: None,
             producer: None,
-            expected_end: (0, 0),
+            expected_end: TopicEnd::default(),
             isolated: 0,
         };
         (writer, WriteQueue(sender))
@@ -104,12 +136,15 @@ impl Writer {
     pub(crate) async fn run(mut self) {
         let mut backoff = BACKOFF_MIN;
         loop {
+            // Drop the writes whose callers have given up. Only a transaction that is in doubt has writes in flight here,
+            // so their outcome is audited as unknown.
             self.waiting.retain(|write| !write.reply.is_closed());
-            let is_abandoned = |it: &mut (Write, Value)| it.0.reply.is_closed();
-            // Only a transaction that is in doubt has writes here.
-            for (write, _) in self.in_flight.extract_if(.., is_abandoned) {
+            let is_abandoned = |in_flight: &mut InFlight| in_flight.write.reply.is_closed();
+            for InFlight { write, .. } in self.in_flight.extract_if(.., is_abandoned) {
                 (write.audit)(None);
             }
+
+            // With nothing left to do, wait for the next write.
             if self.waiting.is_empty() && self.in_flight.is_empty() {
                 self.in_doubt = None;
                 backoff = BACKOFF_MIN;
@@ -118,6 +153,7 @@ impl Writer {
                 };
                 self.waiting.push_back(write);
             }
+
             match Box::pin(self.step()).await {
                 Ok(()) => backoff = BACKOFF_MIN,
                 Err(error) => {
@@ -133,38 +169,48 @@ impl Writer {
 
     /// Plans and commits one batch.
     async fn step(&mut self) -> Result<(), StorageError> {
+        // Resolve a transaction that is in doubt first.
         if let Some(offset) = self.in_doubt {
             // Taking over completes the transaction, one way or the other.
             self.take_over().await?;
             self.read_back(offset).await?;
         }
-        let mut plan = self.plan();
-        let generation = self.store.progress.borrow().generation;
-        let is_writer = self.producer.is_some() && self.expected_end == (generation, plan.1);
-        if !plan.0.is_empty() && !is_writer {
+
+        // If another instance may have written, take over and plan again against the state that includes its records.
+        let mut batch = self.plan();
+        let current_end = TopicEnd {
+            generation: self.store.progress.borrow().generation,
+            position: batch.position,
+        };
+        let is_writer = self.producer.is_some() && self.expected_end == current_end;
+        if !batch.records.is_empty() && !is_writer {
             self.take_over().await?;
             self.requeue();
-            plan = self.plan();
+            batch = self.plan();
         }
-        let (records, position) = plan;
-        if records.is_empty() {
+        if batch.records.is_empty() {
             return Ok(());
         }
-        let last_offset = self.commit(records, position).await?;
+
+        let last_offset = self.commit(batch.records, batch.position).await?;
         self.read_back(last_offset).await
     }
 
-    /// Moves writes from the queue to the transaction, and responds to those that need no records. Returns the
-    /// records, and the position of the state that they follow.
-    fn plan(&mut self) -> (Vec<Record>, i64) {
+    /// Moves writes from the queue to the transaction, and responds at once to the writes that need
+    /// no records.
+    fn plan(&mut self) -> PlannedBatch {
         while self.waiting.len() < QUEUE_MAX
             && let Ok(write) = self.receiver.try_recv()
         {
             self.waiting.push_back(write);
         }
-        let (state, mut batch) = (self.store.catalog.read(), Batch::default());
+
+        let state = self.store.catalog.read();
+        let mut batch = Batch::default();
+
         let is_ready = self.store.check_ready();
         for write in take_wanted(&mut self.waiting) {
+            // While writes are isolated, a transaction takes only one.
             let decision = if self.isolated > 0 && !self.in_flight.is_empty() {
                 Ok(Decision::Deferred)
             } else {
@@ -176,18 +222,21 @@ impl Writer {
                 Ok(Decision::Accepted(body)) if batch.records.is_empty() => {
                     write.finish(Ok(Some(body)));
                 }
-                Ok(Decision::Accepted(body)) => self.in_flight.push((write, body)),
+                Ok(Decision::Accepted(body)) => self.in_flight.push(InFlight { write, body }),
                 Ok(Decision::Deferred) => self.waiting.push_back(write),
                 Ok(Decision::Stale) => write.finish(Ok(None)),
                 Err(error) => write.finish(Err(error)),
             }
         }
-        (batch.records, state.position)
+        PlannedBatch {
+            records: batch.records,
+            position: state.position,
+        }
     }
 
     /// Returns the transaction's writes to the front of the queue, to be planned again.
     fn requeue(&mut self) {
-        for (write, _) in self.in_flight.drain(..).rev() {
+        for InFlight { write, .. } in self.in_flight.drain(..).rev() {
             self.waiting.push_front(write);
         }
     }
@@ -200,15 +249,21 @@ impl Writer {
         if !has_topic {
             tailwater_service::create_state_topic(&mut client, &store.topic, &[]).await?;
         }
+
         let mut config = TransactionConfig::new(format!("tailwater-registry-{}", store.topic));
         config.timeout = TRANSACTION_TIMEOUT;
         config.pipeline.linger = Duration::ZERO;
         self.producer = Some(TransactionalProducer::init(client, config).await?);
         store.metrics.takeovers.inc();
+
+        // The previous writer is fenced now, so catching up reads everything that it committed.
         let caught_up = store.catch_up().await;
         caught_up.map_err(|_| StorageError::Transient(store.failure()))?;
         let progress = store.progress.borrow();
-        self.expected_end = (progress.generation, progress.position);
+        self.expected_end = TopicEnd {
+            generation: progress.generation,
+            position: progress.position,
+        };
         if progress.has_topic {
             Ok(())
         } else {
@@ -228,6 +283,9 @@ impl Writer {
         let topic = &self.store.topic;
         let last_offset = position + records.len() as i64 - 1;
         self.isolated = self.isolated.saturating_sub(1);
+
+        // Send the records. If the last one gets another offset than planned, the state was out of
+        // date.
         producer.begin()?;
         let delivered = async {
             let mut deliveries = Vec::new();
@@ -251,6 +309,8 @@ impl Writer {
             producer.abort().await.ok();
             return Err(error);
         }
+
+        // From here the outcome is in doubt until the follower has passed the last record.
         self.in_doubt = Some(last_offset);
         self.store.progress.send_modify(|progress| {
             progress.awaited_offset = Some(last_offset);
@@ -264,21 +324,24 @@ impl Writer {
     /// them again if not.
     async fn read_back(&mut self, last_offset: i64) -> Result<(), StorageError> {
         let store = Arc::clone(&self.store);
-        let generation = self.expected_end.0;
-        let is_passed = |it: &Progress| it.position > last_offset || it.generation != generation;
-        let passed = store.wait_for(is_passed, |it| it.is_awaited_applied);
+        let generation = self.expected_end.generation;
+        let is_passed = |progress: &Progress| {
+            progress.position > last_offset || progress.generation != generation
+        };
+        let passed = store.wait_for(is_passed, |progress| progress.is_awaited_applied);
         let passed = timeout(READ_BACK_TIMEOUT, passed).await;
         let is_committed = passed.map_err(|_| StorageError::Transient(store.failure()))?;
+
         self.in_doubt = None;
         if !is_committed {
             self.requeue();
             return Ok(());
         }
         // The commit marker takes one offset.
-        self.expected_end.1 = self.expected_end.1.max(last_offset + 2);
+        self.expected_end.position = self.expected_end.position.max(last_offset + 2);
         store.metrics.transactions.inc();
         store.metrics.writes.inc_by(self.in_flight.len() as u64);
-        for (write, body) in self.in_flight.drain(..) {
+        for InFlight { write, body } in self.in_flight.drain(..) {
             write.finish(Ok(Some(body)));
         }
         Ok(())
@@ -292,6 +355,8 @@ impl Writer {
             StorageError::Kafka(cause) => Some(cause),
             _ => None,
         };
+
+        // Being fenced is normal with several instances. Other failures are logged once.
         if cause.is_some_and(|cause| cause.is_fenced()) {
             debug!(
                 topic = &*store.topic,
@@ -302,34 +367,42 @@ impl Writer {
         }
         store
             .progress
-            .send_modify(|it| it.failure = Some(message.clone()));
+            .send_modify(|progress| progress.failure = Some(message.clone()));
+
+        // The writes of a transaction in doubt stay in flight until its outcome is known.
         if self.in_doubt.is_some() {
             return;
         }
+
         let rejection = match cause.and_then(|cause| cause.error_code()) {
             Some(ErrorCode::PolicyViolation) => Some(ApiError::NotPermitted(format!(
                 "The registry's topic is read-only: {message}"
             ))),
+            // Retry the writes one at a time, to find the write that is too large.
             Some(ErrorCode::MessageTooLarge) if self.in_flight.len() > 1 => {
                 self.isolated = self.in_flight.len();
                 None
             }
             Some(ErrorCode::MessageTooLarge) => Some(ApiError::Storage(message)),
-            _ if cause.is_some_and(|it| it.is_unauthorized()) => Some(ApiError::Storage(message)),
+            _ if cause.is_some_and(|cause| cause.is_unauthorized()) => {
+                Some(ApiError::Storage(message))
+            }
             _ => None,
         };
+
         match rejection {
             Some(rejection) => {
-                let writes = self.in_flight.drain(..);
-                writes.for_each(|(write, _)| write.finish(Err(rejection.clone())));
+                for InFlight { write, .. } in self.in_flight.drain(..) {
+                    write.finish(Err(rejection.clone()));
+                }
             }
             None => self.requeue(),
         }
     }
 }
 
-/// Removes all writes, and returns those whose callers still wait. One that timed out during an outage must not be
-/// committed afterwards, when it could undo a later change.
+/// Removes all writes, and returns those whose callers still wait. A write that timed out during an
+/// outage must not be committed afterwards, when it could undo a later change.
 fn take_wanted(writes: &mut VecDeque<Write>) -> impl Iterator<Item = Write> + use<> {
     let writes = std::mem::take(writes).into_iter();
     writes.filter(|write| !write.reply.is_closed())
