@@ -2,12 +2,13 @@
 
 use std::ffi::{CStr, CString};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use tailwater::Broker;
 use tailwater::client::{
     self, Client, Consumer, Producer, ProducerConfig, Record, Thread, block_on,
 };
+use tailwater_client::now_ms;
 
 use crate::error::CallError;
 
@@ -132,10 +133,4 @@ impl TailwaterBroker {
         drop(self.consumers);
         Ok(self.broker.shutdown()?)
     }
-}
-
-#[expect(clippy::disallowed_methods, reason = "runs outside the shards")]
-fn now_ms() -> i64 {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
-    i64::try_from(since_epoch.unwrap_or_default().as_millis()).unwrap_or(i64::MAX)
 }

@@ -4,10 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use jiff::Timestamp;
 use tailwater_analytics_api::{AnalyticsClient, AnalyticsError, JobKind, JobSpec, ValueTemplate};
 use tailwater_client::{
-    Address, Client, Config, NewTopic, Producer, ProducerConfig, Record, Thread, block_on,
+    Address, Client, Config, NewTopic, Producer, ProducerConfig, Record, Thread, block_on, now_ms,
 };
 use tailwater_metadata::error_code::TOPIC_ALREADY_EXISTS;
 
@@ -61,7 +60,7 @@ pub fn produce_demo_orders(brokers: &[SocketAddr]) -> anyhow::Result<()> {
         let order = orders.render(number).replace("CUSTOMER", &customer);
         number += 1;
         let record = Record {
-            timestamp: Timestamp::now().as_millisecond(),
+            timestamp: now_ms(),
             key: Some(customer.into()),
             value: Some(order.into()),
             ..Record::default()

@@ -21,7 +21,7 @@ use serde_json::json;
 use tailwater_analytics_api::dead_letter;
 use tailwater_client::{
     Client, Codec, Committed, Compression, Config, GroupMetadata, Record, Tokio, Topic,
-    TransactionConfig, TransactionalProducer,
+    TransactionConfig, TransactionalProducer, now_ms,
 };
 use tailwater_settings::client::Target;
 use tailwater_source::{RecordChunk, TopicReader, TopicSnapshot};
@@ -361,7 +361,7 @@ impl Replay {
             });
             // Use the current time. With the original timestamp, retention could delete the record
             // at once.
-            record.timestamp = jiff::Timestamp::now().as_millisecond();
+            record.timestamp = now_ms();
             // The commit reports failed deliveries.
             let _delivery = producer.send(&destination.name, partition, record).await?;
         }

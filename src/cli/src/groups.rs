@@ -12,7 +12,7 @@ use clap::{Args, Subcommand};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 use serde_json::json;
-use tailwater_client::{Committed, Consumer, Group, Lag, OffsetQuery, Position, block_on};
+use tailwater_client::{Committed, Consumer, Group, Lag, OffsetQuery, Position, block_on, now_ms};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{Usage, counted, notice};
@@ -228,7 +228,7 @@ pub(crate) fn lag_seconds(
     lag: &BTreeMap<(Arc<str>, i32), Lag>,
 ) -> anyhow::Result<BTreeMap<(Arc<str>, i32), f64>> {
     let times = timestamps_at(client, &lagging(lag))?.into_iter();
-    let now_ms = Timestamp::now().as_millisecond();
+    let now_ms = now_ms();
     Ok(times
         .filter_map(|(partition, ms)| Some((partition, age_seconds(ms, now_ms)?)))
         .collect())

@@ -1,7 +1,4 @@
-//! Lossless conversion between records and JSON.
-//!
-//! The format is `{"topic", "partition", "offset", "timestamp", "key", "value", "headers": [{"key", "value"}]}`. UTF-8
-//! bytes become a string, other bytes become `{"base64": "..."}`, and null stays null.
+//! Writes records as lines of JSON in the format of [`JsonRecord`], and parses such lines.
 
 use std::io::Write;
 
@@ -9,67 +6,11 @@ use anyhow::Context;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use jiff::Timestamp;
+
+use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize, Serializer};
 use serde_json::value::RawValue;
-use tailwater_client::{Header, Record};
-
-/// Serializer for optional bytes.
-struct JsonBytes<'a>(Option<&'a Bytes>);
-
-impl Serialize for JsonBytes<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        #[derive(Serialize)]
-        struct Binary {
-            base64: String,
-        }
-        match self
-            .0
-            .map(|bytes| std::str::from_utf8(bytes).map_err(|_| bytes))
-        {
-            None => serializer.serialize_none(),
-            Some(Ok(text)) => serializer.serialize_str(text),
-            Some(Err(bytes)) => Binary {
-                base64: STANDARD.encode(bytes),
-            }
-            .serialize(serializer),
-        }
-    }
-}
-
-#[derive(Serialize)]
-struct JsonHeader<'a> {
-    key: JsonBytes<'a>,
-    value: JsonBytes<'a>,
-}
-
-#[derive(Serialize)]
-struct JsonRecord<'a> {
-    topic: &'a str,
-    partition: i32,
-    offset: i64,
-    timestamp: i64,
-    key: JsonBytes<'a>,
-    value: JsonBytes<'a>,
-    headers: Vec<JsonHeader<'a>>,
-}
-
-fn to_json_record<'a>(topic: &'a str, partition: i32, record: &'a Record) -> JsonRecord<'a> {
-    let headers = record.headers.iter().map(|header| JsonHeader {
-        key: JsonBytes(Some(&header.key)),
-        value: JsonBytes(header.value.as_ref()),
-    });
-    JsonRecord {
-        topic,
-        partition,
-        offset: record.offset,
-        timestamp: record.timestamp,
-        key: JsonBytes(record.key.as_ref()),
-        value: JsonBytes(record.value.as_ref()),
-        headers: headers.collect(),
-    }
-}
+use tailwater_client::{Header, JsonRecord, Record, now_ms};
 
 /// Writes a record as one line of JSON.
 pub(crate) fn write_record(
@@ -78,7 +19,7 @@ pub(crate) fn write_record(
     partition: i32,
     record: &Record,
 ) -> anyhow::Result<()> {
-    let wrote = serde_json::to_writer(&mut *out, &to_json_record(topic, partition, record));
+    let wrote = serde_json::to_writer(&mut *out, &JsonRecord::new(topic, partition, record));
     wrote.map_err(std::io::Error::from)?;
     Ok(out.write_all(b"\n")?)
 }
@@ -86,7 +27,7 @@ pub(crate) fn write_record(
 /// A parsed input line. Unknown fields are rejected, because JSON in another format would silently lose its data.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Read<'a> {
+struct InputLine<'a> {
     #[serde(default, rename = "topic")]
     _topic: IgnoredAny,
     #[serde(default, rename = "offset")]
@@ -98,12 +39,12 @@ struct Read<'a> {
     #[serde(borrow)]
     value: &'a RawValue,
     #[serde(borrow)]
-    headers: Option<Vec<ReadHeader<'a>>>,
+    headers: Option<Vec<InputHeader<'a>>>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct ReadHeader<'a> {
+struct InputHeader<'a> {
     #[serde(borrow)]
     key: &'a RawValue,
     #[serde(borrow)]
@@ -131,30 +72,36 @@ fn to_bytes(json: &RawValue) -> anyhow::Result<Option<Option<Bytes>>> {
 
 /// Parses a line into a record and its partition, if it specifies one.
 pub(crate) fn to_record(line: &str) -> anyhow::Result<(Option<i32>, Record)> {
-    let of: Read<'_> = serde_json::from_str(line)?;
+    let parsed: InputLine<'_> = serde_json::from_str(line)?;
     let plain = |json: &RawValue, what: &str| {
         let bytes = to_bytes(json)?;
         bytes.with_context(|| format!("`{what}` is neither a string nor {{\"base64\": ...}}"))
     };
-    let headers = of.headers.unwrap_or_default().into_iter().map(|header| {
-        let key = plain(header.key, "header key")?;
-        Ok(Header {
-            key: key.context("a header has no key")?,
-            value: plain(header.value, "header value")?,
-        })
-    });
+
+    let headers = parsed
+        .headers
+        .unwrap_or_default()
+        .into_iter()
+        .map(|header| {
+            let key = plain(header.key, "header key")?;
+            Ok(Header {
+                key: key.context("a header has no key")?,
+                value: plain(header.value, "header value")?,
+            })
+        });
+
     // Any other JSON value is used verbatim as the record's value.
-    let own_text = || Some(Bytes::copy_from_slice(of.value.get().as_bytes()));
-    let key = of.key.map(|key| plain(key, "key")).transpose()?;
-    let now = || Timestamp::now().as_millisecond();
+    let own_text = || Some(Bytes::copy_from_slice(parsed.value.get().as_bytes()));
+    let key = parsed.key.map(|key| plain(key, "key")).transpose()?;
+
     let record = Record {
         offset: -1,
-        timestamp: of.timestamp.unwrap_or_else(now),
+        timestamp: parsed.timestamp.unwrap_or_else(now_ms),
         key: key.flatten(),
-        value: to_bytes(of.value)?.unwrap_or_else(own_text),
+        value: to_bytes(parsed.value)?.unwrap_or_else(own_text),
         headers: headers.collect::<anyhow::Result<_>>()?,
     };
-    Ok((of.partition, record))
+    Ok((parsed.partition, record))
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use tailwater_security::Operation;
 use crate::client::{millis, text};
 use crate::consumer::{Consumer, Fetched, OffsetReset, Position, Start};
 use crate::groups::{Committed, assigned};
-use crate::retry::{Backoff, retry};
+use crate::retry::{Attempts, retry};
 use crate::{Client, Error, ErrorCode, GroupConfig, GroupMetadata, Runtime};
 
 /// The interval at which the group leader checks for added partitions.
@@ -314,7 +314,7 @@ impl<R: Runtime> Member<R> {
         self.consumer.clear();
         self.partition_counts.clear();
 
-        let mut backoff = None;
+        let mut attempts = None;
         let partitions = loop {
             match self.join_once().await {
                 Ok(partitions) => break partitions,
@@ -328,8 +328,8 @@ impl<R: Runtime> Member<R> {
                     // Start the time limit only at the first failure, because a rebalance may take
                     // longer than the limit.
                     let client = self.consumer.client();
-                    let backoff = backoff.get_or_insert_with(|| Backoff::new(client));
-                    backoff.wait(client, error).await?;
+                    let attempts = attempts.get_or_insert_with(|| Attempts::new(client));
+                    attempts.wait(client, error).await?;
                 }
             }
         };

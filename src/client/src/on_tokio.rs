@@ -23,7 +23,7 @@ use crate::{Address, Config, Connection, Error, Runtime, Stream};
 pub struct Tokio;
 
 /// Returns the Unix time in milliseconds.
-pub(crate) fn wall_clock_ms() -> i64 {
+pub fn now_ms() -> i64 {
     let elapsed = SystemTime::now().duration_since(UNIX_EPOCH);
     i64::try_from(elapsed.unwrap_or_default().as_millis()).unwrap_or(i64::MAX)
 }

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use tailwater_backoff::Backoff;
+
 use crate::{Client, Error, Runtime};
 
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// The pause between two attempts.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// Returns a future that repeats an attempt until it succeeds, fails with a non-retriable error, or
 /// [`Config::timeout`](crate::Config::timeout) elapses.
@@ -16,14 +18,14 @@ macro_rules! retry {
     ($on:expr, |$client:ident| $attempt:expr) => {
         async {
             let $client: &mut $crate::Client<_> = $on;
-            let mut backoff = $crate::retry::Backoff::new($client);
+            let mut attempts = $crate::retry::Attempts::new($client);
             loop {
                 let attempt = async { $attempt };
                 let error: $crate::Error = match attempt.await {
                     Ok(done) => break Ok::<_, $crate::Error>(done),
                     Err(error) => error,
                 };
-                backoff.wait($client, error).await?;
+                attempts.wait($client, error).await?;
             }
         }
     };
@@ -32,16 +34,16 @@ pub(crate) use retry;
 
 /// The deadline and the next pause of a call that is being retried.
 #[derive(Debug)]
-pub(crate) struct Backoff {
+pub(crate) struct Attempts {
     due: Duration,
-    pause: Duration,
+    backoff: Backoff,
 }
 
-impl Backoff {
+impl Attempts {
     pub(crate) fn new<R: Runtime>(client: &Client<R>) -> Self {
         Self {
             due: client.runtime.now() + client.config.timeout,
-            pause: BACKOFF_MIN,
+            backoff: RETRY_BACKOFF,
         }
     }
 
@@ -66,11 +68,9 @@ impl Backoff {
         // The cluster was reachable before, so an unreachable broker may come back.
         let is_unreachable = matches!(error.attempts().next(), Some(Error::Unreachable { .. }));
         let is_transient = error.is_retriable() || is_unreachable;
-        if !is_transient || client.runtime.now() + self.pause >= self.due {
+        if !is_transient || client.runtime.now() + self.backoff.peek() >= self.due {
             return Err(error);
         }
-        let pause = self.pause;
-        self.pause = (pause * 2).min(BACKOFF_MAX);
-        Ok(pause)
+        Ok(self.backoff.next_delay())
     }
 }

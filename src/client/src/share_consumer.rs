@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 use crate::client::millis;
 use crate::decode::DecodeQueue;
-use crate::retry::Backoff;
+use crate::retry::Attempts;
 use crate::share_decoder::{ShareDecoder, SharePollReport};
 use crate::{Client, Connection, Error, ErrorCode, Record, Runtime};
 
@@ -234,19 +234,19 @@ impl<R: Runtime> ShareConsumer<R> {
         wait: Duration,
     ) -> Result<Vec<ShareRecord>, Error> {
         let deadline = self.client.runtime.now() + wait;
-        let mut backoff = Backoff::new(&self.client);
+        let mut attempts = Attempts::new(&self.client);
         loop {
             self.decoder.report.clear();
             Box::pin(self.commit()).await?;
 
             match Box::pin(self.fetch(records_max, FETCH_WAIT)).await {
                 Err(error) if self.received.is_empty() => {
-                    backoff.wait(&mut self.client, error).await?
+                    attempts.wait(&mut self.client, error).await?
                 }
                 // Nothing has arrived yet. The fetch succeeded, so the time limit for retries
                 // starts again.
                 Ok(_) if self.received.is_empty() && self.client.runtime.now() < deadline => {
-                    backoff = Backoff::new(&self.client)
+                    attempts = Attempts::new(&self.client)
                 }
                 // The wait is over, or there are records. Records are returned even if another
                 // partition has failed.

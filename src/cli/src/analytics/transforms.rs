@@ -10,7 +10,7 @@ use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand, ValueEnum};
 use serde::Serialize;
 use tailwater_analytics_api::{JobKind, LOG_KEY_PREFIX, TransformSpec};
-use tailwater_client::{Consumer, OffsetQuery, Record, block_on};
+use tailwater_client::{Consumer, OffsetQuery, Record, block_on, now_ms};
 use tailwater_schema::RegistryClient;
 use tailwater_terminal::table::Column;
 use tailwater_terminal::{TerminalSafe, Usage, counted, notice, one_line};
@@ -280,7 +280,7 @@ impl Test {
             return Ok(record);
         }
         Ok(Record {
-            timestamp: jiff::Timestamp::now().as_millisecond(),
+            timestamp: now_ms(),
             ..Record::new(line)
         })
     }

@@ -14,11 +14,10 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use jiff::Timestamp;
 use tailwater_client::security::random_bytes;
 use tailwater_client::{
     Acks, Client, Config, Consumer, Error, Producer, ProducerConfig, Record, Thread, Topic,
-    block_on,
+    block_on, now_ms,
 };
 use tailwater_settings::client::BlockingClient;
 
@@ -230,7 +229,7 @@ impl Run {
         block_on(producer.client().topic(&self.topic))?;
 
         let mut record = Record {
-            timestamp: Timestamp::now().as_millisecond(),
+            timestamp: now_ms(),
             value: Some(self.value.clone()),
             ..Record::default()
         };

@@ -10,9 +10,8 @@ use std::path::Path;
 
 use anyhow::Context;
 use bytes::Bytes;
-use jiff::Timestamp;
 use rustix::event::{PollFd, PollFlags, poll};
-use tailwater_client::Record;
+use tailwater_client::{Record, now_ms};
 use tailwater_terminal::{Progress, Usage};
 
 use super::InputFormat;
@@ -108,10 +107,6 @@ impl Input {
             Input::Lines(lines) => lines.next(common),
         }
     }
-}
-
-fn now_ms() -> i64 {
-    Timestamp::now().as_millisecond()
 }
 
 /// Standard input or a file, on which `poll` can tell whether a read would block.

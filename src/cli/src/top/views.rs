@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use serde_json::{Value, json};
-use tailwater_client::block_on;
+use tailwater_client::{block_on, now_ms};
 use tailwater_settings::client::Target;
 use tailwater_terminal::table::{Column, Row};
 
@@ -409,7 +409,7 @@ impl Source {
         for group in groups {
             let lag = block_on(client.lag(&group.group))?;
             let ages = ages_by_group.entry(group.group.clone()).or_default();
-            let now_ms = jiff::Timestamp::now().as_millisecond();
+            let now_ms = now_ms();
             let longest = ages.oldest(&groups::lagging(&lag), now_ms, |due| {
                 groups::timestamps_at(self.target.connect()?, due)
             })?;

@@ -20,7 +20,7 @@ use super::request::ProduceParams;
 use super::shared::{FailedBatches, Shared, State, Waiter, retry_shared};
 use super::tasks::Control;
 use super::{Acks, ProducerConfig};
-use crate::on_tokio::wall_clock_ms;
+use crate::on_tokio::now_ms;
 use crate::{Client, Error, Position, Record, Runtime, Tokio};
 
 /// The approximate memory for the delivery of one record, which counts against the buffer.
@@ -218,7 +218,7 @@ impl BackgroundProducer {
 
         let permit = self.reserve(record.bytes() + DELIVERY_BYTES).await?;
         if record.timestamp == 0 {
-            record.timestamp = wall_clock_ms();
+            record.timestamp = now_ms();
         }
 
         // Nothing is awaited from here on, so a cancelled call has buffered nothing.
@@ -257,7 +257,7 @@ impl BackgroundProducer {
             let mut deliveries = Vec::with_capacity(records.len());
             for mut record in records {
                 if record.timestamp == 0 {
-                    record.timestamp = wall_clock_ms();
+                    record.timestamp = now_ms();
                 }
                 let permit = permits.split(bytes(&record)).expect("all are reserved");
                 let (outcome, delivery) = oneshot::channel();

@@ -16,7 +16,7 @@ use crate::{Client, Config, Error, Tokio, Topic};
 macro_rules! retry_shared {
     ($shared:expr, |$client:ident| $attempt:expr) => {
         async {
-            let mut backoff = $crate::retry::Backoff::new(&*$shared.client.lock().await);
+            let mut attempts = $crate::retry::Attempts::new(&*$shared.client.lock().await);
             loop {
                 let mut guard = $shared.client.lock().await;
                 let $client = &mut *guard;
@@ -25,7 +25,7 @@ macro_rules! retry_shared {
                     Ok(done) => break Ok::<_, $crate::Error>(done),
                     Err(error) => error,
                 };
-                let pause = backoff.next_pause($client, error)?;
+                let pause = attempts.next_pause($client, error)?;
                 drop(guard);
                 tokio::time::sleep(pause).await;
             }

@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tailwater_backoff::Backoff;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -33,7 +34,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 pub(super) struct Control {
     shared: Arc<Shared>,
     senders: JoinSet<()>,
-    backoff: Duration,
+    backoff: Backoff,
     last_backoff: Duration,
     last_metadata: Duration,
 }
@@ -58,7 +59,7 @@ impl Control {
         Self {
             shared,
             senders: JoinSet::new(),
-            backoff: BACKOFF_MIN,
+            backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
             last_backoff: Duration::ZERO,
             last_metadata: Tokio.now(),
         }
@@ -156,10 +157,9 @@ impl Control {
     /// Pauses after an error, for longer while errors keep coming.
     async fn back_off(&mut self) {
         if Tokio.now() > self.last_backoff + 2 * BACKOFF_MAX {
-            self.backoff = BACKOFF_MIN;
+            self.backoff.reset();
         }
-        sleep(self.backoff).await;
-        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        sleep(self.backoff.next_delay()).await;
         self.last_backoff = Tokio.now();
     }
 
@@ -202,7 +202,7 @@ impl Control {
         match session.add_partitions(client, &partitions).await {
             Ok(()) => {
                 // The first attempt often finds the previous transaction still ending, which is no reason to slow down.
-                self.backoff = BACKOFF_MIN;
+                self.backoff.reset();
                 shared.update(|state| state.accumulator.add_to_transaction(&partitions));
             }
             Err(error) => report(shared, &partitions, &error),
