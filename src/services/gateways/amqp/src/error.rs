@@ -5,7 +5,7 @@ use tailwater_client::Error;
 use tailwater_feed::FeedError;
 use tailwater_service::ServiceError;
 
-/// The longest description, with which an error fits the smallest frame size of 512 bytes.
+/// The limit on a description, so that an error fits into the smallest frame (512 bytes).
 pub(crate) const DESCRIPTION_BYTES_MAX: usize = 380;
 
 /// The reason why a message is rejected, a link detached or a connection closed (AMQP 1.0, 2.8.14).
@@ -19,6 +19,7 @@ pub(crate) struct Failure {
 pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
 impl Failure {
+    /// Creates a failure. The description is truncated to [`DESCRIPTION_BYTES_MAX`].
     pub(crate) fn new(condition: impl Into<ErrorCondition>, description: impl AsRef<str>) -> Self {
         let text = description.as_ref();
         Self {
@@ -49,6 +50,7 @@ impl Failure {
         )
     }
 
+    /// Tells a receiver that its queue may have skipped `records`.
     pub(crate) fn gap(records: &str) -> Self {
         Self::new(
             LinkError::DetachForced,

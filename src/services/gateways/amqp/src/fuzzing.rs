@@ -18,20 +18,24 @@ const RECORD: &[u8] = b"\0\x53\x77\x45\namqp.body-type\nsections\nn\n127\namqp.t
 /// Valid inputs, from which mutations start.
 pub const FUZZ_SEEDS: &[&[u8]] = &[MESSAGE, ATTACH, RECORD];
 
-/// Decodes `input` as frames, as a performative, as a message, and as lines with a record's value and headers.
+/// Decodes `input` in four ways: as frames, as a performative, as a message, and as a record.
 ///
 /// # Panics
-/// If a decoder does, or a record becomes a malformed message or one with another key or value.
+/// If a decoder panics, or if a round trip gives a malformed message or changes a key or value.
 pub fn check_decoders(input: &[u8]) {
     let mut frames = BytesMut::from(input);
     while let Ok(Some(frame)) = Frame::take(&mut frames, FrameType::Amqp) {
         check_body(&frame.body);
     }
+
     check_body(input);
     check_message(input);
     plain_credentials(input);
+
+    // The first line is the record's value. The other lines alternate between header names and
+    // header values.
     let mut lines = input
-        .split(|it| *it == b'\n')
+        .split(|byte| *byte == b'\n')
         .map(Bytes::copy_from_slice)
         .take(100);
     let mut record = Record {
@@ -44,17 +48,16 @@ pub fn check_decoders(input: &[u8]) {
             value: lines.next(),
         });
     }
+
     round_trip(&record);
 }
 
 fn check_body(mut body: &[u8]) {
     match Performative::read(&mut body) {
-        Ok(Performative::Attach(it)) => {
-            _ = (
-                parse_source(it.source),
-                parse_target(it.target),
-                address_of(it.source),
-            )
+        Ok(Performative::Attach(attach)) => {
+            _ = parse_source(attach.source);
+            _ = parse_target(attach.target);
+            _ = address_of(attach.source);
         }
         _ => check_message(body),
     }
@@ -68,9 +71,9 @@ fn check_message(message: &[u8]) {
 }
 
 fn round_trip(record: &Record) -> Record {
-    to_record(&from_record(record, &Origin::default()))
-        .expect("every record becomes a valid message")
-        .0
+    let message = from_record(record, &Origin::default());
+    let (record, _) = to_record(&message).expect("every record becomes a valid message");
+    record
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use crate::worker::{LinkId, WorkerEvent};
 
 const LINKS_MAX: usize = 16_384;
 const USER_LINKS_MAX: usize = 4096;
+/// The limits on links that have their own Kafka client, in total and for one user.
 const OWN_CLIENTS_MAX: usize = 1024;
 const USER_OWN_CLIENTS_MAX: usize = 256;
 
@@ -27,8 +28,9 @@ pub(crate) struct Gateway {
     pub(crate) is_stopping: watch::Sender<bool>,
     pub(crate) feeds: Arc<Feeds>,
     pub(crate) links: Quota<String>,
-    /// The receivers on queues, and the senders that resend records. Each has Kafka connections of its own.
+    /// The quota of receivers on queues, each of which has its own Kafka connections.
     pub(crate) queue_receivers: Quota<String>,
+    /// The quota of senders that are resending records, which also needs separate connections.
     pub(crate) resends: Quota<String>,
     pub(crate) open_links: Gauge,
     pub(crate) rejected_messages: Counter,
@@ -50,6 +52,7 @@ impl Gateway {
             context.register_metric(name, help, counter.clone());
             counter
         };
+
         Self {
             idle_timeout,
             is_stopping: watch::Sender::new(false),
@@ -82,26 +85,33 @@ pub(crate) struct Peer {
     pub(crate) caller: Caller,
     pub(crate) principal: String,
     pub(crate) client: ConnectedClient,
-    /// The events of the workers. Their number is bounded, because each answers something that the connection has sent.
+    /// The channel from the workers to the connection. Every event responds to something that the
+    /// connection sent to a worker, which bounds the number of events.
     pub(crate) events: mpsc::UnboundedSender<(LinkId, WorkerEvent)>,
 }
 
 impl Peer {
+    /// Reserves memory for the client's user. See [`reserve`].
     pub(crate) fn reserve(&self, bytes: usize) -> Result<MemoryReservation> {
-        let reserved = reserve_memory(&self.principal, bytes);
-        reserved.map_err(|_| Failure::limit("memory for one user (an eighth of --services-memory)"))
+        reserve(&self.principal, bytes)
     }
+}
 
-    /// Changes a reservation to `bytes`.
-    pub(crate) fn resize(
-        &self,
-        reservation: &mut Option<MemoryReservation>,
-        bytes: usize,
-    ) -> Result<()> {
-        reservation.take_if(|it| it.units() != bytes);
-        if reservation.is_none() {
-            *reservation = Some(self.reserve(bytes)?);
-        }
-        Ok(())
+/// Reserves memory for `principal`, or fails if the user has reached its limit.
+pub(crate) fn reserve(principal: &str, bytes: usize) -> Result<MemoryReservation> {
+    let reserved = reserve_memory(principal, bytes);
+    reserved.map_err(|_| Failure::limit("memory for one user (an eighth of --services-memory)"))
+}
+
+/// Changes a reservation to `bytes`. The old amount is released before the new one is reserved.
+pub(crate) fn resize(
+    principal: &str,
+    reservation: &mut Option<MemoryReservation>,
+    bytes: usize,
+) -> Result<()> {
+    reservation.take_if(|held| held.units() != bytes);
+    if reservation.is_none() {
+        *reservation = Some(reserve(principal, bytes)?);
     }
+    Ok(())
 }

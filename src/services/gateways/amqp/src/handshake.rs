@@ -1,4 +1,19 @@
 //! The start of a connection: version negotiation (AMQP 1.0, 2.2), SASL (5.3) and the open frames.
+//!
+//! [`Transport::handshake`] runs this exchange. A client may skip the SASL part if the gateway
+//! requires no credentials.
+//!
+//! ```text
+//! client                 gateway
+//! SASL header      ->
+//!                  <-    SASL header, sasl-mechanisms
+//! sasl-init        ->
+//!                  <-    sasl-outcome
+//! AMQP header      ->
+//!                  <-    AMQP header
+//! open             ->
+//!                  <-    open
+//! ```
 
 use std::io;
 use std::net::IpAddr;
@@ -14,13 +29,17 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::Instant;
 
 use crate::codec::frame::{FRAME_BYTES_MAX, Frame, FrameType, Output};
-use crate::codec::value::Value;
+use crate::codec::value::{Descriptor, Value};
 use crate::error::Result;
 use crate::gateway::Gateway;
 use crate::protocol::CHANNEL_MAX;
 
 const AMQP_HEADER: &[u8] = b"AMQP\x00\x01\x00\x00";
 const SASL_HEADER: &[u8] = b"AMQP\x03\x01\x00\x00";
+/// The end of both headers: the major version, the minor version and the revision.
+const VERSION: &[u8] = &[1, 0, 0];
+const SASL_INIT: Descriptor = Descriptor::new(0x41, "amqp:sasl-init:list");
+const SASL_RESPONSE: Descriptor = Descriptor::new(0x43, "amqp:sasl-response:list");
 /// The shortest time between two warnings about protocol versions.
 const LOG_INTERVAL: Duration = Duration::from_mins(1);
 
@@ -32,19 +51,23 @@ pub(crate) struct Transport {
 }
 
 /// Returns the first fields of a SASL frame of the given type.
-fn sasl_fields<'a>(mut body: &'a [u8], code: u8, name: &str) -> io::Result<[Value<'a>; 2]> {
-    let list = Value::read(&mut body).and_then(|it| it.one_of(&[(code, name, ())]));
-    list.and_then(|it| it.1.fields()).map_err(io::Error::other)
+fn sasl_fields(mut body: &[u8], descriptor: Descriptor) -> io::Result<[Value<'_>; 2]> {
+    let list = Value::read(&mut body).and_then(|value| value.described_as(descriptor));
+    list.and_then(Value::fields).map_err(io::Error::other)
 }
 
 /// Returns the user and the password of a PLAIN response (RFC 4616), unless it asks to act as another user.
 pub(crate) fn plain_credentials(response: &[u8]) -> Option<(&str, &str)> {
     let (acts_as, rest) = str::from_utf8(response).ok()?.split_once('\0')?;
-    rest.split_once('\0')
-        .filter(|(user, _)| acts_as.is_empty() || acts_as == *user)
+    let (user, password) = rest.split_once('\0')?;
+    if !acts_as.is_empty() && acts_as != user {
+        return None;
+    }
+    Some((user, password))
 }
 
-/// Logs why a client is refused. It can only be sent a protocol header, which most report as a lost connection.
+/// Logs that a client uses an old protocol version. The gateway can only respond with a protocol
+/// header, which most clients report as a lost connection, so the log is the only explanation.
 fn log_old_version(gateway: &Gateway, address: IpAddr) {
     let mut logged = lock(&gateway.old_version_logged);
     if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
@@ -59,6 +82,7 @@ impl Transport {
         self.stream.flush().await
     }
 
+    /// Sends the pending output, then waits for more input.
     async fn read_more(&mut self) -> io::Result<()> {
         self.flush().await?;
         match self.stream.read_buf(&mut self.input).await? {
@@ -96,25 +120,38 @@ impl Transport {
         let context = &*gateway.context;
         let idle_timeout = gateway.idle_timeout;
         let mut header = self.read_header().await?;
-        let mut caller = None;
-        if header.starts_with(b"AMQP") && !header.ends_with(&[1, 0, 0]) {
+        if header.starts_with(b"AMQP") && !header.ends_with(VERSION) {
             log_old_version(gateway, address);
         }
+
+        // After SASL, the client starts over with a second protocol header.
+        let mut caller = None;
         if header == SASL_HEADER {
             caller = Some(self.authenticate(context, address).await?);
             header = self.read_header().await?;
         } else if !context.requires_credentials() {
             caller = Some(Box::pin(context.authenticate("", "", address)).await?);
         }
-        // The response to an unsupported header, such as that of AMQP 0-9-1, is a supported one.
-        self.output.bytes.put_slice(if caller.is_some() {
+
+        // Respond with the header that the client should have sent, even if it sent another, such
+        // as that of AMQP 0-9-1 (2.2).
+        let expected_header = if caller.is_some() {
             AMQP_HEADER
         } else {
             SASL_HEADER
-        });
-        let caller = caller.filter(|_| header == AMQP_HEADER);
-        let caller = caller
-            .ok_or_else(|| io::Error::other("the client does not use AMQP 1.0, or skips SASL"))?;
+        };
+        self.output.bytes.put_slice(expected_header);
+        let caller = match caller {
+            Some(caller) if header == AMQP_HEADER => caller,
+            _ => {
+                return Err(io::Error::other(
+                    "the client does not use AMQP 1.0, or skips SASL",
+                ));
+            }
+        };
+
+        // Send the open frame even if the client's frame is invalid, because the close frame that
+        // reports the error must follow an open frame.
         let frame = self.read_frame(FrameType::Amqp).await?;
         let open = Open {
             container_id: "tailwater".to_owned(),
@@ -133,6 +170,7 @@ impl Transport {
         Ok((caller, frame))
     }
 
+    /// Sends a SASL frame, and returns the client's response.
     async fn exchange_sasl(&mut self, request: impl Serialize) -> io::Result<Frame> {
         self.output.send_frame(FrameType::Sasl, 0, &request, &[]);
         self.read_frame(FrameType::Sasl)
@@ -140,33 +178,35 @@ impl Transport {
             .map_err(io::Error::other)
     }
 
+    /// Runs the SASL exchange, up to and including the outcome frame.
     async fn authenticate(
         &mut self,
         context: &ServiceContext,
         address: IpAddr,
     ) -> io::Result<Caller> {
         let mut offered = vec![Symbol::new("PLAIN")];
-        offered.extend((!context.requires_credentials()).then(|| Symbol::new("ANONYMOUS")));
+        if !context.requires_credentials() {
+            offered.push(Symbol::new("ANONYMOUS"));
+        }
         self.output.bytes.put_slice(SASL_HEADER);
-        let init = self
-            .exchange_sasl(SaslMechanisms {
-                sasl_server_mechanisms: Array::from(offered),
-            })
-            .await?;
-        let [mechanism, response] = sasl_fields(&init.body, 0x41, "amqp:sasl-init:list")?;
-        let second;
+        let mechanisms = SaslMechanisms {
+            sasl_server_mechanisms: Array::from(offered),
+        };
+        let init = self.exchange_sasl(mechanisms).await?;
+
+        let [mechanism, initial_response] = sasl_fields(&init.body, SASL_INIT)?;
+        let response_frame;
         let credentials = match mechanism.data {
-            b"PLAIN" if response.data.is_empty() => {
-                second = self
-                    .exchange_sasl(SaslChallenge {
-                        challenge: Vec::new().into(),
-                    })
-                    .await?;
-                plain_credentials(
-                    sasl_fields(&second.body, 0x43, "amqp:sasl-response:list")?[0].data,
-                )
+            // Without an initial response, an empty challenge asks for the credentials.
+            b"PLAIN" if initial_response.data.is_empty() => {
+                let challenge = SaslChallenge {
+                    challenge: Vec::new().into(),
+                };
+                response_frame = self.exchange_sasl(challenge).await?;
+                let [response, _] = sasl_fields(&response_frame.body, SASL_RESPONSE)?;
+                plain_credentials(response.data)
             }
-            b"PLAIN" => plain_credentials(response.data),
+            b"PLAIN" => plain_credentials(initial_response.data),
             b"ANONYMOUS" if !context.requires_credentials() => Some(("", "")),
             _ => None,
         };
@@ -176,20 +216,18 @@ impl Transport {
                 "the mechanism or its response is invalid",
             )),
         };
+
+        // The outcome tells wrong credentials from a failure that is worth a retry.
         let code = match &result {
             Ok(_) => SaslCode::Ok,
             Err(ServiceError::Unauthenticated(_)) => SaslCode::Auth,
             Err(_) => SaslCode::SysTemp,
         };
-        self.output.send_frame(
-            FrameType::Sasl,
-            0,
-            &SaslOutcome {
-                code,
-                additional_data: None,
-            },
-            &[],
-        );
+        let outcome = SaslOutcome {
+            code,
+            additional_data: None,
+        };
+        self.output.send_frame(FrameType::Sasl, 0, &outcome, &[]);
         Ok(result?)
     }
 }

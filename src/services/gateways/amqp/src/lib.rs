@@ -1,8 +1,9 @@
 //! The AMQP 1.0 gateway. `docs/amqp.md` describes its behaviour.
 //!
-//! Each connection is a task in `server`. After the `handshake`, it passes frames from `codec` to the state machines in
-//! `protocol`. Each link has a `worker`, which makes the Kafka requests for its `terminus` with the client's credentials.
-//! `message` converts between messages and records.
+//! Each connection is a task in `server`. After the `handshake`, the task decodes frames with
+//! `codec` and passes them to the state machines in `protocol`. Each link has a `worker`, which
+//! makes Kafka requests with the client's credentials. `terminus` maps a link's source or target to
+//! a topic, and `message` converts between messages and records.
 
 mod codec;
 mod error;
@@ -68,12 +69,15 @@ impl Service for AmqpService {
                 Arc::clone(&context),
                 serde_json::from_value(run.settings)?,
             ));
+
+            // On shutdown, every connection sends its client a close frame.
             let is_stopping = gateway.is_stopping.clone();
             let shutdown = run.shutdown;
             let shutdown = async move {
                 shutdown.await;
                 is_stopping.send_replace(true);
             };
+
             let handler = move |socket| server::serve(Arc::clone(&gateway), socket);
             context
                 .serve_protocol(run.listener, Default::default(), OPTIONS, handler, shutdown)

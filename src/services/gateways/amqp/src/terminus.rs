@@ -1,16 +1,20 @@
 //! Addresses, and the sources and targets of links (AMQP 1.0, 3.5).
+//!
+//! A terminus is the source or the target in an attach frame. [`parse_target`] finds the topic to
+//! which a sender writes. [`parse_source`] finds a receiver's topic and decides how it is read: as
+//! a *queue*, through a share group that gives each message to one receiver, or as a *stream*, from
+//! an offset and without consuming anything.
 
 use std::sync::Arc;
 
 use fe2o3_amqp_types::messaging::{FilterSet, Outcome, Released, Source};
 use serde_amqp::described::Described;
-use serde_amqp::descriptor::Descriptor;
 use serde_amqp::primitives::Symbol;
 use tailwater_client::OffsetQuery;
 use tailwater_feed::Position;
 use tailwater_service::{is_legal_topic_name, now_ms};
 
-use crate::codec::value::{ARRAY, TIMESTAMP, Value};
+use crate::codec::value::{ARRAY, Descriptor, TIMESTAMP, Value};
 use crate::error::{Failure, Result};
 
 const OFFSET_FILTER: &str = "rabbitmq:stream-offset-spec";
@@ -18,12 +22,20 @@ const OFFSET_FILTER: &str = "rabbitmq:stream-offset-spec";
 const GROUP_PREFIX: &str = "amqp.";
 const GROUP_BYTES_MAX: usize = 255;
 
-const SOURCE: &[(u8, &str, ())] = &[(0x28, "amqp:source:list", ())];
-/// The types of targets, and whether they coordinate transactions.
-const TARGETS: &[(u8, &str, bool)] = &[
-    (0x29, "amqp:target:list", false),
-    (0x30, "amqp:coordinator:list", true),
+const SOURCE: Descriptor = Descriptor::new(0x28, "amqp:source:list");
+const TARGETS: &[(Descriptor, TargetKind)] = &[
+    (Descriptor::new(0x29, "amqp:target:list"), TargetKind::Node),
+    (
+        Descriptor::new(0x30, "amqp:coordinator:list"),
+        TargetKind::TransactionCoordinator,
+    ),
 ];
+
+#[derive(Clone, Copy, PartialEq)]
+enum TargetKind {
+    Node,
+    TransactionCoordinator,
+}
 
 /// A topic, one of its partitions, or a queue on it.
 #[derive(Debug, Clone)]
@@ -35,6 +47,7 @@ pub(crate) struct Address {
 }
 
 impl Address {
+    /// Parses one of the address forms in `docs/amqp.md`. A bare name is a queue.
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let invalid = || {
             Failure::invalid(format!(
@@ -42,6 +55,7 @@ impl Address {
                  with a topic name of letters, digits, '.', '_' and '-', but the address is {text:.300}"
             ))
         };
+
         let parts = Vec::from_iter(text.strip_prefix('/').unwrap_or(text).splitn(4, '/'));
         let (topic, partition, group) = match parts[..] {
             [topic] | ["queues" | "queue", topic] | ["amq", "queue", topic] => {
@@ -49,7 +63,7 @@ impl Address {
             }
             ["topics", topic] => (topic, None, None),
             ["topics", topic, "partitions", index] => {
-                let index = index.parse::<i32>().ok().filter(|it| *it >= 0);
+                let index = index.parse::<i32>().ok().filter(|index| *index >= 0);
                 (topic, Some(index.ok_or_else(invalid)?), None)
             }
             ["topics", topic, "groups", group] if (1..=GROUP_BYTES_MAX).contains(&group.len()) => {
@@ -58,14 +72,16 @@ impl Address {
             ["exchanges" | "exchange", ..] => return Err(Failure::unsupported("exchanges")),
             _ => return Err(invalid()),
         };
+
+        // RabbitMQ's management address would otherwise be taken for a queue.
         if text == "/management" {
             return Err(Failure::unsupported("management links"));
         }
-        let topic = is_legal_topic_name(topic)
-            .then(|| topic.into())
-            .ok_or_else(invalid)?;
+        if !is_legal_topic_name(topic) {
+            return Err(invalid());
+        }
         Ok(Self {
-            topic,
+            topic: topic.into(),
             partition,
             group,
         })
@@ -82,6 +98,7 @@ pub(crate) enum StreamStart {
 }
 
 impl StreamStart {
+    /// Parses the value of the offset filter.
     fn parse(value: Value<'_>) -> Option<Self> {
         if let Ok(number @ 0..) = value.integer::<i64>() {
             return Some(match value.kind() {
@@ -89,6 +106,8 @@ impl StreamStart {
                 _ => Self::Offset(number),
             });
         }
+
+        // Text is a keyword, an age, or a position from an earlier delivery.
         Some(match value.text().ok()? {
             "first" => Self::Query(OffsetQuery::Earliest),
             "next" => Self::Query(OffsetQuery::HighWatermark),
@@ -114,12 +133,13 @@ fn interval_ms(text: &str) -> Option<u64> {
         ('M', 30 * DAY_S),
         ('Y', 365 * DAY_S),
     ];
-    units.into_iter().find_map(|(unit, seconds)| {
-        text.strip_suffix(unit)?
-            .parse::<u64>()
-            .ok()?
-            .checked_mul(seconds * 1000)
-    })
+
+    for (unit, seconds) in units {
+        if let Some(count) = text.strip_suffix(unit) {
+            return count.parse::<u64>().ok()?.checked_mul(seconds * 1000);
+        }
+    }
+    None
 }
 
 /// The way in which a receiver reads its topic.
@@ -129,8 +149,16 @@ pub(crate) enum Reading {
     Stream(StreamStart),
 }
 
-/// Returns what a receiver's source asks for, and the source for the response.
-pub(crate) fn parse_source(source: Value<'_>) -> Result<(Address, Reading, Source)> {
+/// The source that a receiver has asked for.
+pub(crate) struct ParsedSource {
+    pub(crate) address: Address,
+    pub(crate) reading: Reading,
+    /// The source for the gateway's attach frame.
+    pub(crate) response: Source,
+}
+
+/// Parses a receiver's source, and rejects the features that the gateway lacks.
+pub(crate) fn parse_source(source: Value<'_>) -> Result<ParsedSource> {
     let source = source
         .non_null()
         .ok_or_else(|| Failure::invalid("the link has no source"))?;
@@ -146,55 +174,68 @@ pub(crate) fn parse_source(source: Value<'_>) -> Result<(Address, Reading, Sourc
         _,
         _,
         capabilities,
-    ] = source.one_of(SOURCE)?.1.fields()?;
+    ] = source.described_as(SOURCE)?.fields()?;
     if dynamic.flag()? {
         return Err(Failure::unsupported("dynamic nodes"));
     }
+
     let text = text.optional_text()?.unwrap_or_default();
     let address = Address::parse(text)?;
     let (start, filter) = parse_filters(filters)?.unzip();
-    // JMS clients name the kind of a destination in a capability.
+    // JMS clients send a bare name, and say in a capability whether it is a queue or a topic.
     let is_topic = !text.contains('/') && has_capability(capabilities, b"topic")?;
-    let reading = match (start, address.group.clone().filter(|_| !is_topic)) {
-        (Some(start), _) => Reading::Stream(start),
-        (None, None)
-            if durable.optional_integer::<u32>()? > Some(0)
-                || has_capability(capabilities, b"shared")? =>
-        {
+
+    // An offset filter turns any address into a stream. A topic without a filter is a stream that
+    // starts with the next message.
+    let reading = if let Some(start) = start {
+        Reading::Stream(start)
+    } else if !is_topic && let Some(group) = &address.group {
+        if mode.data == b"copy" {
+            return Err(Failure::unsupported("queue browsers"));
+        }
+        Reading::Queue(Arc::clone(group))
+    } else {
+        let is_durable = durable.optional_integer::<u32>()? > Some(0);
+        if is_durable || has_capability(capabilities, b"shared")? {
             return Err(Failure::unsupported(
                 "durable and shared subscriptions other than /topics/TOPIC/groups/GROUP",
             ));
         }
-        (None, None) => Reading::Stream(StreamStart::Query(OffsetQuery::HighWatermark)),
-        (None, Some(_)) if mode.data == b"copy" => {
-            return Err(Failure::unsupported("queue browsers"));
-        }
-        (None, Some(group)) => Reading::Queue(group),
+        Reading::Stream(StreamStart::Query(OffsetQuery::HighWatermark))
     };
+
     let response = Source {
         address: Some(text.to_owned()),
         filter,
         default_outcome: Some(Outcome::Released(Released {})),
         ..Source::default()
     };
-    Ok((address, reading, response))
+    Ok(ParsedSource {
+        address,
+        reading,
+        response,
+    })
 }
 
+/// Returns whether `capabilities`, which is one symbol or an array of symbols, contains `name`.
 fn has_capability(capabilities: Value<'_>, name: &[u8]) -> Result<bool> {
     Ok(match capabilities.kind() {
         ARRAY => capabilities
             .elements()?
             .map_while(Result::ok)
-            .any(|it| it.data == name),
+            .any(|capability| capability.data == name),
         _ => capabilities.data == name,
     })
 }
 
-/// Returns the offset filter, and the filter set for the response. Any other filter is an error, because few clients
-/// check whether the response has it.
+/// Returns the start that the offset filter asks for, and the filter set for the response.
+///
+/// Any other filter is an error. The protocol allows leaving it out of the response instead, but
+/// few clients would notice that their filter is ignored.
 fn parse_filters(filters: Value<'_>) -> Result<Option<(StreamStart, FilterSet)>> {
     let mut found = None;
     for entry in filters.entries()? {
+        // Clients name the filter either in the map's key or in the value's descriptor.
         let (name, filter) = entry?;
         let (descriptor, value) = filter.described().unwrap_or((name, filter));
         if found.is_some() || ![name.data, descriptor.data].contains(&OFFSET_FILTER.as_bytes()) {
@@ -202,15 +243,18 @@ fn parse_filters(filters: Value<'_>) -> Result<Option<(StreamStart, FilterSet)>>
                 "filters other than one {OFFSET_FILTER}"
             )));
         }
+
         let invalid = || {
             Failure::invalid(
                 "the stream offset must be first, last, next, an offset, a timestamp, an interval or a position",
             )
         };
         let start = StreamStart::parse(value).ok_or_else(invalid)?;
+
+        // Repeat the filter in the response, which tells the client that it is in effect.
         let filter = Described {
-            descriptor: Descriptor::Name(Symbol::new(OFFSET_FILTER)),
-            // It is known to be a number or text, which the library can decode safely.
+            descriptor: serde_amqp::descriptor::Descriptor::Name(Symbol::new(OFFSET_FILTER)),
+            // The value is now known to be a number or text, which the library decodes safely.
             value: serde_amqp::from_slice(value.encoded).map_err(|_| invalid())?,
         };
         let mut set = FilterSet::new();
@@ -223,27 +267,29 @@ fn parse_filters(filters: Value<'_>) -> Result<Option<(StreamStart, FilterSet)>>
     Ok(found)
 }
 
-/// Returns the address of a sender's target. Without one, each message names its own.
+/// Returns the address of a sender's target, or `None` if each message names its own address.
 pub(crate) fn parse_target(target: Value<'_>) -> Result<Option<Address>> {
     let Some(target) = target.non_null() else {
         return Ok(None);
     };
-    let (is_coordinator, list) = target.one_of(TARGETS)?;
-    if is_coordinator {
+    let (kind, list) = target.one_of(TARGETS)?;
+    if kind == TargetKind::TransactionCoordinator {
         return Err(Failure::unsupported("transactions"));
     }
+
     let [text, _, _, _, dynamic] = list.fields()?;
     if dynamic.flag()? {
         return Err(Failure::unsupported("dynamic nodes"));
     }
     text.optional_text()?
-        .filter(|it| !it.is_empty())
+        .filter(|text| !text.is_empty())
         .map(Address::parse)
         .transpose()
 }
 
 /// Returns the address of a source or target, which the response repeats.
 pub(crate) fn address_of(terminus: Value<'_>) -> Option<String> {
-    let [address] = terminus.described().ok()?.1.fields().ok()?;
+    let (_, list) = terminus.described().ok()?;
+    let [address] = list.fields().ok()?;
     address.text().ok().map(str::to_owned)
 }

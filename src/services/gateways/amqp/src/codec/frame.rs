@@ -1,4 +1,10 @@
 //! Framing (AMQP 1.0, 2.3).
+//!
+//! [`Frame::take`] splits frames off the input, and [`Output`] collects the frames to send.
+//!
+//! ```text
+//! | size: u32 | body offset in 4-byte words: u8 | type: u8 | channel: u16 | extension | body |
+//! ```
 
 use bytes::{Buf, BufMut, BytesMut};
 use fe2o3_amqp_types::definitions::{AmqpError, ConnectionError};
@@ -18,7 +24,7 @@ pub(crate) enum FrameType {
     Sasl = 1,
 }
 
-/// A received frame. One without a body is a heartbeat.
+/// A received frame. A frame with an empty body is a heartbeat.
 pub(crate) struct Frame {
     pub(crate) channel: u16,
     pub(crate) body: BytesMut,
@@ -30,10 +36,12 @@ impl Frame {
         let Some(mut header) = input.get(..HEADER_BYTES) else {
             return Ok(None);
         };
+
         let size = header.get_u32() as usize;
         let body_offset = usize::from(header.get_u8()) * 4;
         let frame_type = header.get_u8();
         let channel = header.get_u16();
+
         if size > FRAME_BYTES_MAX {
             let text = format!("the frame has {size} bytes and the limit is {FRAME_BYTES_MAX}");
             return Err(Failure::new(ConnectionError::FramingError, text));
@@ -44,20 +52,21 @@ impl Frame {
                 "invalid frame header",
             ));
         }
-        Ok((input.len() >= size).then(|| {
-            input.advance(body_offset);
-            Self {
-                channel,
-                body: input.split_to(size - body_offset),
-            }
-        }))
+        if input.len() < size {
+            return Ok(None);
+        }
+
+        // Skip the header and its extension, which the gateway does not use.
+        input.advance(body_offset);
+        let body = input.split_to(size - body_offset);
+        Ok(Some(Self { channel, body }))
     }
 }
 
 /// The frames that have yet to be written to a connection.
 pub(crate) struct Output {
     pub(crate) bytes: BytesMut,
-    /// The client's frame size.
+    /// The largest frame that the client accepts.
     pub(crate) frame_bytes_max: usize,
     has_omitted_frame: bool,
 }
@@ -75,7 +84,8 @@ impl Output {
         self.send_frame(FrameType::Amqp, channel, performative, &[]);
     }
 
-    /// Appends a frame. If it is too large for the client, [`Self::check`] fails instead.
+    /// Appends a frame. A frame that is too large for the client is omitted, and the next call of
+    /// [`Self::check`] fails.
     pub(crate) fn send_frame(
         &mut self,
         frame_type: FrameType,
@@ -89,6 +99,7 @@ impl Output {
             self.has_omitted_frame = true;
             return;
         }
+
         self.put_header(size, frame_type, channel);
         self.bytes.put_slice(&encoded);
         self.bytes.put_slice(payload);
@@ -105,6 +116,7 @@ impl Output {
         self.bytes.put_u16(channel);
     }
 
+    /// Fails if a frame has been omitted because of its size.
     pub(crate) fn check(&self) -> Result<()> {
         if self.has_omitted_frame {
             Err(Failure::new(

@@ -1,8 +1,12 @@
 //! The fields of received performatives that the gateway uses (AMQP 1.0, 2.7).
+//!
+//! A performative is the command at the start of a frame's body. It is encoded as a list whose
+//! descriptor names the command. [`Performative::read`] picks the decoder for the descriptor, and
+//! the decoder takes the fields by their position and fills in the specification's defaults.
 
 use tailwater_client::AcknowledgeType;
 
-use super::value::Value;
+use super::value::{Descriptor, Value};
 use crate::error::{Failure, Result};
 
 pub(crate) enum Performative<'a> {
@@ -36,6 +40,7 @@ pub(crate) struct Attach<'a> {
     pub(crate) handle: u32,
     pub(crate) is_receiver: bool,
     pub(crate) sender_settle_mode: Option<u8>,
+    /// Whether the receiver settles only after the sender has settled (`rcv-settle-mode` second).
     pub(crate) settles_second: bool,
     pub(crate) source: Value<'a>,
     pub(crate) target: Value<'a>,
@@ -44,12 +49,17 @@ pub(crate) struct Attach<'a> {
 }
 
 pub(crate) struct Flow {
+    /// The ID of the next transfer frame that the client expects.
     pub(crate) next_incoming_id: u32,
     pub(crate) incoming_window: u32,
+    /// The link that the remaining fields describe, or `None` if the frame is only about the
+    /// session.
     pub(crate) handle: Option<u32>,
     pub(crate) delivery_count: Option<u32>,
     pub(crate) credit: Option<u32>,
+    /// Whether the sender must use up its credit now, or else give it back.
     pub(crate) drain: bool,
+    /// Whether the client asks for a flow frame in response.
     pub(crate) echo: bool,
 }
 
@@ -63,6 +73,7 @@ pub(crate) struct Transfer {
     pub(crate) is_aborted: bool,
 }
 
+/// The state of the deliveries from `first` to `last`, inclusive.
 pub(crate) struct Disposition {
     pub(crate) is_receiver: bool,
     pub(crate) first: u32,
@@ -73,16 +84,20 @@ pub(crate) struct Disposition {
 
 type Decoder = for<'a> fn(Value<'a>) -> Result<Performative<'a>>;
 
-const DECODERS: &[(u8, &str, Decoder)] = &[
-    (0x10, "amqp:open:list", open),
-    (0x11, "amqp:begin:list", begin),
-    (0x12, "amqp:attach:list", attach),
-    (0x13, "amqp:flow:list", flow),
-    (0x14, "amqp:transfer:list", transfer),
-    (0x15, "amqp:disposition:list", disposition),
-    (0x16, "amqp:detach:list", detach),
-    (0x17, "amqp:end:list", |_| Ok(Performative::End)),
-    (0x18, "amqp:close:list", |_| Ok(Performative::Close)),
+const DECODERS: &[(Descriptor, Decoder)] = &[
+    (Descriptor::new(0x10, "amqp:open:list"), open),
+    (Descriptor::new(0x11, "amqp:begin:list"), begin),
+    (Descriptor::new(0x12, "amqp:attach:list"), attach),
+    (Descriptor::new(0x13, "amqp:flow:list"), flow),
+    (Descriptor::new(0x14, "amqp:transfer:list"), transfer),
+    (Descriptor::new(0x15, "amqp:disposition:list"), disposition),
+    (Descriptor::new(0x16, "amqp:detach:list"), detach),
+    (Descriptor::new(0x17, "amqp:end:list"), |_| {
+        Ok(Performative::End)
+    }),
+    (Descriptor::new(0x18, "amqp:close:list"), |_| {
+        Ok(Performative::Close)
+    }),
 ];
 
 impl<'a> Performative<'a> {
@@ -126,7 +141,9 @@ fn attach(list: Value<'_>) -> Result<Performative<'_>> {
         count,
         size,
     ] = list.fields()?;
-    let size = size.optional_integer::<u64>()?.filter(|it| *it > 0);
+
+    // A max-message-size of zero means that there is no limit.
+    let size = size.optional_integer::<u64>()?.filter(|bytes| *bytes > 0);
     Ok(Performative::Attach(Attach {
         name: name.text()?,
         handle: handle.integer()?,
@@ -166,8 +183,12 @@ fn transfer(list: Value<'_>) -> Result<Performative<'_>> {
         resume,
         aborted,
     ] = list.fields()?;
+
+    // Decode the state only to reject a transactional transfer, which must not be treated as an
+    // ordinary one.
     // Fails for a transactional state, which must not be ignored.
     outcome(state)?;
+
     Ok(Performative::Transfer(Transfer {
         handle: handle.integer()?,
         delivery_id: id.optional_integer()?,
@@ -198,24 +219,37 @@ fn detach(list: Value<'_>) -> Result<Performative<'_>> {
     })
 }
 
-/// Returns the acknowledgement for a delivery state (3.4), or `None` if that is not terminal.
+/// Returns the acknowledgement for a delivery state (3.4), or `None` if the state is not terminal.
 fn outcome(state: Value<'_>) -> Result<Option<AcknowledgeType>> {
-    const STATES: &[(u8, &str, Option<AcknowledgeType>)] = &[
-        (0x23, "amqp:received:list", None),
-        (0x24, "amqp:accepted:list", Some(AcknowledgeType::Accept)),
-        (0x25, "amqp:rejected:list", Some(AcknowledgeType::Reject)),
-        (0x26, "amqp:released:list", Some(AcknowledgeType::Release)),
+    const STATES: &[(Descriptor, Option<AcknowledgeType>)] = &[
+        (Descriptor::new(0x23, "amqp:received:list"), None),
+        (
+            Descriptor::new(0x24, "amqp:accepted:list"),
+            Some(AcknowledgeType::Accept),
+        ),
+        (
+            Descriptor::new(0x25, "amqp:rejected:list"),
+            Some(AcknowledgeType::Reject),
+        ),
+        (
+            Descriptor::new(0x26, "amqp:released:list"),
+            Some(AcknowledgeType::Release),
+        ),
     ];
+    const MODIFIED: Descriptor = Descriptor::new(0x27, "amqp:modified:list");
+
     let Some(state) = state.non_null() else {
         return Ok(None);
     };
     if let Ok((outcome, _)) = state.one_of(STATES) {
         return Ok(outcome);
     }
-    let ((), list) = state
-        .one_of(&[(0x27, "amqp:modified:list", ())])
+
+    // The only other supported state is `modified`. Reject a message that is undeliverable here, as
+    // RabbitMQ does: if it were released, it could return to the same link at once, and forever.
+    let list = state
+        .described_as(MODIFIED)
         .map_err(|_| Failure::unsupported("transactional and unknown delivery states"))?;
-    // A released message could return to the same link at once, and forever. RabbitMQ rejects it too.
     let [_, undeliverable_here] = list.fields()?;
     Ok(Some(if undeliverable_here.flag()? {
         AcknowledgeType::Reject

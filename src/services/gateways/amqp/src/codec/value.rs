@@ -1,16 +1,30 @@
-//! Encoded values (AMQP 1.0, 1.2). Reading one allocates nothing, and only [`Value::validate`] recurses, to a fixed depth.
+//! Encoded values (AMQP 1.0, 1.2).
+//!
+//! A value starts with a format code, which gives its type and says how to find its length.
+//! [`Value::read`] only finds the end of a value, and the accessors decode the content on demand.
+//! Reading allocates nothing, and only [`Value::validate`] recurses, to a fixed depth.
+//!
+//! ```text
+//! fixed width   code data                          71 00 00 00 07       int 7
+//! variable      code size data                     a1 02 68 69          string "hi"
+//! list or map   code size count values             c0 03 02 41 40       [true, null]
+//! array         code size count code data...       e0 04 02 54 01 02    ints 1 and 2
+//! described     00 descriptor value                00 53 24 45          accepted
+//! ```
 
 use bytes::BufMut;
 
 use crate::error::{Failure, Result};
 
-// Format codes. Those with a size are the short form, to which the long form adds `LONG_FORM`.
+// Format codes. A type with a size has a short form, listed here, whose size and count take one
+// byte each. Its long form adds `LONG_FORM` to the code, and uses four bytes for each.
 pub(crate) const DESCRIBED: u8 = 0x00;
 pub(crate) const NULL: u8 = 0x40;
 pub(crate) const TRUE: u8 = 0x41;
 pub(crate) const FALSE: u8 = 0x42;
 const EMPTY_LIST: u8 = 0x45;
 pub(crate) const SMALL_ULONG: u8 = 0x53;
+const BOOLEAN: u8 = 0x56;
 pub(crate) const UINT: u8 = 0x70;
 pub(crate) const INT: u8 = 0x71;
 pub(crate) const FLOAT: u8 = 0x72;
@@ -27,8 +41,29 @@ pub(crate) const ARRAY: u8 = 0xe0;
 const LONG_FORM: u8 = 0x10;
 
 const DEPTH_MAX: usize = 32;
-/// The most elements of an array in which they take no space.
+/// The limit on an array whose elements take no space, such as nulls. Other counts are limited by
+/// the size of the input.
 const EMPTY_ELEMENTS_MAX: usize = 16;
+
+/// The two names of a described type (1.5). A peer may send either.
+#[derive(Clone, Copy)]
+pub(crate) struct Descriptor {
+    code: u8,
+    symbol: &'static str,
+}
+
+impl Descriptor {
+    pub(crate) const fn new(code: u8, symbol: &'static str) -> Self {
+        Self { code, symbol }
+    }
+
+    fn matches(self, descriptor: Value<'_>) -> bool {
+        match descriptor.typed_integer() {
+            Some(("ulong", code)) => code == i128::from(self.code),
+            _ => descriptor.kind() == SYMBOL && descriptor.data == self.symbol.as_bytes(),
+        }
+    }
+}
 
 /// An integer type.
 pub(crate) struct IntegerType {
@@ -90,9 +125,12 @@ fn take<'a>(input: &mut &'a [u8], bytes: usize) -> Result<&'a [u8]> {
 /// Reads a size or a count.
 fn take_length(input: &mut &[u8], code: u8) -> Result<usize> {
     let bytes = take(input, if code & LONG_FORM == 0 { 1 } else { 4 })?;
-    Ok(bytes.iter().fold(0, |sum, it| sum << 8 | usize::from(*it)))
+    Ok(bytes
+        .iter()
+        .fold(0, |sum, byte| sum << 8 | usize::from(*byte)))
 }
 
+/// Takes the data of a value whose format code has been read.
 fn take_data<'a>(input: &mut &'a [u8], code: u8) -> Result<&'a [u8]> {
     let bytes = match code {
         0x40..=0x45 => 0,
@@ -128,22 +166,30 @@ impl<'a> Value<'a> {
     pub(crate) fn read(input: &mut &'a [u8]) -> Result<Self> {
         let start = *input;
         let mut data = *input;
+
+        // A described value consists of two values, either of which can be described again. Count
+        // the values that are still missing, instead of recursing.
         let mut missing = 1_usize;
         let mut descriptors = 0;
         while missing > 0 {
-            match take(input, 1)?[0] {
-                DESCRIBED if descriptors > DEPTH_MAX => return Err(too_deep()),
-                DESCRIBED => (missing, descriptors) = (missing + 1, descriptors + 1),
-                code => (data, missing) = (take_data(input, code)?, missing - 1),
+            let code = take(input, 1)?[0];
+            if code == DESCRIBED {
+                if descriptors > DEPTH_MAX {
+                    return Err(too_deep());
+                }
+                descriptors += 1;
+                missing += 1;
+            } else {
+                data = take_data(input, code)?;
+                missing -= 1;
             }
         }
+
         let code = start[0];
         let encoded = &start[..start.len() - input.len()];
-        let data = if code == DESCRIBED {
-            &encoded[1..]
-        } else {
-            data
-        };
+        if code == DESCRIBED {
+            data = &encoded[1..];
+        }
         Ok(Self {
             code,
             data,
@@ -151,11 +197,11 @@ impl<'a> Value<'a> {
         })
     }
 
-    /// Returns the value if `input` is exactly one, and valid inside `depth` other values.
+    /// Parses `input` as exactly one valid value, which is going to be nested `depth` levels deep.
     pub(crate) fn parse(mut input: &'a [u8], depth: usize) -> Option<Self> {
         Self::read(&mut input)
             .ok()
-            .filter(|it| input.is_empty() && it.validate_at(depth).is_ok())
+            .filter(|value| input.is_empty() && value.validate_at(depth).is_ok())
     }
 
     /// Returns the format code, in its short form if the type has a size.
@@ -178,28 +224,34 @@ impl<'a> Value<'a> {
         ))
     }
 
+    /// Returns the value if its [`Self::kind`] is `kind`.
     pub(crate) fn require(self, kind: u8) -> Result<Self> {
-        (self.kind() == kind)
-            .then_some(self)
-            .ok_or_else(|| self.mismatch(&format!("{kind:#04x}")))
+        if self.kind() != kind {
+            return Err(self.mismatch(&format!("{kind:#04x}")));
+        }
+        Ok(self)
     }
 
+    /// Returns the type's name and the number, if the value is an integer or a timestamp.
     pub(crate) fn typed_integer(self) -> Option<(&'static str, i128)> {
-        let of = INTEGER_TYPES
+        let integer_type = INTEGER_TYPES
             .iter()
-            .find(|it| it.codes.contains(&self.code))?;
-        let sign = -i128::from(of.is_signed && self.data[0] >= 0x80);
-        Some((
-            of.name,
-            self.data
-                .iter()
-                .fold(sign, |sum, it| sum << 8 | i128::from(*it)),
-        ))
+            .find(|candidate| candidate.codes.contains(&self.code))?;
+
+        // Starting with all bits set extends the sign of a negative number.
+        let is_negative = integer_type.is_signed && self.data[0] >= 0x80;
+        let mut number: i128 = if is_negative { -1 } else { 0 };
+        for &byte in self.data {
+            number = number << 8 | i128::from(byte);
+        }
+        Some((integer_type.name, number))
     }
 
     /// Returns an integer of any type, if `T` can hold it.
     pub(crate) fn integer<T: TryFrom<i128>>(self) -> Result<T> {
-        let number = self.typed_integer().and_then(|it| it.1.try_into().ok());
+        let number = self
+            .typed_integer()
+            .and_then(|(_, number)| number.try_into().ok());
         number.ok_or_else(|| self.mismatch(std::any::type_name::<T>()))
     }
 
@@ -210,8 +262,8 @@ impl<'a> Value<'a> {
     /// Returns a boolean. Null is false.
     pub(crate) fn flag(self) -> Result<bool> {
         match (self.code, self.data) {
-            (TRUE, _) | (0x56, [1]) => Ok(true),
-            (NULL | FALSE, _) | (0x56, [0]) => Ok(false),
+            (TRUE, _) | (BOOLEAN, [1]) => Ok(true),
+            (NULL | FALSE, _) | (BOOLEAN, [0]) => Ok(false),
             _ => Err(self.mismatch("a boolean")),
         }
     }
@@ -235,19 +287,27 @@ impl<'a> Value<'a> {
         Ok((Self::read(&mut data)?, Self::read(&mut data)?))
     }
 
-    /// Returns the content of a described value, and which of `types` it is. Each is a numeric and a symbolic descriptor.
-    pub(crate) fn one_of<T: Copy>(self, types: &[(u8, &str, T)]) -> Result<(T, Self)> {
+    /// Looks up the descriptor of a described value in `types`. Returns the entry that it finds,
+    /// and the value's content.
+    pub(crate) fn one_of<T: Copy>(self, types: &[(Descriptor, T)]) -> Result<(T, Self)> {
         let (descriptor, content) = self.described()?;
-        let found = match descriptor.typed_integer() {
-            Some(("ulong", code)) => types.iter().find(|it| i128::from(it.0) == code),
-            _ if descriptor.kind() == SYMBOL => {
-                types.iter().find(|it| it.1.as_bytes() == descriptor.data)
+        for &(candidate, entry) in types {
+            if candidate.matches(descriptor) {
+                return Ok((entry, content));
             }
-            _ => None,
-        };
-        let unexpected =
-            || Failure::malformed(format!("expected a descriptor such as {}", types[0].1));
-        Ok((found.ok_or_else(unexpected)?.2, content))
+        }
+
+        let (example, _) = types[0];
+        Err(Failure::malformed(format!(
+            "expected a descriptor such as {}",
+            example.symbol
+        )))
+    }
+
+    /// Returns the content of a described value that must have the given descriptor.
+    pub(crate) fn described_as(self, descriptor: Descriptor) -> Result<Self> {
+        let ((), content) = self.one_of(&[(descriptor, ())])?;
+        Ok(content)
     }
 
     /// Returns the first `N` elements of a list. Missing ones are null.
@@ -259,7 +319,7 @@ impl<'a> Value<'a> {
         Ok(fields)
     }
 
-    /// Returns the keys and values of a map. Null has none.
+    /// Returns the keys and values of a map. Null counts as an empty map.
     pub(crate) fn entries(self) -> Result<impl Iterator<Item = Result<(Self, Self)>>> {
         let mut elements = match self.non_null() {
             Some(map) => map.require(MAP)?.elements()?,
@@ -272,7 +332,7 @@ impl<'a> Value<'a> {
         }))
     }
 
-    /// Returns the elements of what must be a list, a map or an array.
+    /// Returns the elements of a list, a map or an array. The caller must have checked the kind.
     pub(crate) fn elements(self) -> Result<Elements<'a>> {
         let mut elements = Elements {
             rest: self.data,
@@ -282,6 +342,8 @@ impl<'a> Value<'a> {
         if self.code != EMPTY_LIST {
             elements.count = take_length(rest, self.code)?;
         }
+
+        // The elements of an array share one format code, and possibly a descriptor.
         if self.kind() == ARRAY && !rest.is_empty() {
             let mut code = take(rest, 1)?[0];
             if code == DESCRIBED {
@@ -290,9 +352,11 @@ impl<'a> Value<'a> {
             }
             elements.code = Some(code);
         }
-        if elements.count > rest.len().max(EMPTY_ELEMENTS_MAX)
-            || self.kind() == MAP && elements.count % 2 == 1
-        {
+
+        // Check the count, so that a few bytes cannot cause a long loop.
+        let is_too_many = elements.count > rest.len().max(EMPTY_ELEMENTS_MAX);
+        let has_key_without_value = self.kind() == MAP && elements.count % 2 == 1;
+        if is_too_many || has_key_without_value {
             return Err(Failure::malformed("a compound value has an invalid count"));
         }
         Ok(elements)
@@ -315,14 +379,18 @@ impl<'a> Value<'a> {
             }
             LIST | MAP | ARRAY => {
                 let mut elements = self.elements()?;
-                elements.descriptor.map_or(Ok(()), nested)?;
-                elements.try_for_each(|it| nested(it?))?;
-                match elements.rest {
-                    [] => Ok(()),
-                    _ => Err(Failure::malformed(
-                        "a compound value is larger than its elements",
-                    )),
+                if let Some(descriptor) = elements.descriptor {
+                    nested(descriptor)?;
                 }
+                for element in &mut elements {
+                    nested(element?)?;
+                }
+                if !elements.rest.is_empty() {
+                    return Err(Failure::malformed(
+                        "a compound value is larger than its elements",
+                    ));
+                }
+                Ok(())
             }
             _ => Ok(()),
         }
@@ -370,7 +438,8 @@ pub(crate) fn put_variable(out: &mut Vec<u8>, kind: u8, data: &[u8]) {
     out.put_slice(data);
 }
 
-/// Appends a list or a map. `put_elements` returns their number, in which keys count too.
+/// Appends a list or a map. `put_elements` appends the elements and returns their number, which for
+/// a map counts both keys and values.
 pub(crate) fn put_compound(
     out: &mut Vec<u8>,
     kind: u8,
@@ -379,6 +448,8 @@ pub(crate) fn put_compound(
     let start = out.len() + 1;
     put_fixed(out, kind | LONG_FORM, &[0; 8]);
     let count = put_elements(out);
+
+    // Fill in the size and the count. The size covers everything after its own four bytes.
     let mut header = &mut out[start..];
     let size = header.len() - 4;
     header.put_u32(size as u32);

@@ -1,7 +1,9 @@
-//! The message for a record.
+//! The conversion of a record to a message.
 //!
-//! Any producer can write the `amqp.` headers. One that is invalid is delivered as an application property, so the message
-//! is always well formed.
+//! [`from_record`] writes the sections in order. Each section takes the headers that belong to it
+//! out of [`Headers`], and the headers that remain become application properties. Any producer can
+//! write the `amqp.` headers, so they may be invalid. An invalid header also remains and becomes an
+//! application property, which keeps the message well formed.
 
 use std::collections::BTreeMap;
 
@@ -30,72 +32,109 @@ pub(crate) struct Origin<'a> {
     pub(crate) position: Option<&'a str>,
 }
 
-/// The last value of each header that has a UTF-8 name and has not been used yet.
-struct Headers<'a>(BTreeMap<&'a str, Option<&'a [u8]>>);
+/// The record's headers that have not been put into the message yet.
+struct Headers<'a> {
+    /// The last value of each header whose name is UTF-8.
+    unused: BTreeMap<&'a str, Option<&'a [u8]>>,
+}
 
 impl<'a> Headers<'a> {
-    /// Removes a header if `convert` accepts its value.
+    fn of(record: &'a Record) -> Self {
+        let named = record.headers.iter().filter_map(|header| {
+            let name = str::from_utf8(&header.key).ok()?;
+            Some((name, header.value.as_deref()))
+        });
+        Self {
+            unused: named.collect(),
+        }
+    }
+
+    /// Returns a header's value, unless the header is missing or null.
+    fn get(&self, name: &str) -> Option<&'a [u8]> {
+        self.unused.get(name).copied().flatten()
+    }
+
+    /// Removes a header if `convert` accepts its value, and returns the converted value.
     fn take<T>(&mut self, name: &str, convert: impl FnOnce(&'a [u8]) -> Option<T>) -> Option<T> {
-        let converted = convert((*self.0.get(name)?)?)?;
-        self.0.remove(name);
+        let converted = convert(self.get(name)?)?;
+        self.unused.remove(name);
         Some(converted)
     }
 
+    /// Removes and returns a header that holds a valid map of annotations.
     fn take_annotations(&mut self, name: &str) -> Option<Value<'a>> {
         self.take(name, |bytes| {
-            Value::parse(bytes, 0).filter(|it| check_annotations(*it).is_ok())
+            Value::parse(bytes, 0).filter(|map| check_annotations(*map).is_ok())
         })
     }
 
-    /// Appends a value with the type in its type header, if it has one that is valid and allowed.
+    /// Appends the value of the header `name` as the type that its type header declares. Returns
+    /// false, and appends nothing, unless that type is allowed and fits the value.
     fn put_declared(
         &mut self,
         out: &mut Vec<u8>,
         name: &str,
         value: &[u8],
         is_allowed: impl Fn(&str) -> bool,
-    ) -> Option<()> {
-        self.take(&[TYPE_PREFIX, name].concat(), |declared| {
-            put_typed(
-                out,
-                str::from_utf8(declared).ok().filter(|it| is_allowed(it))?,
-                value,
-            )
-        })
+    ) -> bool {
+        let type_header = [TYPE_PREFIX, name].concat();
+        let written = self.take(&type_header, |declared| {
+            let type_name = str::from_utf8(declared).ok()?;
+            if !is_allowed(type_name) {
+                return None;
+            }
+            put_typed(out, type_name, value)
+        });
+        written.is_some()
     }
 
-    /// Appends a field, or else null.
-    fn put_field(&mut self, out: &mut Vec<u8>, (name, types): Field) {
-        let written = self.0.get(name).copied().flatten().and_then(|value| {
-            self.put_declared(out, name, value, |it| types.contains(&it))
-                .or_else(|| types.iter().find_map(|it| put_typed(out, it, value)))
-        });
-        match written {
-            Some(()) => _ = self.0.remove(name),
-            None => out.push(NULL),
+    /// Appends a field from its header, or null if the header is missing or invalid.
+    fn put_field(&mut self, out: &mut Vec<u8>, Field { name, types }: Field) {
+        let Some(value) = self.get(name) else {
+            out.push(NULL);
+            return;
+        };
+
+        // Use the declared type, or else the first allowed type that fits the value.
+        let is_written = self.put_declared(out, name, value, |declared| types.contains(&declared))
+            || types
+                .iter()
+                .any(|type_name| put_typed(out, type_name, value).is_some());
+        if is_written {
+            self.unused.remove(name);
+        } else {
+            out.push(NULL);
         }
     }
 
     /// Appends all remaining headers as the entries of a map. Returns the number of elements.
     fn put_remaining(mut self, out: &mut Vec<u8>) -> usize {
-        let mut names = Vec::from_iter(self.0.keys().copied());
-        // Type headers come last, by when the valid ones have been used.
+        // Visit the type headers last. By then the valid ones have been used, and are skipped.
+        let mut names = Vec::from_iter(self.unused.keys().copied());
         names.sort_by_key(|name| name.starts_with(TYPE_PREFIX));
+
         let mut count = 0;
         for name in names {
-            let Some(&value) = self.0.get(name) else {
+            let Some(&value) = self.unused.get(name) else {
                 continue;
             };
-            let original = name
-                .strip_prefix(PROPERTY_PREFIX)
-                .filter(|it| !self.0.contains_key(it));
-            put_variable(out, STRING, original.unwrap_or(name).as_bytes());
-            match value {
-                Some(value) => self
-                    .put_declared(out, name, value, |_| true)
-                    .or_else(|| put_typed(out, "string", value))
-                    .unwrap_or_else(|| put_variable(out, BINARY, value)),
-                None => out.push(NULL),
+
+            // Restore a property's reserved name, unless that would give the map a duplicate key.
+            let property_name = match name.strip_prefix(PROPERTY_PREFIX) {
+                Some(original) if !self.unused.contains_key(original) => original,
+                _ => name,
+            };
+            put_variable(out, STRING, property_name.as_bytes());
+
+            // Use the declared type, or else a string, or else binary.
+            if let Some(value) = value {
+                let is_written = self.put_declared(out, name, value, |_| true)
+                    || put_typed(out, "string", value).is_some();
+                if !is_written {
+                    put_variable(out, BINARY, value);
+                }
+            } else {
+                out.push(NULL);
             }
             count += 2;
         }
@@ -105,20 +144,26 @@ impl<'a> Headers<'a> {
 
 /// Returns the encoded message for any record.
 pub(crate) fn from_record(record: &Record, origin: &Origin<'_>) -> Vec<u8> {
-    let named = record
-        .headers
-        .iter()
-        .filter_map(|it| Some((str::from_utf8(&it.key).ok()?, it.value.as_deref())));
-    let mut headers = Headers(named.collect());
-    let has_omitted_headers = headers.0.len() < record.headers.len();
-    let key = record.key.as_deref();
+    let mut headers = Headers::of(record);
+    // A map cannot hold repeated names, or names that are not UTF-8. If the record has any, an
+    // annotation lists all of its headers.
+    let has_omitted_headers = headers.unused.len() < record.headers.len();
+
+    // The key becomes the subject if it is text and no other subject is stored. Otherwise it
+    // becomes an annotation.
+    let (subject, annotated_key) = match record.key.as_deref() {
+        Some(key) if !headers.unused.contains_key(SUBJECT) && str::from_utf8(key).is_ok() => {
+            (Some(key), None)
+        }
+        key => (None, key),
+    };
+
     let value = record.value.as_deref();
-    let subject = key.filter(|it| !headers.0.contains_key(SUBJECT) && str::from_utf8(it).is_ok());
     let mut message = Vec::with_capacity(256 + value.map_or(0, <[u8]>::len));
     let out = &mut message;
     put_compound(begin(out, Section::Header), LIST, |out| {
         let is_first_acquirer = origin.position.is_none() && origin.earlier_deliveries == 0;
-        // Durable.
+        // The five fields are durable, priority, ttl, first-acquirer and delivery-count.
         out.push(TRUE);
         headers.put_field(out, PRIORITY);
         headers.put_field(out, TTL);
@@ -126,32 +171,40 @@ pub(crate) fn from_record(record: &Record, origin: &Origin<'_>) -> Vec<u8> {
         put_fixed(out, UINT, &origin.earlier_deliveries.to_be_bytes());
         5
     });
+
     put_compound(begin(out, Section::Annotations), MAP, |out| {
         let stored = headers.take_annotations(ANNOTATIONS).unwrap_or(Value::NULL);
-        let key = key.filter(|_| subject.is_none());
         put_client_annotations(out, stored)
-            + put_own_annotations(out, record, origin, key, has_omitted_headers)
+            + put_own_annotations(out, record, origin, annotated_key, has_omitted_headers)
     });
+
     put_compound(begin(out, Section::Properties), LIST, |out| {
         for field in PROPERTIES {
-            match subject.filter(|_| field.0 == SUBJECT) {
-                Some(subject) => put_variable(out, STRING, subject),
-                None => headers.put_field(out, field),
+            match subject {
+                Some(subject) if field.name == SUBJECT => put_variable(out, STRING, subject),
+                _ => headers.put_field(out, field),
             }
         }
         PROPERTIES.len()
     });
-    let body_type = headers.take(BODY_TYPE, |it| is_body_of_type(value?, it).then_some(it));
+
+    // Take the headers of the later sections now, so that they do not become application
+    // properties.
+    let body_type = headers.take(BODY_TYPE, |body_type| {
+        is_body_of_type(value?, body_type).then_some(body_type)
+    });
     let footer = headers.take_annotations(FOOTER);
-    if !headers.0.is_empty() {
+    if !headers.unused.is_empty() {
         put_compound(begin(out, Section::ApplicationProperties), MAP, |out| {
             headers.put_remaining(out)
         });
     }
+
     match (value, body_type) {
         (None, _) => begin(out, Section::Value).push(NULL),
         (Some(value), Some(b"string")) => put_variable(begin(out, Section::Value), STRING, value),
         (Some(value), Some(b"binary")) => put_variable(begin(out, Section::Value), BINARY, value),
+        // The type is `sections`: the value is an encoded body already.
         (Some(value), Some(_)) => out.extend_from_slice(value),
         (Some(value), None) => put_variable(begin(out, Section::Data), BINARY, value),
     }
@@ -180,12 +233,14 @@ fn put_own_annotations(
         put_variable(out, SYMBOL, name.as_bytes());
         count += 2;
     };
+
     put_name(out, OFFSET);
     put_fixed(out, LONG, &record.offset.to_be_bytes());
     put_name(out, PARTITION);
     put_fixed(out, INT, &origin.partition.to_be_bytes());
     put_name(out, ENQUEUED_TIME);
     put_fixed(out, TIMESTAMP, &record.timestamp.to_be_bytes());
+
     if origin.is_last_delivery {
         put_name(out, LAST_DELIVERY);
         out.push(TRUE);
@@ -214,13 +269,16 @@ fn put_own_annotations(
     count
 }
 
+/// Returns whether `value` can be sent as the kind of body that its `amqp.body-type` header names.
 fn is_body_of_type(mut value: &[u8], body_type: &[u8]) -> bool {
     match body_type {
         b"binary" => true,
         b"string" => str::from_utf8(value).is_ok(),
         b"sections" => {
             let mut previous = None;
-            while Section::read(&mut value, &mut previous).is_ok_and(|it| it.0.is_body()) {
+            while Section::read(&mut value, &mut previous)
+                .is_ok_and(|(section, _)| section.is_body())
+            {
                 if value.is_empty() {
                     return true;
                 }

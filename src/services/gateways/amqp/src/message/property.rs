@@ -1,4 +1,5 @@
-//! Typed properties as header values. They are text where possible, so that other protocols can read them.
+//! The conversion between typed properties and header values. Header values are text where
+//! possible, so that clients of other protocols can read them.
 
 use bytes::{Buf, Bytes};
 use uuid::Uuid;
@@ -13,6 +14,7 @@ pub(super) fn to_header(value: Value<'_>) -> (&'static str, Bytes) {
     if let Some((name, number)) = value.typed_integer() {
         return (name, number.to_string().into());
     }
+
     let mut data = value.data;
     match value.kind() {
         STRING => ("string", Bytes::copy_from_slice(data)),
@@ -33,30 +35,36 @@ pub(super) fn put_typed(out: &mut Vec<u8>, type_name: &str, bytes: &[u8]) -> Opt
     let text = || str::from_utf8(bytes).ok();
     match type_name {
         "string" => put_variable(out, STRING, text()?.as_bytes()),
-        "symbol" => put_variable(out, SYMBOL, bytes.is_ascii().then_some(bytes)?),
+        "symbol" if bytes.is_ascii() => put_variable(out, SYMBOL, bytes),
+        "symbol" => return None,
         "binary" => put_variable(out, BINARY, bytes),
         "float" => put_fixed(out, FLOAT, &text()?.parse::<f32>().ok()?.to_be_bytes()),
         "double" => put_fixed(out, DOUBLE, &text()?.parse::<f64>().ok()?.to_be_bytes()),
         "uuid" => put_fixed(out, UUID, text()?.parse::<Uuid>().ok()?.as_bytes()),
-        "boolean" => out.push(if text()?.parse::<bool>().ok()? {
-            TRUE
-        } else {
-            FALSE
-        }),
+        "boolean" => {
+            let flag = text()?.parse::<bool>().ok()?;
+            out.push(if flag { TRUE } else { FALSE });
+        }
+        // The value will be inside a map, which is one level of nesting.
         "encoded" => out.extend_from_slice(Value::parse(bytes, 1)?.encoded),
         _ => {
-            let of = INTEGER_TYPES.iter().find(|it| it.name == type_name)?;
-            let values = 1_i128 << (8 * of.bytes);
-            let least = if of.is_signed { -values / 2 } else { 0 };
-            let number = text()?
-                .parse::<i128>()
-                .ok()
-                .filter(|it| (least..least + values).contains(it))?;
-            put_fixed(
-                out,
-                of.codes[0],
-                &number.to_be_bytes()[size_of::<i128>() - of.bytes..],
-            );
+            let integer_type = INTEGER_TYPES
+                .iter()
+                .find(|candidate| candidate.name == type_name)?;
+            let number = text()?.parse::<i128>().ok()?;
+
+            // Check the type's range, so that dropping the high bytes loses nothing.
+            let value_count = 1_i128 << (8 * integer_type.bytes);
+            let least = if integer_type.is_signed {
+                -value_count / 2
+            } else {
+                0
+            };
+            if !(least..least + value_count).contains(&number) {
+                return None;
+            }
+            let low_bytes = &number.to_be_bytes()[size_of::<i128>() - integer_type.bytes..];
+            put_fixed(out, integer_type.codes[0], low_bytes);
         }
     }
     Some(())

@@ -1,4 +1,6 @@
-//! The record for a received message.
+//! The conversion of a received message to a record.
+//!
+//! [`to_record`] validates one section after another, and adds its fields to the record as headers.
 
 use std::collections::BTreeSet;
 
@@ -15,13 +17,31 @@ use crate::error::{Failure, Result};
 
 const APPLICATION_PROPERTIES_MAX: usize = 1024;
 
-/// Returns a message's record, which shares no memory with it, and its `to` address.
+/// The part of a message that becomes the record's value.
+struct Body<'a> {
+    /// The value of the `amqp.body-type` header. A single data section needs no such header.
+    type_name: Option<&'static str>,
+    bytes: &'a [u8],
+}
+
+impl<'a> Body<'a> {
+    fn typed(type_name: &'static str, bytes: &'a [u8]) -> Self {
+        Self {
+            type_name: Some(type_name),
+            bytes,
+        }
+    }
+}
+
+/// Returns the record for a message, and the message's `to` address. The record is a copy, and does
+/// not keep the message's buffer alive.
 pub(crate) fn to_record(mut message: &[u8]) -> Result<(Record, Option<&str>)> {
     let mut record = Record::default();
     let mut to = None;
     let mut previous = None;
     let mut body_start = None;
     let mut body = None;
+
     while !message.is_empty() {
         let start = message;
         let (section, content) = Section::read(&mut message, &mut previous)?;
@@ -46,18 +66,28 @@ pub(crate) fn to_record(mut message: &[u8]) -> Result<(Record, Option<&str>)> {
             Section::Data | Section::Sequence | Section::Value => {
                 let start = *body_start.get_or_insert(start);
                 body = match (section, content.kind()) {
-                    (Section::Data, _) if body.is_none() => Some((None, content.data)),
+                    (Section::Data, _) if body.is_none() => Some(Body {
+                        type_name: None,
+                        bytes: content.data,
+                    }),
                     (Section::Value, NULL) => None,
-                    (Section::Value, STRING) => Some((Some("string"), content.data)),
-                    (Section::Value, BINARY) => Some((Some("binary"), content.data)),
-                    _ => Some((Some("sections"), &start[..start.len() - message.len()])),
+                    (Section::Value, STRING) => Some(Body::typed("string", content.data)),
+                    (Section::Value, BINARY) => Some(Body::typed("binary", content.data)),
+                    // Any other body is stored as it was encoded, from its first section to here.
+                    _ => Some(Body::typed(
+                        "sections",
+                        &start[..start.len() - message.len()],
+                    )),
                 };
             }
         }
     }
-    record.value = body.map(|(_, bytes)| Bytes::copy_from_slice(bytes));
-    if let Some((Some(body_type), _)) = body {
-        add(&mut record, BODY_TYPE, Some(body_type.into()));
+
+    if let Some(body) = body {
+        record.value = Some(Bytes::copy_from_slice(body.bytes));
+        if let Some(type_name) = body.type_name {
+            add(&mut record, BODY_TYPE, Some(type_name.into()));
+        }
     }
     Ok((record, to))
 }
@@ -69,7 +99,7 @@ fn add(record: &mut Record, name: impl Into<Bytes>, value: Option<Bytes>) {
     });
 }
 
-/// Adds a header, and another with its type unless that is `usual_type`. Returns the type.
+/// Adds a header, and a type header unless the value has `usual_type`. Returns the value's type.
 fn add_typed(record: &mut Record, name: &str, value: Value<'_>, usual_type: &str) -> &'static str {
     let (type_name, bytes) = to_header(value);
     add(record, name.to_owned(), Some(bytes));
@@ -83,25 +113,29 @@ fn add_typed(record: &mut Record, name: &str, value: Value<'_>, usual_type: &str
     type_name
 }
 
-fn add_field(record: &mut Record, (name, types): Field, value: Value<'_>) -> Result<()> {
-    match value
-        .non_null()
-        .map(|it| add_typed(record, name, it, types[0]))
-    {
-        Some(found) if !types.contains(&found) => Err(Failure::malformed(format!(
+/// Adds the header for a field that is not null, and checks the field's type.
+fn add_field(record: &mut Record, Field { name, types }: Field, value: Value<'_>) -> Result<()> {
+    let Some(value) = value.non_null() else {
+        return Ok(());
+    };
+    let found = add_typed(record, name, value, types[0]);
+    if !types.contains(&found) {
+        return Err(Failure::malformed(format!(
             "{name} cannot have the type {found}"
-        ))),
-        _ => Ok(()),
+        )));
     }
+    Ok(())
 }
 
+/// Takes the record's key from the annotations, and stores the client's own annotations in a header.
 fn add_annotations(record: &mut Record, map: Value<'_>) -> Result<()> {
     check_annotations(map)?;
-    if let Some((_, key)) = map
+
+    let key_entry = map
         .entries()?
         .flatten()
-        .find(|it| it.0.data == KEY.as_bytes())
-    {
+        .find(|(name, _)| name.data == KEY.as_bytes());
+    if let Some((_, key)) = key_entry {
         if !matches!(key.kind(), BINARY | STRING) {
             return Err(Failure::invalid(format!(
                 "{KEY} must be binary or a string"
@@ -109,6 +143,7 @@ fn add_annotations(record: &mut Record, map: Value<'_>) -> Result<()> {
         }
         record.key = Some(Bytes::copy_from_slice(key.data));
     }
+
     let mut kept = Vec::new();
     let mut count = 0;
     put_compound(&mut kept, MAP, |out| {
@@ -125,12 +160,16 @@ fn add_annotations(record: &mut Record, map: Value<'_>) -> Result<()> {
 fn add_properties<'a>(record: &mut Record, list: Value<'a>) -> Result<Option<&'a str>> {
     let values = list.fields::<{ PROPERTIES.len() }>()?;
     for (field, value) in PROPERTIES.into_iter().zip(values) {
-        if field.0 == SUBJECT && record.key.is_none() {
-            record.key = value.optional_text()?.map(|it| it.to_owned().into());
+        // The subject is the key, unless an annotation has set the key already.
+        if field.name == SUBJECT && record.key.is_none() {
+            record.key = value
+                .optional_text()?
+                .map(|subject| subject.to_owned().into());
         } else {
             add_field(record, field, value)?;
         }
     }
+
     let [_, _, to, ..] = values;
     to.optional_text()
 }
@@ -143,6 +182,7 @@ fn add_application_properties(record: &mut Record, map: Value<'_>) -> Result<()>
                 "{APPLICATION_PROPERTIES_MAX} application properties"
             )));
         }
+
         let (name, value) = entry?;
         let name = name.text()?;
         if !names.insert(name) {
@@ -150,8 +190,12 @@ fn add_application_properties(record: &mut Record, map: Value<'_>) -> Result<()>
                 "application property {name:.100} is repeated"
             )));
         }
-        let is_reserved = name.starts_with("amqp.") || PROPERTIES.iter().any(|it| it.0 == name);
-        let name = [if is_reserved { PROPERTY_PREFIX } else { "" }, name].concat();
+
+        // Prefix a name that would be mistaken for one of the gateway's own headers.
+        let is_reserved =
+            name.starts_with("amqp.") || PROPERTIES.iter().any(|field| field.name == name);
+        let prefix = if is_reserved { PROPERTY_PREFIX } else { "" };
+        let name = [prefix, name].concat();
         match value.non_null() {
             Some(value) => _ = add_typed(record, &name, value, "string"),
             None => add(record, name, None),

@@ -1,6 +1,12 @@
-//! The numbering and flow control that the links of a session share (AMQP 1.0, 2.5.6).
+//! The numbering, flow control and settlement that the links of a session share (AMQP 1.0, 2.5.6).
+//!
+//! A session counts two things. Transfer IDs count frames, and the session's window limits them.
+//! Delivery IDs count messages, each of which takes one or more frames, and dispositions refer to
+//! them.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use tailwater_client::AcknowledgeType;
 
 use fe2o3_amqp_types::definitions::Role;
 use fe2o3_amqp_types::messaging::DeliveryState;
@@ -8,8 +14,12 @@ use fe2o3_amqp_types::performatives::{Disposition, Flow};
 use serde::Serialize;
 
 use crate::codec::frame::Output;
+use crate::codec::performative as received;
+use crate::error::{Failure, Result};
+use crate::worker::queue::Settlement;
 
-/// The gateway's session windows, which each flow frame renews. Link credit and TCP do the limiting.
+/// The size of the gateway's session windows, which every flow frame renews. The windows are
+/// effectively unlimited, because link credit and TCP provide the backpressure.
 pub(super) const WINDOW: u32 = i32::MAX as u32;
 
 /// A delivery from a queue that the gateway has not settled.
@@ -29,16 +39,20 @@ pub(super) struct Channel {
     pub(super) remote_window: u32,
     pub(super) next_delivery_id: u32,
     pub(super) unsettled: BTreeMap<u32, Unsettled>,
-    /// Whether the client has ended the session, and so gets no more frames of links.
+    /// Whether the client has ended the session. From then on, the links send no frames.
     pub(super) is_ending: bool,
 }
 
-/// Returns what is left of a window or credit that the client granted when it had `seen` so much of what is now `sent`.
+/// Returns what is left of a window or of credit, after subtracting what was in flight.
+///
+/// The client `granted` the amount when its count was `seen`, and the gateway's count is now
+/// `sent`. For example, a grant of 10 at count 3 leaves 6 once the count is 7.
 pub(super) fn remaining(granted: u32, seen: u32, sent: u32) -> u32 {
     granted.saturating_add_signed(seen.wrapping_sub(sent) as i32)
 }
 
 impl Channel {
+    /// Sends a frame on this channel, unless the session is ending.
     pub(super) fn send(&self, out: &mut Output, performative: &impl Serialize) {
         if !self.is_ending {
             out.send(self.number, performative);
@@ -62,6 +76,7 @@ impl Channel {
         }
     }
 
+    /// Returns a flow frame with the state of the session and of one link.
     pub(super) fn link_flow(&self, handle: u32, delivery_count: u32, credit: u32) -> Flow {
         Flow {
             handle: Some(handle.into()),
@@ -71,25 +86,119 @@ impl Channel {
         }
     }
 
+    /// Updates the client's window from one of its flow frames.
+    pub(super) fn handle_flow(&mut self, flow: &received::Flow) {
+        self.remote_window = remaining(
+            flow.incoming_window,
+            flow.next_incoming_id,
+            self.next_outgoing_id,
+        );
+    }
+
+    /// Handles the client's disposition. Calls `store` with the link's handle and the settlement
+    /// for each queue delivery that now has an outcome.
+    ///
+    /// # Errors
+    /// The range of deliveries is reversed, and the connection must be closed.
+    pub(super) fn handle_disposition(
+        &mut self,
+        disposition: &received::Disposition,
+        out: &mut Output,
+        mut store: impl FnMut(u32, Settlement),
+    ) -> Result<()> {
+        // Ignore a sender's disposition, because the gateway is the first to settle what it
+        // receives. Also ignore a report of progress, which has no final state.
+        let is_final = disposition.is_settled || disposition.outcome.is_some();
+        if !disposition.is_receiver || !is_final {
+            return Ok(());
+        }
+
+        let &received::Disposition { first, last, .. } = disposition;
+        if last.wrapping_sub(first) > i32::MAX as u32 {
+            return Err(Failure::invalid(
+                "the disposition's last delivery is before its first",
+            ));
+        }
+
+        // Split a range that wraps around.
+        if last < first {
+            self.dispose(first..=u32::MAX, disposition, out, &mut store);
+            self.dispose(0..=last, disposition, out, &mut store);
+        } else {
+            self.dispose(first..=last, disposition, out, &mut store);
+        }
+        Ok(())
+    }
+
+    /// Applies a disposition to `ids`, which is a part of its range that does not wrap.
+    fn dispose(
+        &mut self,
+        ids: RangeInclusive<u32>,
+        disposition: &received::Disposition,
+        out: &mut Output,
+        store: &mut impl FnMut(u32, Settlement),
+    ) {
+        // Only the first outcome of a queue delivery counts, because it takes the sequence number.
+        let mut tracked = Vec::new();
+        for (&id, delivery) in self.unsettled.range_mut(ids.clone()) {
+            if let Some(sequence) = delivery.sequence.take() {
+                let settlement = Settlement {
+                    sequence,
+                    outcome: disposition.outcome.unwrap_or(AcknowledgeType::Release),
+                    confirm: if disposition.is_settled {
+                        None
+                    } else {
+                        Some(id)
+                    },
+                };
+                store(delivery.handle, settlement);
+            }
+            tracked.push(id);
+        }
+
+        if disposition.is_settled {
+            for id in tracked {
+                self.unsettled.remove(&id);
+            }
+            return;
+        }
+
+        // The client waits for the gateway to settle. The queue deliveries are settled once their
+        // outcomes are stored. The gaps between them are deliveries from streams, which have
+        // nothing to store, so settle those now. The bounds are `u64`, as they can pass `u32::MAX`.
+        let mut gap_start = u64::from(*ids.start());
+        let range_end = u64::from(*ids.end()) + 1;
+        for gap_end in tracked.into_iter().map(u64::from).chain([range_end]) {
+            if gap_start < gap_end {
+                self.settle(
+                    out,
+                    Role::Sender,
+                    gap_start as u32..=(gap_end - 1) as u32,
+                    None,
+                );
+            }
+            gap_start = gap_end + 1;
+        }
+    }
+
+    /// Sends a disposition that settles the deliveries `ids`. `role` is the gateway's role.
     pub(super) fn settle(
         &self,
         out: &mut Output,
         role: Role,
-        (first, last): (u32, u32),
+        ids: RangeInclusive<u32>,
         state: Option<DeliveryState>,
     ) {
-        let last = (last != first).then_some(last);
-        self.send(
-            out,
-            &Disposition {
-                role,
-                first,
-                last,
-                settled: true,
-                state,
-                batchable: false,
-            },
-        );
+        let (first, last) = ids.into_inner();
+        let disposition = Disposition {
+            role,
+            first,
+            last: if last == first { None } else { Some(last) },
+            settled: true,
+            state,
+            batchable: false,
+        };
+        self.send(out, &disposition);
     }
 }
 

@@ -1,4 +1,7 @@
 //! An open connection and its sessions (AMQP 1.0, 2.4).
+//!
+//! [`Connection::handle_frame`] begins and ends sessions, and routes all other frames to the
+//! session on their channel. [`Connection::poll_frames`] lets the sessions take turns at sending.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,18 +17,21 @@ use crate::gateway::Peer;
 use crate::worker::{LinkId, WorkerEvent};
 
 pub(crate) const CHANNEL_MAX: u16 = 255;
-/// The unwritten output at which messages stay with their links.
+/// No more messages are sent while this much output is unwritten. They wait in their links.
 const TRANSFER_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) struct Connection {
     peer: Arc<Peer>,
-    /// The sessions by the gateway's channels, and those by the client's.
+    /// The sessions, by the gateway's channel numbers.
     sessions: BTreeMap<u16, Session>,
+    /// The gateway's channel number for each of the client's.
     channels: BTreeMap<u16, u16>,
     channel_max: u16,
     is_closing: bool,
+    /// The first link failure that the client's close kept from being reported. The gateway's close
+    /// frame reports it instead.
     failure: Option<Failure>,
-    /// The number of links in the client's description.
+    /// The number of links that the list of connected clients shows for this connection.
     listed_links: usize,
 }
 
@@ -59,9 +65,12 @@ impl Connection {
     /// Handles a frame. An error closes the connection.
     pub(crate) fn handle_frame(&mut self, frame: &Frame, out: &mut Output) -> Result<()> {
         let mut payload = &frame.body[..];
+
+        // An empty frame is a heartbeat, and frames after the client's close are ignored.
         if payload.is_empty() || self.is_closing {
             return Ok(());
         }
+
         let performative = Performative::read(&mut payload)?;
         if matches!(performative, Performative::Attach(_))
             && self.link_count() >= LINKS_MAX as usize
@@ -70,17 +79,21 @@ impl Connection {
                 "{LINKS_MAX} links on a connection"
             )));
         }
+
         let session = self
             .channels
             .get(&frame.channel)
-            .and_then(|it| self.sessions.get_mut(it));
+            .and_then(|number| self.sessions.get_mut(number));
         match (performative, session) {
             (Performative::Close, _) => {
                 self.is_closing = true;
-                self.sessions.values_mut().for_each(Session::end);
+                for session in self.sessions.values_mut() {
+                    session.end();
+                }
             }
             (Performative::Begin(begin), None) => {
-                let number = (0..=self.channel_max).find(|it| !self.sessions.contains_key(it));
+                let number =
+                    (0..=self.channel_max).find(|number| !self.sessions.contains_key(number));
                 let number = number.ok_or_else(|| Failure::limit("sessions on a connection"))?;
                 let session =
                     Session::begin(Arc::clone(&self.peer), number, frame.channel, &begin, out);
@@ -88,6 +101,8 @@ impl Connection {
                 self.channels.insert(frame.channel, number);
             }
             (Performative::End, Some(session)) => {
+                // The client may reuse its channel at once, but the session stays until its workers
+                // have ended.
                 session.end();
                 self.channels.remove(&frame.channel);
             }
@@ -115,34 +130,41 @@ impl Connection {
     /// # Errors
     /// The connection must be closed with this error.
     pub(crate) fn poll_frames(&mut self, out: &mut Output) -> Result<bool> {
+        // Let the sessions take turns until none has a message to send, or the output is full.
         let mut has_more = true;
-        while std::mem::take(&mut has_more) && out.bytes.len() < TRANSFER_BYTES_MAX {
+        while has_more && out.bytes.len() < TRANSFER_BYTES_MAX {
+            has_more = false;
             for session in self.sessions.values_mut() {
                 has_more |= session.poll_transfers(out);
             }
         }
+
+        // Send the other frames, and remove the sessions that have ended. If the whole connection
+        // is closing, the close frame replaces their end frames.
         self.sessions.retain(|number, session| {
             let has_ended = session.poll_links(out);
             if has_ended && self.is_closing {
                 self.failure = self.failure.take().or(session.failure.take());
             } else if has_ended {
-                out.send(
-                    *number,
-                    &End {
-                        error: session.failure.take().map(Into::into),
-                    },
-                );
+                let end = End {
+                    error: session.failure.take().map(Into::into),
+                };
+                out.send(*number, &end);
             }
             !has_ended
         });
+
         let links = self.link_count();
-        if std::mem::replace(&mut self.listed_links, links) != links {
+        if links != self.listed_links {
+            self.listed_links = links;
             self.peer.client.set_details(format!("links: {links}"));
         }
+
         out.check()?;
         let is_closed = self.is_closing && self.sessions.is_empty();
-        self.failure
-            .take_if(|_| is_closed)
-            .map_or(Ok(is_closed), Err)
+        if is_closed && let Some(failure) = self.failure.take() {
+            return Err(failure);
+        }
+        Ok(is_closed)
     }
 }

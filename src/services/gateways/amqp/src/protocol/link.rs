@@ -1,4 +1,13 @@
 //! Attaching and detaching a link of either direction (AMQP 1.0, 2.6).
+//!
+//! [`Link::new`] starts the link's worker. The gateway responds to the attach when the worker is
+//! ready, and sends its detach when the worker has ended. Leaving the first state drops the
+//! channels to the worker, which makes the worker finish.
+//!
+//! ```text
+//! Incoming or Outgoing --(detach or failure)--> Stopping --(worker ends)--> Stopped
+//! Stopped --(poll sends the detach)--> Detached
+//! ```
 
 use fe2o3_amqp_types::definitions::{ReceiverSettleMode, Role, SenderSettleMode};
 use fe2o3_amqp_types::messaging::{
@@ -11,13 +20,13 @@ use tailwater_service::MemoryReservation;
 use tokio::sync::mpsc;
 
 use super::channel::Channel;
-use super::incoming::{IncomingLink, MESSAGE_BYTES_MAX};
+use super::incoming::{IncomingLink, MESSAGE_BYTES_MAX, Rejection};
 use super::outgoing::OutgoingLink;
 use crate::codec::frame::Output;
 use crate::codec::performative::{Attach, Transfer};
 use crate::error::{Failure, Result};
 use crate::terminus::{Reading, address_of, parse_source, parse_target};
-use crate::worker::{Worker, WorkerEvent, publish, queue, stream};
+use crate::worker::{Worker, WorkerEvent, WriteResult, publish, queue, stream};
 
 /// The approximate memory of a link with its worker, without names and messages.
 const LINK_BYTES: usize = 16 << 10;
@@ -45,6 +54,7 @@ pub(super) struct Link {
     _memory: MemoryReservation,
 }
 
+/// Returns the gateway's attach frame, which takes the opposite role and repeats the addresses.
 fn response_to(attach: &Attach<'_>, handle: u32) -> response::Attach {
     let source = Source {
         address: address_of(attach.source),
@@ -54,6 +64,7 @@ fn response_to(attach: &Attach<'_>, handle: u32) -> response::Attach {
         address: address_of(attach.target),
         ..Target::default()
     };
+
     response::Attach {
         name: attach.name.to_owned(),
         handle: handle.into(),
@@ -94,37 +105,40 @@ fn start(
         let address = parse_target(attach.target)?;
         let (sender, receiver) = mpsc::unbounded_channel();
         worker.spawn(publish::run(worker.clone(), address.clone(), receiver).boxed())?;
-        return Ok(LinkState::Incoming(IncomingLink::new(
-            address,
-            sender,
-            attach.initial_delivery_count,
-        )));
+        let link = IncomingLink::new(address, sender, attach.initial_delivery_count);
+        return Ok(LinkState::Incoming(link));
     }
-    let (address, reading, source) = parse_source(attach.source)?;
-    response.source = Some(Box::new(source));
+
+    let source = parse_source(attach.source)?;
+    response.source = Some(Box::new(source.response));
     let is_presettled = matches!(response.snd_settle_mode, SenderSettleMode::Settled);
     let mut link = OutgoingLink::new(is_presettled, attach.message_bytes_max);
+
     let demand = link.watch_demand();
-    worker.spawn(match reading {
-        Reading::Queue(group) => queue::run(
-            worker.clone(),
-            address,
-            group,
-            demand,
-            link.track_settlements(),
-        )
-        .boxed(),
-        Reading::Stream(start) => stream::run(worker.clone(), address, start, demand).boxed(),
-    })?;
+    let work = match source.reading {
+        Reading::Queue(group) => {
+            let settlements = link.track_settlements();
+            queue::run(worker.clone(), source.address, group, demand, settlements).boxed()
+        }
+        Reading::Stream(start) => {
+            stream::run(worker.clone(), source.address, start, demand).boxed()
+        }
+    };
+    worker.spawn(work)?;
     Ok(LinkState::Outgoing(link))
 }
 
 impl Link {
-    /// Creates a link, also if it will be refused. Fails only if the user has no memory even for that.
+    /// Creates a link and starts its worker. A link that cannot be started is created too, so that
+    /// it can send its refusal.
+    ///
+    /// # Errors
+    /// The user has no memory for the link.
     pub(super) fn new(worker: Worker, attach: &Attach<'_>) -> Result<Self> {
         let names_bytes =
             attach.name.len() + attach.source.encoded.len() + attach.target.encoded.len();
         let memory = worker.peer.reserve(LINK_BYTES + names_bytes)?;
+
         let mut response = Box::new(response_to(attach, worker.link.handle));
         let (state, failure) = match start(&worker, attach, &mut response) {
             Ok(state) => (state, None),
@@ -140,12 +154,14 @@ impl Link {
         })
     }
 
+    /// Drops the channels to the worker, which then finishes its work and ends.
     fn stop(&mut self) {
         if matches!(self.state, LinkState::Incoming(_) | LinkState::Outgoing(_)) {
             self.state = LinkState::Stopping;
         }
     }
 
+    /// Begins to detach the link because of `failure`.
     pub(super) fn fail(&mut self, failure: Failure) {
         self.failure.get_or_insert(failure);
         self.stop();
@@ -164,18 +180,25 @@ impl Link {
         out: &mut Output,
     ) {
         let result = match &mut self.state {
-            LinkState::Incoming(link) => link.handle_transfer(&self.worker.peer, transfer, payload),
+            LinkState::Incoming(link) => {
+                link.handle_transfer(&self.worker.peer.principal, transfer, payload)
+            }
             LinkState::Outgoing(_) => Err(Failure::invalid("a receiver cannot send transfers")),
+            // The client may have sent this frame before it saw the gateway's detach.
             _ => Ok(None),
         };
         match result {
             Ok(None) => {}
-            Ok(Some((id, failure))) => self.reject(id, failure, channel, out),
+            Ok(Some(Rejection {
+                delivery_id,
+                failure,
+            })) => self.reject(delivery_id, failure, channel, out),
             Err(failure) => self.fail(failure),
         }
     }
 
-    /// Rejects a received message. If it is settled, the only way to tell the client is to detach.
+    /// Rejects a received message. If the client has settled it already (`id` is `None`), the only
+    /// way to report the failure is to detach.
     fn reject(&mut self, id: Option<u32>, failure: Failure, channel: &Channel, out: &mut Output) {
         self.worker.peer.gateway.rejected_messages.inc();
         let Some(id) = id else {
@@ -184,7 +207,7 @@ impl Link {
         let state = DeliveryState::Rejected(Rejected {
             error: Some(failure.into()),
         });
-        channel.settle(out, Role::Receiver, (id, id), Some(state));
+        channel.settle(out, Role::Receiver, id..=id, Some(state));
     }
 
     pub(super) fn handle_event(
@@ -202,6 +225,7 @@ impl Link {
                 link.handle_messages(messages, memory)
             }
             (WorkerEvent::Drained(drain), LinkState::Outgoing(link)) => link.handle_drained(drain),
+            // The link is detaching, and sends nothing more.
             (WorkerEvent::Messages(..) | WorkerEvent::Drained(_), _) => {}
             (WorkerEvent::Settled(outcomes), _) => {
                 for (id, outcome) in outcomes {
@@ -213,7 +237,7 @@ impl Link {
                         _ => DeliveryState::Released(Released {}),
                     };
                     channel.unsettled.remove(&id);
-                    channel.settle(out, Role::Sender, (id, id), Some(state));
+                    channel.settle(out, Role::Sender, id..=id, Some(state));
                 }
             }
             (WorkerEvent::Ended(result), _) => {
@@ -223,30 +247,29 @@ impl Link {
         }
     }
 
-    fn handle_written(
-        &mut self,
-        results: Vec<(Option<u32>, Result<()>)>,
-        channel: &Channel,
-        out: &mut Output,
-    ) {
+    /// Settles received messages according to the results of their writes.
+    fn handle_written(&mut self, results: Vec<WriteResult>, channel: &Channel, out: &mut Output) {
         if let LinkState::Incoming(link) = &mut self.state {
             link.handle_written(results.len());
         }
+
         let mut accepted = Vec::<u32>::new();
-        for (id, result) in results {
+        for WriteResult {
+            delivery_id,
+            result,
+        } in results
+        {
             match result {
-                Ok(()) => accepted.extend(id),
-                Err(failure) => self.reject(id, failure, channel, out),
+                Ok(()) => accepted.extend(delivery_id),
+                Err(failure) => self.reject(delivery_id, failure, channel, out),
             }
         }
-        for run in accepted.chunk_by(|a, b| a.checked_add(1) == Some(*b)) {
+
+        // One disposition accepts each run of consecutive IDs.
+        for run in accepted.chunk_by(|id, next| id.checked_add(1) == Some(*next)) {
+            let ids = run[0]..=run[run.len() - 1];
             let state = DeliveryState::Accepted(Accepted {});
-            channel.settle(
-                out,
-                Role::Receiver,
-                (run[0], run[run.len() - 1]),
-                Some(state),
-            );
+            channel.settle(out, Role::Receiver, ids, Some(state));
         }
     }
 
@@ -257,6 +280,7 @@ impl Link {
         match &mut self.state {
             LinkState::Incoming(link) if is_attached => link.poll_flow(handle, channel, out),
             LinkState::Outgoing(link) if is_attached => link.poll_flow(handle, channel, out),
+            // The end of the session detaches the link, and reports its failure.
             LinkState::Stopped if channel.is_ending => self.state = LinkState::Detached,
             LinkState::Stopped => {
                 // A refusal is an attach without a terminus, and then a detach (2.6.3).
@@ -265,16 +289,13 @@ impl Link {
                     refusal.target = None;
                     channel.send(out, &refusal);
                 }
-                let closed = self.client_detach.unwrap_or(true);
-                let error = self.failure.take().map(Into::into);
-                channel.send(
-                    out,
-                    &response::Detach {
-                        handle: handle.into(),
-                        closed,
-                        error,
-                    },
-                );
+
+                let detach = response::Detach {
+                    handle: handle.into(),
+                    closed: self.client_detach.unwrap_or(true),
+                    error: self.failure.take().map(Into::into),
+                };
+                channel.send(out, &detach);
                 self.state = LinkState::Detached;
             }
             _ => {}

@@ -1,4 +1,12 @@
 //! A link on which the client receives.
+//!
+//! The link publishes the client's credit to its worker as a [`Demand`], and the worker responds
+//! with one batch of messages at a time. [`OutgoingLink::transfer`] sends the batch frame by frame.
+//! Once the batch is gone, [`OutgoingLink::poll_flow`] publishes the new demand.
+//!
+//! A client can ask to *drain* the link (AMQP 1.0, 2.6.7): the gateway sends the messages that are
+//! available and gives back the remaining credit. Drain requests are numbered, so that the worker's
+//! response to an old request cannot complete a newer one.
 
 use std::collections::VecDeque;
 
@@ -18,14 +26,23 @@ use crate::worker::queue::Settlement;
 /// The most that a transfer frame needs besides its payload.
 const TRANSFER_OVERHEAD_BYTES: usize = 64;
 
+/// How far a delivery has been sent.
+#[derive(Clone, Copy)]
+struct Progress {
+    delivery_id: u32,
+    sent_bytes: usize,
+}
+
 #[derive(Default)]
 pub(super) struct OutgoingLink {
+    /// Whether deliveries are sent settled, which means at most once.
     is_presettled: bool,
     message_bytes_max: u64,
-    /// The current state, and the one that the worker knows.
+    /// The current flow state.
     demand: Demand,
+    /// The flow state that the worker knows.
     published: watch::Sender<Demand>,
-    /// `None` for a stream.
+    /// The channel for the client's outcomes. It is `None` for a stream, which stores no outcomes.
     settlements: Option<mpsc::UnboundedSender<Settlement>>,
     delivery_count: u32,
     drain_requests: u64,
@@ -33,8 +50,8 @@ pub(super) struct OutgoingLink {
     /// The rest of the worker's last batch.
     pending: VecDeque<Vec<u8>>,
     memory: Option<MemoryReservation>,
-    /// The delivery ID of the first pending message and the bytes of it that have been sent, if any.
-    partial: Option<(u32, usize)>,
+    /// The progress of the first pending message, if some of its frames have been sent.
+    partial: Option<Progress>,
 }
 
 impl OutgoingLink {
@@ -65,8 +82,13 @@ impl OutgoingLink {
                 self.delivery_count,
             );
         }
-        self.drain_requests += u64::from(flow.drain);
-        self.demand.drain = flow.drain.then_some(self.drain_requests);
+
+        if flow.drain {
+            self.drain_requests += 1;
+            self.demand.drain = Some(self.drain_requests);
+        } else {
+            self.demand.drain = None;
+        }
         self.must_send_flow |= flow.echo;
     }
 
@@ -79,6 +101,8 @@ impl OutgoingLink {
         self.memory = Some(memory);
     }
 
+    /// Completes the drain request numbered `drain`, if it is still the current one. Advancing the
+    /// delivery count uses up the credit.
     pub(super) fn handle_drained(&mut self, drain: u64) {
         if self.demand.drain == Some(drain) {
             let unused = std::mem::take(&mut self.demand.credit);
@@ -86,32 +110,40 @@ impl OutgoingLink {
         }
     }
 
-    pub(super) fn settle(&self, sequence: u64, outcome: AcknowledgeType, confirm: Option<u32>) {
+    /// Passes an outcome to the worker, if the link reads a queue.
+    pub(super) fn settle(&self, settlement: Settlement) {
         if let Some(settlements) = &self.settlements {
             // If the worker has failed, it has released the message.
-            _ = settlements.send(Settlement {
-                sequence,
-                outcome,
-                confirm,
-            });
+            _ = settlements.send(settlement);
         }
     }
 
+    /// Returns whether the link has a frame to send. A delivery that has begun needs no more
+    /// credit.
     pub(super) fn can_transfer(&self) -> bool {
         self.partial.is_some() || self.demand.credit > 0 && !self.pending.is_empty()
     }
 
-    /// Sends one frame, which [`Self::can_transfer`] and the session's window must allow. Returns whether it ends a message.
+    /// Sends one frame, and returns whether it was the last frame of a message. The caller must
+    /// have checked [`Self::can_transfer`] and the session's window.
     pub(super) fn transfer(
         &mut self,
         handle: u32,
         channel: &mut Channel,
         out: &mut Output,
     ) -> Result<bool> {
-        let (id, start) = match self.partial {
-            Some(partial) => partial,
-            None => (self.begin_delivery(handle, channel)?, 0),
+        let Progress {
+            delivery_id: id,
+            sent_bytes: start,
+        } = match self.partial {
+            Some(progress) => progress,
+            None => Progress {
+                delivery_id: self.begin_delivery(handle, channel)?,
+                sent_bytes: 0,
+            },
         };
+
+        // Send as much of the message as fits into a frame.
         let message = &self.pending[0];
         let end = message
             .len()
@@ -137,13 +169,25 @@ impl OutgoingLink {
         );
         channel.next_outgoing_id = channel.next_outgoing_id.wrapping_add(1);
         channel.remote_window -= 1;
-        self.partial = transfer.more.then_some((id, end));
-        if !transfer.more {
-            self.remove_first(self.is_presettled.then_some(AcknowledgeType::Accept));
+
+        if transfer.more {
+            self.partial = Some(Progress {
+                delivery_id: id,
+                sent_bytes: end,
+            });
+            return Ok(false);
         }
-        Ok(!transfer.more)
+
+        // The client sends no outcome for a settled delivery, so accept the message now.
+        self.partial = None;
+        if self.is_presettled {
+            self.settle_first(AcknowledgeType::Accept);
+        }
+        self.remove_first();
+        Ok(true)
     }
 
+    /// Takes one unit of credit for the first pending message, and returns its delivery ID.
     fn begin_delivery(&mut self, handle: u32, channel: &mut Channel) -> Result<u32> {
         let bytes = self.pending[0].len() as u64;
         let limit = self.message_bytes_max;
@@ -153,10 +197,13 @@ impl OutgoingLink {
             );
             return Err(Failure::new(LinkError::MessageSizeExceeded, text));
         }
+
         let id = channel.next_delivery_id;
         channel.next_delivery_id = id.wrapping_add(1);
         self.delivery_count = self.delivery_count.wrapping_add(1);
         self.demand.credit -= 1;
+
+        // Remember a queue delivery, so that the client's disposition can be routed to the worker.
         if self.settlements.is_some() && !self.is_presettled {
             channel.unsettled.insert(
                 id,
@@ -169,10 +216,17 @@ impl OutgoingLink {
         Ok(id)
     }
 
-    fn remove_first(&mut self, outcome: Option<AcknowledgeType>) {
-        if let Some(outcome) = outcome {
-            self.settle(self.demand.taken, outcome, None);
-        }
+    /// Settles the first pending message without involving the client.
+    fn settle_first(&self, outcome: AcknowledgeType) {
+        self.settle(Settlement {
+            sequence: self.demand.taken,
+            outcome,
+            confirm: None,
+        });
+    }
+
+    /// Removes the first pending message, and frees the batch's memory after its last message.
+    fn remove_first(&mut self) {
         self.demand.taken += 1;
         self.pending.pop_front();
         if self.pending.is_empty() {
@@ -186,18 +240,31 @@ impl OutgoingLink {
         if self.partial.is_some() {
             return;
         }
+
+        // If the client has withdrawn its credit, release the messages that were acquired for it,
+        // so that the queue's other receivers can get them.
         let has_credit = self.demand.credit > 0;
-        // The client has withdrawn its credit, so other receivers should get what was acquired for it.
-        while !has_credit && self.settlements.is_some() && !self.pending.is_empty() {
-            self.remove_first(Some(AcknowledgeType::Release));
+        if !has_credit && self.settlements.is_some() {
+            while !self.pending.is_empty() {
+                self.settle_first(AcknowledgeType::Release);
+                self.remove_first();
+            }
         }
+
+        // Send a flow frame if the client has asked for one, or to report the end of a drain.
         let is_draining = self.demand.drain.is_some();
-        if std::mem::take(&mut self.must_send_flow) || is_draining && !has_credit {
+        let is_drained = is_draining && !has_credit;
+        if self.must_send_flow || is_drained {
+            self.must_send_flow = false;
             let mut flow = channel.link_flow(handle, self.delivery_count, self.demand.credit);
             flow.drain = is_draining;
             channel.send(out, &flow);
-            self.demand.drain.take_if(|_| !has_credit);
         }
+        if is_drained {
+            self.demand.drain = None;
+        }
+
+        // The worker has nothing to do until its last batch is gone.
         if self.pending.is_empty() && *self.published.borrow() != self.demand {
             self.published.send_replace(self.demand);
         }

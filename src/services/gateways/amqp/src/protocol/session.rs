@@ -1,13 +1,16 @@
 //! A session and its links (AMQP 1.0, 2.5).
+//!
+//! [`Session::handle`] routes each frame to the link that its handle names.
+//! [`Session::poll_transfers`] lets the links send messages in round-robin order, within the
+//! client's session window.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use fe2o3_amqp_types::definitions::{AmqpError, Role, SessionError};
+use fe2o3_amqp_types::definitions::{AmqpError, SessionError};
 use fe2o3_amqp_types::performatives as response;
-use tailwater_client::AcknowledgeType;
 
-use super::channel::{Channel, WINDOW, remaining};
+use super::channel::{Channel, WINDOW};
 use super::link::{Link, LinkState};
 use crate::codec::frame::Output;
 use crate::codec::performative::{Attach, Begin, Disposition, Flow, Performative};
@@ -17,22 +20,25 @@ use crate::worker::{LinkId, Worker, WorkerEvent};
 
 /// The most links of a connection.
 pub(super) const LINKS_MAX: u32 = 1024;
-/// The output of one link before the next has its turn.
+/// The output that one link may produce before the next link has its turn.
 const TURN_BYTES: usize = 16 << 10;
 
 pub(super) struct Session {
     peer: Arc<Peer>,
     channel: Channel,
-    /// The links by the gateway's handles, and those by the client's.
+    /// The links, by the gateway's handles.
     links: BTreeMap<u32, Link>,
+    /// The gateway's handle for each of the client's.
     handles: BTreeMap<u32, u32>,
     handle_max: u32,
+    /// The handle at which the search for the next link to send begins.
     next_turn: u32,
-    /// The first failure of a link that the end of the session has kept from being sent.
+    /// The first link failure that could not be sent in a detach, because the session was ending.
     pub(super) failure: Option<Failure>,
 }
 
 impl Session {
+    /// Creates the session on the gateway's channel `number`, and responds to the client's begin.
     pub(super) fn begin(
         peer: Arc<Peer>,
         number: u16,
@@ -51,6 +57,7 @@ impl Session {
             properties: None,
         };
         out.send(number, &response);
+
         Self {
             peer,
             channel: Channel {
@@ -72,16 +79,17 @@ impl Session {
     }
 
     pub(super) fn is_congested(&self) -> bool {
-        self.links
-            .values()
-            .any(|it| matches!(&it.state, LinkState::Incoming(link) if link.is_congested()))
+        self.links.values().any(
+            |link| matches!(&link.state, LinkState::Incoming(incoming) if incoming.is_congested()),
+        )
     }
 
+    /// Handles the client's end by detaching all links.
     pub(super) fn end(&mut self) {
         self.channel.is_ending = true;
-        self.links
-            .values_mut()
-            .for_each(|it| it.handle_detach(true));
+        for link in self.links.values_mut() {
+            link.handle_detach(true);
+        }
     }
 
     /// Handles a frame of this session. An error closes the connection.
@@ -99,27 +107,11 @@ impl Session {
                 let (link, channel) = self.link(transfer.handle)?;
                 link.handle_transfer(&transfer, payload, channel, out);
             }
-            // The gateway settles what it receives first, and has no use for states that are not final.
-            Performative::Disposition(it)
-                if !it.is_receiver || !it.is_settled && it.outcome.is_none() => {}
-            Performative::Disposition(it) if it.last.wrapping_sub(it.first) > i32::MAX as u32 => {
-                return Err(Failure::invalid(
-                    "the disposition's last delivery is before its first",
-                ));
-            }
-            Performative::Disposition(it) if it.last < it.first => {
-                self.handle_disposition(
-                    &Disposition {
-                        last: u32::MAX,
-                        ..it
-                    },
-                    out,
-                );
-                self.handle_disposition(&Disposition { first: 0, ..it }, out);
-            }
-            Performative::Disposition(it) => self.handle_disposition(&it, out),
+            Performative::Disposition(disposition) => self.handle_disposition(&disposition, out)?,
             Performative::Detach { handle, is_closed } => {
-                self.link(handle)?.0.handle_detach(is_closed);
+                let (link, _) = self.link(handle)?;
+                link.handle_detach(is_closed);
+                // The client may reuse its handle at once, but the link stays until its worker ends.
                 self.handles.remove(&handle);
             }
             _ => {
@@ -132,11 +124,12 @@ impl Session {
         Ok(())
     }
 
+    /// Returns the link that the client knows as `client_handle`, and the channel to respond on.
     fn link(&mut self, client_handle: u32) -> Result<(&mut Link, &Channel)> {
         match self
             .handles
             .get(&client_handle)
-            .and_then(|it| self.links.get_mut(it))
+            .and_then(|handle| self.links.get_mut(handle))
         {
             Some(link) => Ok((link, &self.channel)),
             None => Err(Failure::new(
@@ -153,15 +146,19 @@ impl Session {
                 format!("handle {} is in use", attach.handle),
             ));
         }
-        let handle = self
-            .links
-            .keys()
-            .zip(0_u32..)
-            .take_while(|(used, next)| *used == next)
-            .count() as u32;
+
+        // Find the lowest free handle. The keys are sorted, so it is the first gap.
+        let mut handle = 0;
+        for &used in self.links.keys() {
+            if used != handle {
+                break;
+            }
+            handle += 1;
+        }
         if handle > self.handle_max {
             return Err(Failure::limit("the client's handle-max"));
         }
+
         let worker = Worker {
             peer: Arc::clone(&self.peer),
             link: LinkId {
@@ -175,64 +172,31 @@ impl Session {
     }
 
     fn handle_flow(&mut self, flow: &Flow, out: &mut Output) -> Result<()> {
-        self.channel.remote_window = remaining(
-            flow.incoming_window,
-            flow.next_incoming_id,
-            self.channel.next_outgoing_id,
-        );
-        match flow.handle {
-            Some(handle) => match &mut self.link(handle)?.0.state {
-                LinkState::Incoming(link) => link.handle_flow(flow),
-                LinkState::Outgoing(link) => link.handle_flow(flow),
-                _ => {}
-            },
-            None if flow.echo => self.channel.send(out, &self.channel.flow()),
-            None => {}
+        self.channel.handle_flow(flow);
+
+        let Some(handle) = flow.handle else {
+            if flow.echo {
+                self.channel.send(out, &self.channel.flow());
+            }
+            return Ok(());
+        };
+        let (link, _) = self.link(handle)?;
+        match &mut link.state {
+            LinkState::Incoming(incoming) => incoming.handle_flow(flow),
+            LinkState::Outgoing(outgoing) => outgoing.handle_flow(flow),
+            _ => {}
         }
         Ok(())
     }
 
-    /// Passes outcomes to the workers of queues. The range must not wrap.
-    fn handle_disposition(&mut self, disposition: &Disposition, out: &mut Output) {
-        let &Disposition {
-            first,
-            last,
-            is_settled,
-            outcome,
-            ..
-        } = disposition;
-        let mut tracked = Vec::new();
-        for (&id, delivery) in self.channel.unsettled.range_mut(first..=last) {
-            if let (Some(sequence), LinkState::Outgoing(link)) = (
-                delivery.sequence.take(),
-                &self.links[&delivery.handle].state,
-            ) {
-                link.settle(
-                    sequence,
-                    outcome.unwrap_or(AcknowledgeType::Release),
-                    (!is_settled).then_some(id),
-                );
-            }
-            tracked.push(id);
-        }
-        if is_settled {
-            return tracked
-                .iter()
-                .for_each(|id| _ = self.channel.unsettled.remove(id));
-        }
-        // The deliveries in between are from streams, which have nothing to store.
-        let mut start = u64::from(first);
-        for end in tracked
-            .into_iter()
-            .map(u64::from)
-            .chain([u64::from(last) + 1])
-        {
-            if start < end {
-                self.channel
-                    .settle(out, Role::Sender, (start as u32, (end - 1) as u32), None);
-            }
-            start = end + 1;
-        }
+    /// Passes the client's outcomes to the workers of its queues.
+    fn handle_disposition(&mut self, disposition: &Disposition, out: &mut Output) -> Result<()> {
+        self.channel
+            .handle_disposition(disposition, out, |handle, settlement| {
+                if let LinkState::Outgoing(outgoing) = &self.links[&handle].state {
+                    outgoing.settle(settlement);
+                }
+            })
     }
 
     pub(super) fn handle_event(&mut self, handle: u32, event: WorkerEvent, out: &mut Output) {
@@ -243,21 +207,27 @@ impl Session {
         link.handle_event(event, &mut self.channel, out);
     }
 
-    /// Gives the next link with messages a turn. Returns whether there was one, and room in the client's window.
+    /// Gives a turn to the next link that has messages to send. Returns false if there is no such
+    /// link, or if the client's window is closed.
     pub(super) fn poll_transfers(&mut self, out: &mut Output) -> bool {
+        if self.channel.remote_window == 0 {
+            return false;
+        }
+
+        // Search from the link after the previous turn, and wrap around.
         let mut links = self
             .links
             .range(self.next_turn..)
             .chain(self.links.range(..self.next_turn));
-        let next = links
-            .find(|(_, it)| matches!(&it.state, LinkState::Outgoing(link) if link.can_transfer()));
-        let Some((&handle, _)) = next.filter(|_| self.channel.remote_window > 0) else {
+        let next = links.find(|(_, link)| matches!(&link.state, LinkState::Outgoing(outgoing) if outgoing.can_transfer()));
+        let Some((&handle, _)) = next else {
             return false;
         };
         let link = self
             .links
             .get_mut(&handle)
             .expect("the link was just found");
+
         let end = out.bytes.len() + TURN_BYTES;
         let mut messages = 0;
         while let LinkState::Outgoing(outgoing) = &mut link.state
@@ -266,10 +236,12 @@ impl Session {
             && out.bytes.len() < end
         {
             match outgoing.transfer(handle, &mut self.channel, out) {
-                Ok(is_complete) => messages += u64::from(is_complete),
+                Ok(true) => messages += 1,
+                Ok(false) => {}
                 Err(failure) => link.fail(failure),
             }
         }
+
         self.next_turn = handle + 1;
         self.peer.client.count_out(messages);
         true
@@ -280,7 +252,9 @@ impl Session {
         self.links.retain(|handle, link| {
             let is_detached = link.poll(&self.channel, out);
             if is_detached {
-                self.channel.unsettled.retain(|_, it| it.handle != *handle);
+                self.channel
+                    .unsettled
+                    .retain(|_, delivery| delivery.handle != *handle);
                 self.failure = self.failure.take().or(link.failure.take());
             }
             !is_detached

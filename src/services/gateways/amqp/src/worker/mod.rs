@@ -1,6 +1,10 @@
-//! The Kafka side of links. Each link has a task, so that a slow request delays no other link.
+//! The Kafka side of links. Each link has a worker task, so that a slow request delays no other
+//! link.
 //!
-//! A worker ends when it fails, or when its link drops the channels to it. It then first stores what it was sent.
+//! There are three kinds of worker: `publish` for a sender, and `queue` and `stream` for a
+//! receiver. A link sends its worker messages, demand and settlements through channels, and the
+//! worker responds with [`WorkerEvent`]s. A worker ends when it fails, or when the link drops the
+//! channels. In the second case it first stores everything that it was sent.
 
 pub(crate) mod publish;
 pub(crate) mod queue;
@@ -37,19 +41,27 @@ pub(crate) struct LinkId {
 /// A receiver's flow state, as its worker needs it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Demand {
-    /// The number of messages that the link is done with. A worker reads more only when that is all it has sent.
+    /// The number of messages that the link has sent or released. A worker reads more only when
+    /// this equals the number of messages that it has given to the link.
     pub(crate) taken: u64,
     pub(crate) credit: u32,
     /// The number of the client's request to drain, while that is pending.
     pub(crate) drain: Option<u64>,
 }
 
+/// The result of writing a received message.
+pub(crate) struct WriteResult {
+    /// The delivery ID, or `None` if the client has settled the delivery.
+    pub(crate) delivery_id: Option<u32>,
+    pub(crate) result: Result<()>,
+}
+
 /// A message from a worker to its connection.
 pub(crate) enum WorkerEvent {
     /// The link can be attached.
     Ready,
-    /// The results of received messages, each with its delivery ID unless the client has settled it.
-    Written(Vec<(Option<u32>, Result<()>)>),
+    /// The results of a batch of received messages.
+    Written(Vec<WriteResult>),
     /// Encoded messages for the client.
     Messages(Vec<Vec<u8>>, MemoryReservation),
     /// There are no more messages for this [`Demand::drain`].
@@ -60,7 +72,7 @@ pub(crate) enum WorkerEvent {
     Ended(Result<()>),
 }
 
-/// The part that all kinds of worker have.
+/// A worker's handle to its connection, with the operations that all kinds of worker need.
 #[derive(Clone)]
 pub(crate) struct Worker {
     pub(crate) peer: Arc<Peer>,
@@ -73,13 +85,14 @@ impl Worker {
         let worker = self.clone();
         let gateway = &self.peer.gateway;
         let permit = gateway.links.try_acquire(self.peer.principal.clone());
-        let guards = (
-            permit.ok_or_else(|| Failure::limit("links"))?,
-            GaugeGuard::new(&gateway.open_links),
-        );
+        let permit = permit.ok_or_else(|| Failure::limit("links"))?;
+        let open_link = GaugeGuard::new(&gateway.open_links);
+
         tokio::spawn(async move {
+            // The link waits for the last event, so a panic must produce that event too.
             let result = AssertUnwindSafe(work).catch_unwind().await;
-            drop(guards);
+            drop(permit);
+            drop(open_link);
             let panicked = |_| Err(Failure::new(AmqpError::InternalError, "internal error"));
             worker.emit(WorkerEvent::Ended(result.unwrap_or_else(panicked)));
         });
@@ -90,6 +103,7 @@ impl Worker {
         _ = self.peer.events.send((self.link, event));
     }
 
+    /// Gives encoded messages to the link, together with a reservation for their memory.
     fn emit_messages(&self, messages: Vec<Vec<u8>>) -> Result<()> {
         let memory = self
             .peer
@@ -118,12 +132,8 @@ impl Worker {
     /// Checks the caller's permission, and returns a topic's metadata.
     async fn look_up(&self, name: &str, operation: Operation) -> Result<Arc<Topic>> {
         let caller = &self.peer.caller;
-        if !caller
-            .topic_operations(&[name])
-            .await?
-            .concat()
-            .contains(&operation)
-        {
+        let allowed = caller.topic_operations(&[name]).await?.concat();
+        if !allowed.contains(&operation) {
             let operation = format!("{operation:?}");
             let denial = Failure::new(
                 AmqpError::UnauthorizedAccess,
@@ -131,6 +141,7 @@ impl Worker {
             );
             return Err(self.audited(denial, &operation, "Topic", name));
         }
+
         let mut client = caller.client().await?;
         Ok(Box::pin(describe(&mut client, name)).await?)
     }
@@ -148,31 +159,34 @@ impl Worker {
             Err(failure) if may_create && failure.is(AmqpError::NotFound) => {
                 let mut client = caller.client().await?;
                 let created = Box::pin(ensure_topic(&mut client, name)).await;
-                let topic = created.map_err(|it| self.audited(it, "CreateTopic", "Topic", name))?;
+                let topic =
+                    created.map_err(|error| self.audited(error, "CreateTopic", "Topic", name))?;
                 caller.audit_change("CreateTopic", "Topic", name, serde_json::json!({}));
                 topic
             }
             found => found?,
         };
-        match address
-            .partition
-            .filter(|it| topic.partition(*it).is_none())
+
+        if let Some(index) = address.partition
+            && topic.partition(index).is_none()
         {
-            Some(index) => Err(Failure::new(
+            return Err(Failure::new(
                 AmqpError::NotFound,
                 format!("topic {name} has no partition {index}"),
-            )),
-            None => Ok(topic),
+            ));
         }
+        Ok(topic)
     }
 
-    /// Completes when a receiver can no longer read its topic. Without credit it makes no fetch that would notice.
+    /// Completes when a receiver can no longer read its topic. The check is periodic, because a
+    /// receiver without credit makes no fetch that could fail.
     async fn until_unreadable(&self, topic: &Topic) -> Failure {
         let mut last_success = Instant::now();
         loop {
             sleep(ACCESS_CHECK_INTERVAL).await;
             match Box::pin(self.look_up(&topic.name, Operation::Read)).await {
                 Ok(found) if found.id == topic.id => last_success = Instant::now(),
+                // A denial is final. Other errors are tolerated for the length of an outage.
                 Err(failure) if !failure.is(AmqpError::NotFound) => {
                     if failure.is(AmqpError::UnauthorizedAccess)
                         || last_success.elapsed() > OUTAGE_MAX
@@ -180,6 +194,7 @@ impl Worker {
                         return failure;
                     }
                 }
+                // The topic is gone, or another topic has taken its name.
                 _ => {
                     return Failure::new(
                         AmqpError::ResourceDeleted,

@@ -1,4 +1,7 @@
-//! The worker of a link on which the client sends. Messages that arrive during a write form the next batch.
+//! The worker of a link on which the client sends.
+//!
+//! [`run`] takes all waiting messages, writes them topic by topic, and reports the results. The
+//! messages that arrive in the meantime form the next batch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -10,11 +13,11 @@ use tailwater_security::Operation;
 use tailwater_service::{MemoryReservation, lock};
 use tokio::sync::{Semaphore, mpsc};
 
-use super::{Worker, WorkerEvent};
+use super::{Worker, WorkerEvent, WriteResult};
 use crate::error::Result;
 use crate::terminus::Address;
 
-/// The most topics that a link remembers as existing. At the limit it forgets them all.
+/// The number of existing topics that a link remembers. At the limit, it forgets all of them.
 const KNOWN_TOPICS_MAX: usize = 256;
 /// The most topics to which a link without an address writes at once.
 const CONCURRENT_TOPICS_MAX: usize = 16;
@@ -34,7 +37,7 @@ struct Publisher {
     writes: Semaphore,
 }
 
-/// Writes `publications`, whose number the link's credit bounds.
+/// Writes `publications` until the link detaches. The link's credit bounds their number.
 pub(crate) async fn run(
     worker: Worker,
     address: Option<Address>,
@@ -45,15 +48,20 @@ pub(crate) async fn run(
         known_topics: Mutex::default(),
         writes: Semaphore::new(CONCURRENT_TOPICS_MAX),
     };
+
+    // Check a fixed address now, so that a bad address fails the attach.
     if let Some(address) = &address {
         publisher.open(address).await?;
     }
     publisher.worker.emit(WorkerEvent::Ready);
+
     loop {
         let mut batch = Vec::new();
         if publications.recv_many(&mut batch, usize::MAX).await == 0 {
             return Ok(());
         }
+
+        // Write the topics concurrently. The messages of each topic stay in order.
         let mut by_topic = BTreeMap::<_, Vec<_>>::new();
         for publication in batch {
             by_topic
@@ -61,12 +69,14 @@ pub(crate) async fn run(
                 .or_default()
                 .push(publication);
         }
-        let writes = Vec::from_iter(by_topic.into_values().map(|it| publisher.publish(it)));
+        let writes = Vec::from_iter(by_topic.into_values().map(|batch| publisher.publish(batch)));
         join_all(writes).await;
     }
 }
 
 impl Publisher {
+    /// Checks that the client may write to the address, and creates the topic if it is missing. A
+    /// topic that has passed recently is not checked again.
     async fn open(&self, address: &Address) -> Result<()> {
         if !lock(&self.known_topics).contains(&address.topic) {
             Box::pin(self.worker.open(address, Operation::Write, true)).await?;
@@ -84,32 +94,41 @@ impl Publisher {
         let _permit = self.writes.acquire().await;
         let results = Box::pin(self.write(&mut batch)).await;
         let results = results.unwrap_or_else(|failure| vec![Err(failure); batch.len()]);
-        self.worker
-            .peer
-            .client
-            .count_in(results.iter().flatten().count() as u64);
-        let results = batch.into_iter().map(|it| it.delivery_id).zip(results);
+
+        let written = results.iter().flatten().count();
+        self.worker.peer.client.count_in(written as u64);
+        let results = batch
+            .into_iter()
+            .zip(results)
+            .map(|(publication, result)| WriteResult {
+                delivery_id: publication.delivery_id,
+                result,
+            });
         self.worker.emit(WorkerEvent::Written(results.collect()));
     }
 
+    /// Takes the records out of `batch` and writes them. Returns a result for each record, or one
+    /// error for all of them.
     async fn write(&self, batch: &mut [Publication]) -> Result<Vec<Result<()>>> {
-        // A missing partition must fail only its own messages.
+        // Check only the topic, because a missing partition must fail only its own messages.
         let address = Address {
             partition: None,
             ..batch[0].address.clone()
         };
         self.open(&address).await?;
-        let records = Vec::from_iter(batch.iter_mut().map(|it| Outgoing {
-            partition: it.address.partition,
-            record: std::mem::take(&mut it.record),
+
+        let records = Vec::from_iter(batch.iter_mut().map(|publication| Outgoing {
+            partition: publication.address.partition,
+            record: std::mem::take(&mut publication.record),
         }));
         let peer = &self.worker.peer;
         let topic = &address.topic;
         let outcomes = send_records(&peer.gateway.resends, &peer.caller, topic, &records).await?;
+
         let failure = |error| self.worker.audited(error, "Write", "Topic", topic);
         Ok(outcomes
             .into_iter()
-            .map(|it| it.map(drop).map_err(failure))
+            .map(|outcome| outcome.map(drop).map_err(failure))
             .collect())
     }
 }

@@ -1,6 +1,8 @@
-//! The worker of a receiver that consumes a queue, as a member of a share group.
+//! The worker of a receiver that consumes a queue, as a member of a share group (KIP-932).
 //!
-//! It acquires only what the link has credit for, and keeps the locks until the client settles or detaches.
+//! [`run`] joins the group, and [`QueueReader::consume`] then alternates between storing the
+//! client's outcomes and fetching records. It acquires only as many records as the link has credit
+//! for, and renews their acquisition locks until the client settles them or detaches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,16 +24,19 @@ use crate::error::{Failure, Result};
 use crate::message::{Origin, from_record};
 use crate::terminus::Address;
 
-/// The most unsettled messages of a link, and the approximate memory for each. At the limit, delivery waits.
+/// The limit on a link's unsettled messages. At the limit, delivery waits.
 const UNSETTLED_MAX: usize = 10_000;
+/// The approximate memory for tracking one unsettled message.
 const UNSETTLED_BYTES: usize = 320;
-/// The most of one partition. A link that settles nothing leaves some of the default 2,000 locks to the other receivers.
+/// The limit on a link's unsettled messages from one partition. A partition has 2,000 locks by
+/// default, so a link that settles nothing still leaves some to the other receivers.
 const PARTITION_UNSETTLED_MAX: usize = 1800;
-/// The size at which a fetch aims, judged by the previous one.
+/// The target size of a fetch. The message sizes of the previous fetch turn it into a count.
 const FETCH_BYTES: usize = 1 << 20;
-/// The most headers of a fetch that are converted on the worker's own task.
+/// A fetch with more headers than this is converted in the compute pool, not on the worker's task.
 const INLINE_HEADERS_MAX: usize = 16_384;
-/// The range of a fetch's wait. Settlements cannot be sent meanwhile, so it is short while the link is active.
+/// The range of a fetch's wait. Settlements cannot be sent during a fetch, so the wait is short
+/// while the link is active.
 const WAIT_MIN: Duration = Duration::from_millis(1);
 const WAIT_MAX: Duration = Duration::from_millis(500);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -47,25 +52,41 @@ pub(crate) struct Settlement {
     pub(crate) confirm: Option<u32>,
 }
 
+/// A record that the link has been given and the client has not settled.
+struct UnsettledRecord {
+    /// The record without its content, which is enough to acknowledge it.
+    record: ShareRecord,
+    /// The reservation that all records of a fetch share.
+    _memory: Arc<MemoryReservation>,
+}
+
 struct QueueReader {
     worker: Worker,
     topic: Arc<str>,
     group: Arc<str>,
     member: QueueMember,
     demand: watch::Receiver<Demand>,
-    /// The unsettled records, without their content, by [`Settlement::sequence`].
-    unsettled: BTreeMap<u64, (ShareRecord, Arc<MemoryReservation>)>,
+    /// The unsettled records, by [`Settlement::sequence`].
+    unsettled: BTreeMap<u64, UnsettledRecord>,
     unsettled_by_partition: BTreeMap<i32, usize>,
+    /// The number of messages that the link has been given.
     sent: u64,
+    /// The number of records that are expected to fill [`FETCH_BYTES`].
     fetch_records_max: usize,
+    /// The last drain request that has been completed.
     drained: Option<u64>,
+    /// When the acquisition locks were last renewed.
     renewed: Instant,
+    /// When a message was last fetched or settled.
     active: Instant,
+    /// The end of the [`WARM_UP`], which starts with the first successful fetch.
     warm_at: Option<Instant>,
+    /// When the current series of failed requests began.
     failing_since: Option<Instant>,
 }
 
-/// Sends the queue's messages to the link, and stores `settlements`, of which each message has at most one.
+/// Sends the queue's messages to the link, and stores their `settlements`. Each message has at most
+/// one settlement, which bounds the channel.
 pub(crate) async fn run(
     worker: Worker,
     address: Address,
@@ -79,10 +100,11 @@ pub(crate) async fn run(
         .queue_receivers
         .try_acquire(peer.principal.clone());
     let _permit = permit.ok_or_else(|| Failure::limit("receivers on queues"))?;
+
     let topic = Box::pin(worker.open(&address, Operation::Read, true)).await?;
     let mut client = peer.caller.connect().await?;
     let initialized = Box::pin(initialize_group(&mut client, &group, &topic)).await;
-    initialized.map_err(|it| worker.audited(it, "Read", "Group", &group))?;
+    initialized.map_err(|error| worker.audited(error, "Read", "Group", &group))?;
     let member = QueueMember::new(
         client,
         &peer.caller,
@@ -91,6 +113,9 @@ pub(crate) async fn run(
         &peer.principal,
         &peer.gateway.queues,
     );
+
+    // A gap is a range of records that the group has skipped. The only way to tell the client is to
+    // detach the link with an error.
     let gaps = Arc::clone(&member.gaps);
     let detach_with = |notice: GapNotice| {
         notice.confirm();
@@ -99,6 +124,7 @@ pub(crate) async fn run(
     if let Some(notice) = gaps.check().await {
         return detach_with(notice);
     }
+
     let mut reader = QueueReader {
         worker: worker.clone(),
         topic: address.topic,
@@ -120,6 +146,8 @@ pub(crate) async fn run(
         failure = worker.until_unreadable(&topic) => Err(failure),
         notice = gaps.next_gap() => detach_with(notice),
     };
+
+    // Release the unsettled records. If this fails, the end of the share session releases them.
     // If this fails, the end of the share session releases the records.
     reader.acknowledge_unsettled(AcknowledgeType::Release);
     _ = Box::pin(reader.member.consumer.close()).await;
@@ -134,22 +162,24 @@ async fn initialize_group(client: &mut Client<Tokio>, group: &str, topic: &Topic
     if has_started(client, group, &topic.name).await? {
         return Ok(());
     }
-    let query = Vec::from_iter(
-        topic
-            .partitions
-            .iter()
-            .map(|it| (Arc::clone(&topic.name), it.index, OffsetQuery::Earliest)),
-    );
-    let starts = Box::pin(client.offsets_or_end(&query)).await?;
-    let starts: Committed = query
-        .into_iter()
-        .map(|it| (it.0, it.1))
-        .zip(starts)
-        .collect();
+
+    let query = Vec::from_iter(topic.partitions.iter().map(|partition| {
+        (
+            Arc::clone(&topic.name),
+            partition.index,
+            OffsetQuery::Earliest,
+        )
+    }));
+    let offsets = Box::pin(client.offsets_or_end(&query)).await?;
+    let partitions = query.into_iter().map(|(topic, index, _)| (topic, index));
+    let starts: Committed = partitions.zip(offsets).collect();
     match Box::pin(client.reset_share_offsets(group, &starts)).await {
         Err(error) if error.error_code() == Some(ErrorCode::NonEmptyGroup) => {}
         result => return Ok(result?),
     }
+
+    // The offsets of a group with members cannot be reset. That is harmless if another receiver has
+    // just initialized the group, or if the group is configured to start at the beginning.
     // Another receiver may have been faster.
     if has_started(client, group, &topic.name).await? {
         return Ok(());
@@ -160,7 +190,7 @@ async fn initialize_group(client: &mut Client<Tokio>, group: &str, topic: &Topic
         .unwrap_or_default();
     match configs
         .get("share.auto.offset.reset")
-        .and_then(|it| it.value.as_deref())
+        .and_then(|config| config.value.as_deref())
     {
         Some("earliest") => Ok(()),
         _ => Err(Failure::new(
@@ -172,20 +202,22 @@ async fn initialize_group(client: &mut Client<Tokio>, group: &str, topic: &Topic
     }
 }
 
+/// Returns whether the share group has a start offset for any partition of the topic.
 async fn has_started(client: &mut Client<Tokio>, group: &str, topic: &str) -> Result<bool> {
     let offsets = Box::pin(client.share_offsets(group)).await?;
     Ok(offsets
         .iter()
-        .any(|(at, it)| &*at.0 == topic && it.start_offset >= 0))
+        .any(|((name, _), offset)| &**name == topic && offset.start_offset >= 0))
 }
 
-/// Returns the records without their content, and their messages.
+/// Encodes records as messages. Returns the records, stripped of their content, and the messages.
+/// `limit` is the group's limit on the deliveries of a record.
 fn encode(records: Vec<ShareRecord>, limit: Option<i16>) -> (Vec<ShareRecord>, Vec<Vec<u8>>) {
     let pairs = records.into_iter().map(|mut held| {
         let origin = Origin {
             partition: held.partition,
             earlier_deliveries: held.delivery_count.max(1) as u32 - 1,
-            is_last_delivery: limit.is_some_and(|it| held.delivery_count >= it),
+            is_last_delivery: limit.is_some_and(|limit| held.delivery_count >= limit),
             position: None,
         };
         let message = from_record(&held.record, &origin);
@@ -199,21 +231,26 @@ fn encode(records: Vec<ShareRecord>, limit: Option<i16>) -> (Vec<ShareRecord>, V
 }
 
 impl QueueReader {
+    /// Stores settlements and fetches records until the link detaches.
     async fn consume(
         &mut self,
         mut settlements: mpsc::UnboundedReceiver<Settlement>,
     ) -> Result<()> {
-        // Joins the group.
+        // A fetch of no records joins the group.
         self.fetch(0, Duration::ZERO).await?;
         self.worker.emit(WorkerEvent::Ready);
+
         let mut received = Vec::new();
         loop {
+            // Check for the detach before emptying the channel, so that no settlement is missed.
             let is_detached = settlements.is_closed();
             received.extend(std::iter::from_fn(|| settlements.try_recv().ok()));
             self.commit(std::mem::take(&mut received)).await?;
             if is_detached {
                 return Ok(());
             }
+
+            // Fetch records only if the link has used up the previous batch and wants more.
             let demand = *self.demand.borrow_and_update();
             let is_drained = demand.drain.is_some() && demand.drain == self.drained;
             let is_wanted = demand.taken == self.sent
@@ -225,15 +262,23 @@ impl QueueReader {
             } else {
                 0
             };
+
+            // Wait longer the longer the link has been idle, but not at all if a drain request or a
+            // settlement is pending.
             let wait = if demand.drain.is_none() && settlements.is_empty() {
                 (self.active.elapsed() / 2).clamp(WAIT_MIN, WAIT_MAX)
             } else {
                 Duration::ZERO
             };
             let is_empty = self.fetch(count, wait).await?;
-            if let Some(drain) = demand.drain.filter(|_| is_wanted && is_empty) {
+            if is_wanted
+                && is_empty
+                && let Some(drain) = demand.drain
+            {
                 Box::pin(self.complete_drain(drain)).await?;
             }
+
+            // A fetch of no records has not waited, so wait here until the link has news.
             if count == 0 {
                 tokio::select! {
                     settlement = settlements.recv() => received.extend(settlement),
@@ -244,6 +289,7 @@ impl QueueReader {
         }
     }
 
+    /// Returns how many records the next fetch may acquire, given the credit and the link's limits.
     fn records_to_fetch(&self, demand: Demand) -> usize {
         let fullest = self.unsettled_by_partition.values().max().unwrap_or(&0);
         let mut room = UNSETTLED_MAX
@@ -252,6 +298,7 @@ impl QueueReader {
         if demand.drain.is_none() {
             room = room.min(self.member.prefetch_max(self.unsettled.len()));
         }
+
         // While the user is short of memory, waiting is better than failing after the acquisition.
         match self.worker.peer.reserve(2 * FETCH_BYTES) {
             Ok(_) => room.min(demand.credit as usize).min(self.fetch_records_max),
@@ -259,7 +306,8 @@ impl QueueReader {
         }
     }
 
-    /// Sends up to `count` records to the link. Returns whether all leaders have responded without any.
+    /// Fetches up to `count` records and gives them to the link. Returns true if the queue was
+    /// empty, which means that the leaders reported neither records nor gaps.
     async fn fetch(&mut self, count: usize, wait: Duration) -> Result<bool> {
         let records = match self.member.poll(count, wait).await {
             Ok(records) => records,
@@ -269,25 +317,33 @@ impl QueueReader {
                 return Ok(false);
             }
         };
+
         self.failing_since = None;
         if count > 0 {
             self.warm_at.get_or_insert_with(|| Instant::now() + WARM_UP);
         }
+
         if records.is_empty() {
             let report = self.member.consumer.report();
             return Ok(report.acquired.is_empty() && report.gaps.is_empty());
         }
+
         self.active = Instant::now();
         let result = self.deliver(records).await;
         self.member.consumer.release_buffers();
         result.map(|()| false)
     }
 
+    /// Encodes acquired records, tracks them as unsettled, and gives the messages to the link.
     async fn deliver(&mut self, records: Vec<ShareRecord>) -> Result<()> {
         let peer = &self.worker.peer;
         let memory = Arc::new(peer.reserve(records.len() * UNSETTLED_BYTES)?);
+
         let limit = self.member.delivery_limit();
-        let headers: usize = records.iter().map(|it| it.record.headers.len()).sum();
+        let headers: usize = records
+            .iter()
+            .map(|acquired| acquired.record.headers.len())
+            .sum();
         let (records, messages) = if headers > INLINE_HEADERS_MAX {
             WorkerPool::Compute
                 .run(&peer.principal, move |_| encode(records, limit))
@@ -295,15 +351,21 @@ impl QueueReader {
         } else {
             encode(records, limit)
         };
+
         for held in records {
             *self
                 .unsettled_by_partition
                 .entry(held.partition)
                 .or_default() += 1;
-            self.unsettled
-                .insert(self.sent, (held, Arc::clone(&memory)));
+            let unsettled = UnsettledRecord {
+                record: held,
+                _memory: Arc::clone(&memory),
+            };
+            self.unsettled.insert(self.sent, unsettled);
             self.sent += 1;
         }
+
+        // Size the next fetch by the average message of this one.
         let bytes: usize = messages.iter().map(Vec::len).sum();
         self.fetch_records_max = (FETCH_BYTES * messages.len()).div_ceil(bytes);
         self.worker.emit_messages(messages)
@@ -311,26 +373,34 @@ impl QueueReader {
 
     /// Completes a request to drain after an empty fetch, unless the leaders may not have been ready.
     async fn complete_drain(&mut self, drain: u64) -> Result<()> {
-        if self.warm_at.is_some_and(|it| Instant::now() < it) {
+        // During the warm-up, an empty fetch proves nothing. Trust it only if the group's lag
+        // consists of this link's unsettled records.
+        if self.warm_at.is_some_and(|warm_at| Instant::now() < warm_at) {
             let mut client = self.worker.peer.caller.client().await?;
             let offsets = Box::pin(client.share_offsets(&self.group)).await.ok();
             drop(client);
+
+            // The total is unknown if the lag of any partition is unknown (negative).
             let lag: Option<usize> = offsets.and_then(|all| {
-                let of_topic = all.iter().filter(|it| it.0.0 == self.topic);
-                of_topic.map(|it| usize::try_from(it.1.lag).ok()).sum()
+                let of_topic = all.iter().filter(|((topic, _), _)| *topic == self.topic);
+                of_topic
+                    .map(|(_, offset)| usize::try_from(offset.lag).ok())
+                    .sum()
             });
-            if lag.is_none_or(|it| it > self.unsettled.len()) {
+            if lag.is_none_or(|lag| lag > self.unsettled.len()) {
                 sleep(RETRY_PAUSE).await;
                 return Ok(());
             }
         }
+
         self.drained = Some(drain);
         self.worker.emit(WorkerEvent::Drained(drain));
         Ok(())
     }
 
+    /// Acknowledges every unsettled record whose lock is still held.
     fn acknowledge_unsettled(&mut self, outcome: AcknowledgeType) {
-        for (record, _) in self.unsettled.values() {
+        for UnsettledRecord { record, .. } in self.unsettled.values() {
             if !self.member.consumer.is_lock_lost(record) {
                 self.member.consumer.acknowledge(record, outcome);
             }
@@ -341,13 +411,13 @@ impl QueueReader {
     async fn commit(&mut self, settlements: Vec<Settlement>) -> Result<()> {
         let mut settled = Vec::with_capacity(settlements.len());
         for settlement in settlements {
-            let (record, _) = self
+            let UnsettledRecord { record, .. } = self
                 .unsettled
                 .remove(&settlement.sequence)
                 .expect("a message is settled once");
             self.unsettled_by_partition
                 .entry(record.partition)
-                .and_modify(|it| *it -= 1);
+                .and_modify(|count| *count -= 1);
             if !self.member.consumer.is_lock_lost(&record) {
                 self.member
                     .consumer
@@ -355,16 +425,23 @@ impl QueueReader {
             }
             settled.push((settlement, record));
         }
+
+        // Renew the remaining locks after a third of their duration. With no locks, this only
+        // restarts the timer.
         if self.unsettled.is_empty()
             || self.renewed.elapsed() >= self.member.consumer.lock_duration() / 3
         {
             self.renewed = Instant::now();
             self.acknowledge_unsettled(AcknowledgeType::Renew);
         }
+
         let result = Box::pin(self.member.consumer.commit()).await;
         if !settled.is_empty() {
             self.active = Instant::now();
         }
+
+        // Confirm the outcomes to a client that waits for them. If a record's lock was lost, its
+        // outcome was not stored, so the client is told that the message was released.
         let mut confirmed = Vec::new();
         for (mut settlement, record) in settled {
             if self.member.consumer.is_lock_lost(&record) {
@@ -376,10 +453,12 @@ impl QueueReader {
         if !confirmed.is_empty() {
             self.worker.emit(WorkerEvent::Settled(confirmed));
         }
+
         result.or_else(|error| self.tolerate(error))
     }
 
-    /// Returns an error if retrying cannot resolve it, or has not for [`OUTAGE_MAX`].
+    /// Decides whether to retry after `error`. Returns the error if a retry cannot resolve it, or
+    /// if requests have been failing for [`OUTAGE_MAX`].
     fn tolerate(&mut self, error: Error) -> Result<()> {
         use ErrorCode as E;
         let is_final = match error.error_code() {
@@ -400,13 +479,12 @@ impl QueueReader {
             ),
             None => matches!(error, Error::Usage(_) | Error::Unsupported { .. }),
         };
-        if is_final
-            || self
-                .failing_since
-                .get_or_insert_with(Instant::now)
-                .elapsed()
-                > OUTAGE_MAX
-        {
+        if is_final {
+            return Err(error.into());
+        }
+
+        let failing_since = self.failing_since.get_or_insert_with(Instant::now);
+        if failing_since.elapsed() > OUTAGE_MAX {
             return Err(error.into());
         }
         tracing::debug!(group = &*self.group, %error, "share request failed");

@@ -1,4 +1,9 @@
 //! The worker of a receiver that reads a topic from an offset, without consuming it.
+//!
+//! [`run`] resolves the starting position and subscribes to the topic's feed.
+//! [`StreamReader::follow`] then reads a batch whenever the link has credit and has sent the
+//! previous batch. A feed always covers the whole topic, so a link to one partition drops the
+//! records of the others.
 
 use std::sync::Arc;
 
@@ -18,8 +23,15 @@ struct StreamReader {
     demand: watch::Receiver<Demand>,
     /// The number of messages that the link has been sent.
     sent: u64,
-    /// The last request to drain, and the end of the topic at that time.
-    drain: Option<(u64, Position)>,
+    /// The last drain request.
+    drain: Option<Drain>,
+}
+
+/// A request to drain, which is complete once the reader has reached `end`.
+struct Drain {
+    number: u64,
+    /// The end of the topic when the request was first seen.
+    end: Position,
 }
 
 /// Sends the topic's records to the link. The starting point is fixed before the link is attached.
@@ -37,9 +49,11 @@ pub(crate) async fn run(
         sent: 0,
         drain: None,
     };
+
     let subscription = reader.subscription(Start::Resume(reader.resolve(start).await?));
     let subscriber = subscription.subscribe(subscription.locate().await?)?;
     worker.emit(WorkerEvent::Ready);
+
     tokio::select! {
         result = Box::pin(reader.follow(&subscription, subscriber)) => result,
         failure = worker.until_unreadable(&topic) => Err(failure),
@@ -58,12 +72,16 @@ impl StreamReader {
         }
     }
 
+    /// Returns the offset that `query` finds in each partition.
     async fn locate(&self, query: OffsetQuery) -> Result<Position> {
         Ok(self.subscription(Start::Query(query)).locate().await?)
     }
 
+    /// Returns whether the link's address covers `partition`.
     fn includes(&self, partition: i32) -> bool {
-        self.address.partition.is_none_or(|it| it == partition)
+        self.address
+            .partition
+            .is_none_or(|wanted| wanted == partition)
     }
 
     /// Returns the starting position. The partitions that the address excludes start at their ends.
@@ -79,10 +97,12 @@ impl StreamReader {
             }
             StreamStart::Query(query) => self.locate(*query).await?,
             StreamStart::Resume(position) => position.clone(),
+            // Both are checked against the start of the partition below.
             StreamStart::Last | StreamStart::Offset(_) => {
                 self.locate(OffsetQuery::Earliest).await?
             }
         };
+
         for ((offset, &end), partition) in position
             .offsets_mut()
             .iter_mut()
@@ -104,6 +124,7 @@ impl StreamReader {
         Ok(position)
     }
 
+    /// Reads the feed and gives its records to the link, until the link detaches.
     async fn follow(
         &mut self,
         subscription: &Subscription,
@@ -111,12 +132,15 @@ impl StreamReader {
     ) -> Result<()> {
         loop {
             let position = subscriber.position().clone();
+
+            // Keep this future across changes of the demand, because dropping it would abort its
+            // fetch.
             // It outlives changes of the demand, because dropping it would abort its fetch.
             let mut next = Box::pin(subscriber.next(subscription));
             let events = loop {
                 let demand = *self.demand.borrow_and_update();
                 let is_wanted = demand.taken == self.sent && demand.credit > 0;
-                if let Some(drain) = demand.drain.filter(|_| is_wanted) {
+                if is_wanted && let Some(drain) = demand.drain {
                     self.complete_drain_at(drain, &position).await?;
                 }
                 tokio::select! {
@@ -126,16 +150,18 @@ impl StreamReader {
                     },
                 }
             };
-            let events = events.map_err(|it| {
+
+            let events = events.map_err(|error| {
                 self.worker
-                    .audited(it, "Read", "Topic", &self.address.topic)
+                    .audited(error, "Read", "Topic", &self.address.topic)
             })?;
             self.send(events).await?;
             tokio::task::coop::consume_budget().await;
         }
     }
 
-    /// Gives records to the link. Fails at an undecodable one, once the link has sent those before it.
+    /// Gives records to the link. Fails at a record that cannot be decoded, once the link has sent
+    /// the records before it.
     async fn send(&mut self, events: Vec<Event>) -> Result<()> {
         let mut messages = Vec::new();
         let mut failure = None;
@@ -157,6 +183,7 @@ impl StreamReader {
                 _ => {}
             }
         }
+
         if !messages.is_empty() {
             self.sent += messages.len() as u64;
             self.worker.emit_messages(messages)?;
@@ -164,10 +191,13 @@ impl StreamReader {
         let Some(description) = failure else {
             return Ok(());
         };
+
+        // Detach only when the client asks for the undecodable record, so that it first gets all
+        // earlier messages.
         let sent = self.sent;
         _ = self
             .demand
-            .wait_for(|it| it.taken == sent && it.credit > 0)
+            .wait_for(|demand| demand.taken == sent && demand.credit > 0)
             .await;
         Err(Failure::malformed(description))
     }
@@ -175,15 +205,17 @@ impl StreamReader {
     /// Completes a request to drain, if `position` is past all records that were written before it.
     async fn complete_drain_at(&mut self, drain: u64, position: &Position) -> Result<()> {
         let end = match self.drain.take() {
-            Some((known, end)) if known == drain => end,
+            Some(Drain { number, end }) if number == drain => end,
             _ => self.locate(OffsetQuery::Latest).await?,
         };
+
+        // A partition that was added after `position` was taken is at offset 0.
         let reached = position.offsets().iter().chain(std::iter::repeat(&0));
         let mut partitions = (0..).zip(reached.zip(end.offsets()));
         if partitions.all(|(index, (at, end))| at >= end || !self.includes(index)) {
             self.worker.emit(WorkerEvent::Drained(drain));
         }
-        self.drain = Some((drain, end));
+        self.drain = Some(Drain { number: drain, end });
         Ok(())
     }
 }
