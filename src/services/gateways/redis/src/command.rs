@@ -1,4 +1,8 @@
 //! The supported commands, and their syntax.
+//!
+//! [`Command::parse`] matches a request's name and number of arguments, and converts the arguments.
+//! It checks everything that needs no broker, so that a malformed command is rejected before it can
+//! enter a transaction.
 
 use std::time::Duration;
 
@@ -60,10 +64,12 @@ pub(crate) struct Hello {
 }
 
 impl Command {
+    /// Parses a request, whose first argument is the command's name in any case.
     pub(crate) fn parse(request: &[Bytes]) -> Result<Self> {
         use SubscriptionKind::{Channel, Pattern};
         let (given_name, arguments) = request.split_first().ok_or(RedisError::Syntax)?;
         let name = keyword(given_name);
+
         Ok(match (name.as_str(), arguments) {
             ("publish", [channel, message]) => {
                 Self::Write(Write::message(channel_name(channel)?, message.clone()))
@@ -101,6 +107,7 @@ impl Command {
             ("select", [_]) => return Err(RedisError::Invalid("DB index is out of range")),
             ("reset", []) => Self::Reset,
             ("quit", _) => Self::Quit,
+            // A supported command that no arm above has matched has the wrong number of arguments.
             (
                 "publish" | "xadd" | "xlen" | "xrange" | "xrevrange" | "xread" | "subscribe"
                 | "psubscribe" | "multi" | "exec" | "discard" | "auth" | "ping" | "echo" | "client"
@@ -126,7 +133,7 @@ impl Command {
         )
     }
 
-    /// Returns whether the command is executed at once, also after `MULTI`.
+    /// Returns whether the command is executed at once after `MULTI`, instead of being queued.
     pub(crate) fn controls_transaction(&self) -> bool {
         matches!(
             self,
@@ -135,6 +142,7 @@ impl Command {
     }
 }
 
+/// Returns the name of a command or an option in lowercase, for matching.
 fn keyword(bytes: &[u8]) -> String {
     let mut text = printable(bytes);
     text.make_ascii_lowercase();
@@ -163,7 +171,7 @@ fn channel_name(bytes: &[u8]) -> Result<String> {
 }
 
 fn channel_names(arguments: &[Bytes]) -> Result<Vec<String>> {
-    arguments.iter().map(|it| channel_name(it)).collect()
+    arguments.iter().map(|name| channel_name(name)).collect()
 }
 
 fn client_name(bytes: &[u8]) -> Result<String> {
@@ -188,12 +196,14 @@ fn take<'a>(arguments: &mut &'a [Bytes]) -> Result<&'a [u8]> {
     Ok(&first[..])
 }
 
+/// Parses `HELLO version [AUTH user password] [SETNAME name]`.
 fn parse_hello(version: &[u8], mut options: &[Bytes]) -> Result<Hello> {
     let protocol = match integer(version)? {
         2 => Protocol::Resp2,
         3 => Protocol::Resp3,
         _ => return Err(RedisError::NoProto),
     };
+
     let mut hello = Hello {
         protocol: Some(protocol),
         ..Hello::default()
@@ -201,7 +211,9 @@ fn parse_hello(version: &[u8], mut options: &[Bytes]) -> Result<Hello> {
     while let Some(option) = options.split_off_first() {
         match keyword(option).as_str() {
             "auth" => {
-                hello.credentials = Some(credentials(take(&mut options)?, take(&mut options)?)?)
+                let user = take(&mut options)?;
+                let password = take(&mut options)?;
+                hello.credentials = Some(credentials(user, password)?);
             }
             "setname" => hello.name = Some(client_name(take(&mut options)?)?),
             _ => return Err(RedisError::Syntax),
@@ -210,6 +222,7 @@ fn parse_hello(version: &[u8], mut options: &[Bytes]) -> Result<Hello> {
     Ok(hello)
 }
 
+/// Parses a subcommand of `CLIENT`.
 fn parse_client(subcommand: &[u8], arguments: &[Bytes]) -> Result<Command> {
     Ok(match (keyword(subcommand).as_str(), arguments) {
         ("id", []) => Command::ClientId,
@@ -227,7 +240,9 @@ fn parse_client(subcommand: &[u8], arguments: &[Bytes]) -> Result<Command> {
     })
 }
 
+/// Parses the arguments of `XADD stream [NOMKSTREAM] * field value [field value ...]`.
 fn parse_add(stream: &[u8], mut arguments: &[Bytes]) -> Result<Write> {
+    // The options end at the ID, which must be `*`.
     let mut may_create = true;
     loop {
         match keyword(take(&mut arguments)?).as_str() {
@@ -245,14 +260,17 @@ fn parse_add(stream: &[u8], mut arguments: &[Bytes]) -> Result<Write> {
             }
         }
     }
-    let (fields @ [_, ..], []) = arguments.as_chunks::<2>() else {
+
+    let (fields, unpaired) = arguments.as_chunks::<2>();
+    if fields.is_empty() || !unpaired.is_empty() {
         return Err(RedisError::Arity("xadd".to_owned()));
-    };
+    }
     if fields.iter().any(|[name, _]| str::from_utf8(name).is_err()) {
         return Err(RedisError::Invalid(
             "field names must be UTF-8, because they become Kafka headers",
         ));
     }
+
     Ok(Write {
         destination: Destination::Stream(StreamName::parse(stream)?),
         record: to_record(fields),
@@ -260,6 +278,7 @@ fn parse_add(stream: &[u8], mut arguments: &[Bytes]) -> Result<Write> {
     })
 }
 
+/// Parses the optional `COUNT n` of a range. A negative count means 0.
 fn parse_count(options: &[Bytes]) -> Result<usize> {
     match options {
         [] => Ok(usize::MAX),
@@ -268,12 +287,15 @@ fn parse_count(options: &[Bytes]) -> Result<usize> {
     }
 }
 
+/// Parses the arguments of `XREAD [COUNT n] [BLOCK ms] STREAMS stream... id...`. A count of 0 means
+/// no limit, and `BLOCK 0` waits forever.
 fn parse_read(mut arguments: &[Bytes]) -> Result<ReadRequest> {
     let mut request = ReadRequest {
         streams: Vec::new(),
         count: usize::MAX,
         block: None,
     };
+
     loop {
         match keyword(take(&mut arguments)?).as_str() {
             "streams" => break,
@@ -289,6 +311,9 @@ fn parse_read(mut arguments: &[Bytes]) -> Result<ReadRequest> {
             _ => return Err(RedisError::Syntax),
         }
     }
+
+    // The first half of the remaining arguments names the streams, and the second half has their
+    // IDs.
     let (names, ids) = arguments.split_at(arguments.len() / 2);
     if names.is_empty() || names.len() != ids.len() {
         return Err(RedisError::Invalid(
@@ -301,6 +326,7 @@ fn parse_read(mut arguments: &[Bytes]) -> Result<ReadRequest> {
             "streams can be read at once",
         ));
     }
+
     for (name, id) in names.iter().zip(ids) {
         request
             .streams

@@ -1,4 +1,5 @@
-//! Errors. The text of each is its RESP error, whose first word is the code that clients look at.
+//! The gateway's errors. The text of an error is sent as a RESP error, whose first word is the code
+//! that clients check.
 
 use tailwater_client::{Error, Undecodable};
 use tailwater_feed::FeedError;
@@ -69,7 +70,8 @@ pub(crate) enum RedisError {
         id: String,
         record: Box<Undecodable>,
     },
-    /// Not `TRYAGAIN`, after which some clients repeat the command by themselves.
+    /// A write that may have succeeded. Its code is not `TRYAGAIN`, because some clients would then
+    /// repeat the command on their own, and could write the entry twice.
     #[error("ERR the write may or may not have succeeded: {0}")]
     UnknownOutcome(FeedError),
     #[error("{code} {0}", code = code_of(.0))]
@@ -93,7 +95,8 @@ impl RedisError {
         }
     }
 
-    /// Converts the error of a record that was given to a producer.
+    /// Converts the error of a record that a producer has accepted. After a timeout or a transient
+    /// error, the broker may have written the record anyway.
     pub(crate) fn of_write(error: Error) -> Self {
         let has_timed_out = matches!(error, Error::DeliveryTimedOut { .. });
         match FeedError::from(error) {

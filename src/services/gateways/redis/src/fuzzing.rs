@@ -27,6 +27,7 @@ pub const SEEDS: &[&str] = &[
 pub fn check_input(input: &[u8]) {
     let whole = decode(input, usize::MAX);
     assert_eq!(whole, decode(input, 1));
+
     for request in whole.into_iter().flatten() {
         assert!(request_bytes(&request) <= REQUEST_BYTES_MAX);
         _ = Command::parse(&request);
@@ -37,10 +38,13 @@ pub fn check_input(input: &[u8]) {
     }
 }
 
+/// Decodes requests from `input`, which arrives in pieces of `chunk_bytes`. Stops at the first
+/// error.
 fn decode(input: &[u8], chunk_bytes: usize) -> Vec<Result<Vec<Bytes>, String>> {
     let mut decoder = Decoder::default();
     let mut buffer = Vec::new();
     let mut results = Vec::new();
+
     for chunk in input.chunks(chunk_bytes) {
         buffer.extend_from_slice(chunk);
         let mut rest = &buffer[..];
@@ -55,11 +59,13 @@ fn decode(input: &[u8], chunk_bytes: usize) -> Vec<Result<Vec<Bytes>, String>> {
     results
 }
 
+/// Checks that an entry with these fields reads back unchanged.
 fn check_fields(fields: &[[Bytes; 2]]) {
     assert_eq!(
         fields.as_flattened(),
         to_fields(&to_record(fields)).as_flattened()
     );
+
     // No header that a Kafka producer forges may hide the record's value.
     let headers = fields.iter().map(|[key, value]| Header {
         key: key.clone(),

@@ -35,8 +35,11 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     fn register(&self, context: &ServiceContext) {
-        let counter = |name, help, it: &Counter| context.register_metric(name, help, it.clone());
-        let gauge = |name, help, it: &Gauge| context.register_metric(name, help, it.clone());
+        let counter =
+            |name, help, metric: &Counter| context.register_metric(name, help, metric.clone());
+        let gauge =
+            |name, help, metric: &Gauge| context.register_metric(name, help, metric.clone());
+
         counter("commands", "Commands received", &self.commands);
         counter("errors", "Error replies", &self.errors);
         counter(
@@ -81,7 +84,7 @@ pub(crate) struct Gateway {
     pub(crate) lengths: LengthCache,
     pub(crate) consumers: Pool<Consumer<Tokio>>,
     pub(crate) producers: Pool<Producer<Tokio>>,
-    /// The connections that resend the records of a rejected batch.
+    /// The quota of connections that resend the records of a rejected batch.
     pub(crate) resenders: Quota<String>,
     pub(crate) next_client_id: AtomicI64,
     feeds: Arc<Feeds>,
@@ -123,7 +126,7 @@ pub(crate) struct User {
 }
 
 impl User {
-    /// Passes a result on, and records it in the audit log if it is a denial.
+    /// Converts the error of a Kafka request. A denial is also written to the audit log.
     pub(crate) fn audited<T>(
         &self,
         operation: &'static str,
@@ -144,7 +147,8 @@ impl User {
         }
     }
 
-    /// Returns whether the ACLs allowed an operation at most 5 seconds ago.
+    /// Returns whether the ACLs allow an operation on a topic. The answer can be up to 5 seconds
+    /// old.
     pub(crate) async fn may(&self, operation: Operation, topic: &str) -> Result<bool> {
         let operations = self.caller.topic_operations(&[topic]).await?;
         Ok(operations.concat().contains(&operation))
@@ -182,9 +186,11 @@ impl User {
                 "topics that begin with '_' are internal, and are not created",
             ));
         }
+
         let mut client = self.caller.client().await?;
         let created = Box::pin(create_topic(&mut client, name, partitions)).await;
         let topic = self.audited("Create", name, created)?;
+
         let details = json!({"partitions": topic.partitions.len()});
         self.caller
             .audit_change("CreateTopics", "Topic", name, details);

@@ -1,7 +1,7 @@
 //! The Redis gateway: publish and subscribe, and streams, on Kafka topics. `docs/redis.md` describes the mapping.
 //!
-//! `resp` turns a connection's bytes into arguments, `command` parses those, and the connection's `session` executes
-//! them in order: with `write`, `transaction`, `stream` and `pubsub`. The gateway has no Kafka identity, so every request
+//! `resp` turns a connection's bytes into arguments, `command` parses the arguments, and the connection's `session` executes
+//! the commands in order, using `write`, `transaction`, `stream` and `pubsub`. The gateway has no Kafka identity, so every request
 //! to a broker uses the caller's credentials.
 //!
 //! ```
@@ -74,6 +74,7 @@ impl Service for RedisService {
                 .map_err(io::Error::other)?;
             let context = ServiceContext::new("redis", run.service, run.listener.local_addr()?)?;
             let gateway = Arc::new(Gateway::new(Arc::clone(&context), routes));
+
             let handler = move |socket| session::serve(Arc::clone(&gateway), socket);
             context
                 .serve_protocol(

@@ -4,10 +4,11 @@ use tailwater_service::{Caller, MemoryReservation, reserve_memory};
 
 use crate::error::Result;
 
-/// The size up to which a buffer is not counted, and the smallest step after that.
+/// A buffer may exceed its reservation by this much, so a small buffer needs no reservation.
 const STEP_BYTES: usize = 16 << 10;
 
-/// The peak size of a buffer, counted in its user's share of the memory until this is dropped.
+/// A reservation for the peak size of a buffer. It counts against the user's share of the memory
+/// until it is dropped.
 #[derive(Default)]
 pub(crate) struct PeakReservation {
     steps: Vec<MemoryReservation>,

@@ -1,4 +1,7 @@
-//! Consumers and producers that a command needs to itself for one request.
+//! Pools of consumers and producers, for commands that need exclusive use of one.
+//!
+//! [`Pool::acquire`] reuses an idle client of the same login, or connects a new one.
+//! [`Pool::release`] keeps the client for a later command.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -11,21 +14,25 @@ use tokio::time::timeout;
 
 use crate::error::Result;
 
-/// The most clients in use, in total and by one user. Further commands wait for up to [`QUEUE_TIMEOUT`].
+/// The limits on clients in use, in total and for one user. At a limit, a command waits for up to
+/// [`QUEUE_TIMEOUT`].
 const LEASES_MAX: usize = 128;
 const USER_LEASES_MAX: usize = 16;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// At this number of idle clients, the longest-idle one is closed.
 const IDLE_MAX: usize = 64;
 
-/// The consumers or producers of all logins. [`Caller::client`] only lends a client, but these must own theirs.
+/// The consumers or the producers of all logins. They cannot use [`Caller::client`], which only
+/// lends a Kafka client, because a consumer or a producer must own its client.
 pub(crate) struct Pool<T> {
     create: fn(Client<Tokio>) -> T,
     leases: Budget,
+    /// The idle clients with their owners, most recently used first.
     idle: Mutex<VecDeque<(LoginId, T)>>,
 }
 
-/// A client in use. It is closed unless it is given to [`Pool::release`], so none is reused after a failure.
+/// A client in use. Dropping the lease closes the client, so a client is never reused after a
+/// failure. [`Pool::release`] keeps it.
 pub(crate) struct Lease<T> {
     pub(crate) client: T,
     login: LoginId,
@@ -45,6 +52,7 @@ impl<T> Pool<T> {
     pub(crate) async fn acquire(&self, caller: &Caller) -> Result<Box<Lease<T>>> {
         let permits = timeout(QUEUE_TIMEOUT, self.leases.acquire(&caller.principal(), 1)).await;
         let permits = permits.map_err(|_| ServiceError::Busy("Kafka clients"))?;
+
         let login = caller.login_id();
         let client = match self.take_idle(login) {
             Some(client) => client,
@@ -60,7 +68,8 @@ impl<T> Pool<T> {
     fn take_idle(&self, login: LoginId) -> Option<T> {
         let mut idle = lock(&self.idle);
         let index = idle.iter().position(|(owner, _)| *owner == login)?;
-        Some(idle.remove(index)?.1)
+        let (_, client) = idle.remove(index)?;
+        Some(client)
     }
 
     pub(crate) fn release(&self, lease: Lease<T>) {

@@ -1,7 +1,15 @@
 //! `MULTI` and `EXEC` on one stream or channel.
 //!
-//! The writes form one record batch, which a broker appends as a whole. A query sees the stream up to its own place in
-//! that batch. A Kafka transaction could span partitions, but its records do not become visible in all at once.
+//! [`Transaction::queue`] collects the commands. [`Transaction::execute`] first writes all records
+//! as one record batch, which the broker appends atomically. It then builds the replies in command
+//! order, and lets each query see the stream only up to the query's place in the batch:
+//!
+//! ```text
+//! MULTI, XADD, XLEN, XADD, XLEN, EXEC    on an empty stream gives    1-0, 1, 2-0, 2
+//! ```
+//!
+//! A Kafka transaction could span several partitions, but its records would not become visible in
+//! all of them at the same moment.
 
 use std::time::Duration;
 
@@ -18,7 +26,8 @@ use crate::write::{Destination, Target};
 
 const QUERIES_MAX: usize = 16;
 
-/// Creates a producer that sends nothing before it is flushed, for up to [`REQUEST_BYTES_MAX`].
+/// Creates a producer that sends nothing before it is flushed, as long as it is given at most
+/// [`REQUEST_BYTES_MAX`].
 pub(crate) fn single_batch_producer(client: Client<Tokio>) -> Producer<Tokio> {
     Producer::new(
         client,
@@ -29,6 +38,7 @@ pub(crate) fn single_batch_producer(client: Client<Tokio>) -> Producer<Tokio> {
     )
 }
 
+/// A queued command.
 enum Step {
     Write { may_create: bool },
     Query(Query),
@@ -40,9 +50,10 @@ enum Step {
 pub(crate) struct Transaction {
     /// Whether a command was rejected, so that `EXEC` must fail.
     pub(crate) has_failed: bool,
+    /// The one stream or channel that the commands use.
     destination: Option<Destination>,
     steps: Vec<Step>,
-    /// One for each [`Step::Write`].
+    /// The record of each [`Step::Write`], in order.
     records: Vec<Record>,
     queries: usize,
     bytes: usize,
@@ -50,8 +61,14 @@ pub(crate) struct Transaction {
 }
 
 impl Transaction {
-    /// Adds a command whose request has this size.
+    /// Queues a command, whose request took `bytes` of memory.
     pub(crate) fn queue(&mut self, user: &User, command: Command, bytes: usize) -> Result<()> {
+        self.add_bytes(bytes)?;
+        self.memory.cover(&user.caller, self.bytes)?;
+        self.add_step(command)
+    }
+
+    fn add_bytes(&mut self, bytes: usize) -> Result<()> {
         self.bytes += bytes;
         if self.bytes > REQUEST_BYTES_MAX {
             return Err(RedisError::Limit(
@@ -59,7 +76,11 @@ impl Transaction {
                 "bytes fit in a transaction",
             ));
         }
-        self.memory.cover(&user.caller, self.bytes)?;
+        Ok(())
+    }
+
+    /// Adds a command, if it is allowed in a transaction and uses the same destination as the rest.
+    fn add_step(&mut self, command: Command) -> Result<()> {
         let step = match command {
             Command::Write(write) => {
                 self.set_destination(write.destination)?;
@@ -89,31 +110,35 @@ impl Transaction {
     }
 
     fn set_destination(&mut self, destination: Destination) -> Result<()> {
-        if *self.destination.get_or_insert_with(|| destination.clone()) == destination {
-            Ok(())
-        } else {
-            Err(RedisError::CrossSlot)
+        match &self.destination {
+            None => self.destination = Some(destination),
+            Some(current) if *current == destination => {}
+            Some(_) => return Err(RedisError::CrossSlot),
         }
+        Ok(())
     }
 
-    /// Executes the commands. Fails as a whole if the writes do.
+    /// Executes the commands, and returns the array of their replies. If the write fails, the whole
+    /// transaction fails. A query that fails only gets an error as its own reply.
     pub(crate) async fn execute(mut self, user: &User) -> Result<Reply> {
         if self.has_failed {
             return Err(RedisError::ExecAbort);
         }
+
+        // Write first, so that the snapshot for the queries includes the new records.
         let mut next_offset = Box::pin(self.write(user)).await?;
-        let mut stream = match &self.destination {
+        let mut snapshot = match &self.destination {
             Some(Destination::Stream(name)) if self.queries > 0 => Snapshot::take(user, name).await,
             _ => Ok(None),
         };
-        let stable_end = stream
-            .iter()
-            .flatten()
-            .next()
-            .map_or(0, |it| it.offsets.end);
+        let stable_end = match &snapshot {
+            Ok(Some(stream)) => stream.offsets.end,
+            _ => 0,
+        };
+
         let mut replies = Vec::with_capacity(self.steps.len());
         for step in self.steps {
-            replies.push(match (step, &mut stream) {
+            let reply = match (step, &mut snapshot) {
                 (Step::Constant(reply), _) => reply,
                 (Step::Write { .. }, _) => {
                     let destination = self
@@ -121,41 +146,48 @@ impl Transaction {
                         .as_ref()
                         .expect("a write sets the destination");
                     let offset = next_offset;
-                    next_offset = offset.map(|it| it + 1);
+                    next_offset = offset.map(|offset| offset + 1);
                     destination.acknowledge(user, offset).await
                 }
                 (Step::Query(_), Err(error)) => Reply::Error(error.clone()),
                 (Step::Query(query), Ok(stream)) => {
-                    if let Some((stream, end)) = stream.as_mut().zip(next_offset) {
+                    // Hide the records that come after this query in the transaction.
+                    if let Some(stream) = stream.as_mut()
+                        && let Some(end) = next_offset
+                    {
                         stream.offsets.end = end.min(stable_end);
                     }
                     query.execute(stream.as_ref()).await.into()
                 }
-            });
+            };
+            replies.push(reply);
         }
         Ok(Reply::Array(replies))
     }
 
-    /// Writes the records, and returns the offset of the first.
+    /// Writes the records as one batch. Returns the offset of the first record, or `None` if
+    /// nothing was written or the broker has not reported the offset.
     async fn write(&mut self, user: &User) -> Result<Option<i64>> {
         let Some(destination) = &self.destination else {
             return Ok(None);
         };
+
+        // Look for the first write that finds or creates the topic. The batch consists of its
+        // record and all later records.
         let mut records = std::mem::take(&mut self.records).into_iter();
         for step in &mut self.steps {
             let Step::Write { may_create } = *step else {
                 continue;
             };
-            if let Some(target) = destination
+            let target = destination
                 .resolve(user, may_create, Duration::ZERO)
-                .await?
-            {
-                return user.audited(
-                    "Write",
-                    &target.topic,
-                    write_batch(user, &target, records.collect()).await,
-                );
+                .await?;
+            if let Some(target) = target {
+                let written = write_batch(user, &target, records.collect()).await;
+                return user.audited("Write", &target.topic, written);
             }
+
+            // This is an `XADD` with `NOMKSTREAM` to a missing stream, which writes nothing.
             *step = Step::Constant(Reply::NullBulk);
             records.next();
         }
@@ -163,12 +195,18 @@ impl Transaction {
     }
 }
 
+/// Writes `records` in a single record batch, and returns its base offset if the broker reports
+/// one.
 async fn write_batch(user: &User, target: &Target, records: Vec<Record>) -> Result<Option<i64>> {
     let mut lease = user.gateway.producers.acquire(&user.caller).await?;
     let producer = &mut lease.client;
     let timestamp = now_ms() as i64;
+
+    // Refresh the metadata, because the topic may have gained partitions while the producer was
+    // idle.
     // The topic may have got more partitions while the producer was idle.
     Box::pin(producer.client().describe(Some(&[&*target.topic]))).await?;
+
     for record in records {
         let record = Record {
             timestamp,
@@ -177,12 +215,11 @@ async fn write_batch(user: &User, target: &Target, records: Vec<Record>) -> Resu
         let sent = Box::pin(producer.send(&target.topic, target.partition, &record)).await?;
         assert!(sent.is_empty(), "a transaction fits in one batch");
     }
+
     let delivered = Box::pin(producer.flush())
         .await
         .map_err(RedisError::of_write)?;
     user.gateway.producers.release(*lease);
-    Ok(delivered
-        .first()
-        .map(|it| it.base_offset)
-        .filter(|it| *it >= 0))
+    let base_offset = delivered.first().map(|batch| batch.base_offset);
+    Ok(base_offset.filter(|offset| *offset >= 0))
 }

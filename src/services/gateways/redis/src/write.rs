@@ -1,4 +1,8 @@
-//! `PUBLISH` and `XADD`. Consecutive ones of a pipeline are written together.
+//! `PUBLISH` and `XADD`.
+//!
+//! A session collects the consecutive writes of a pipeline and passes them to [`write_all`]. That
+//! function resolves each [`Destination`] to a topic, sends the records of all topics concurrently,
+//! and returns the replies in the order of the commands.
 
 use std::collections::{BTreeMap, HashMap};
 use std::pin::pin;
@@ -17,26 +21,41 @@ use crate::gateway::User;
 use crate::resp::Reply;
 use crate::stream::{StreamName, id_of};
 
-/// The time for which writes rely on a topic's metadata, and the most topics of a login for which they do.
+/// The time for which writes rely on a topic's cached metadata.
 const METADATA_AGE_MAX: Duration = Duration::from_secs(1);
+/// The number of topics that one login caches. At the limit, the cache is cleared.
 const CACHED_TOPICS_MAX: usize = 256;
 
 /// The number of partitions of the topics to which a login has written recently.
 #[derive(Default)]
-struct PartitionCounts(Mutex<HashMap<Arc<str>, (usize, Instant)>>);
+struct PartitionCounts {
+    by_topic: Mutex<HashMap<Arc<str>, CachedCount>>,
+}
+
+#[derive(Clone, Copy)]
+struct CachedCount {
+    partitions: usize,
+    fetched: Instant,
+}
 
 impl PartitionCounts {
     fn get(&self, topic: &str, age_max: Duration) -> Option<usize> {
-        let (count, since) = *lock(&self.0).get(topic)?;
-        (since.elapsed() < age_max).then_some(count)
+        let cached = *lock(&self.by_topic).get(topic)?;
+        (cached.fetched.elapsed() < age_max).then_some(cached.partitions)
     }
 
-    fn insert(&self, topic: &Arc<str>, count: usize) {
-        let mut counts = lock(&self.0);
+    fn insert(&self, topic: &Arc<str>, partitions: usize) {
+        let mut counts = lock(&self.by_topic);
         if counts.len() == CACHED_TOPICS_MAX {
             counts.clear();
         }
-        counts.insert(Arc::clone(topic), (count, Instant::now()));
+        counts.insert(
+            Arc::clone(topic),
+            CachedCount {
+                partitions,
+                fetched: Instant::now(),
+            },
+        );
     }
 }
 
@@ -55,7 +74,8 @@ pub(crate) struct Target {
 }
 
 impl Destination {
-    /// Finds the topic, in metadata up to `age_max` old. Returns `None` if it is missing and must not be created.
+    /// Finds or creates the topic, relying on metadata that is up to `age_max` old. Returns `None`
+    /// if the topic is missing and `may_create` is false.
     pub(crate) async fn resolve(
         &self,
         user: &User,
@@ -66,23 +86,29 @@ impl Destination {
             Self::Channel(channel) => (user.gateway.topic_of(channel)?, None),
             Self::Stream(stream) => (Arc::clone(&stream.topic), Some(stream)),
         };
-        let check = |partitions| stream.map_or(Ok(()), |it| it.check(partitions));
+        // A stream must name one of the topic's partitions, while a channel accepts any topic.
+        let check = |partitions| stream.map_or(Ok(()), |stream| stream.check(partitions));
+
+        // Ask the broker unless the cache confirms the destination.
         let counts = user.caller.state(PartitionCounts::default);
-        if counts
+        let is_confirmed = counts
             .get(&topic, age_max)
-            .is_none_or(|count| check(count).is_err())
-        {
+            .is_some_and(|count| check(count).is_ok());
+        if !is_confirmed {
             let found = match Box::pin(user.find_topic("Write", &topic)).await? {
                 Some(found) => found,
                 None if may_create => {
+                    // A stream's topic gets one partition, and a channel's the broker's default.
                     check(1)?;
-                    Box::pin(user.create_topic(&topic, stream.and(Some(1)))).await?
+                    let partitions = if stream.is_some() { Some(1) } else { None };
+                    Box::pin(user.create_topic(&topic, partitions)).await?
                 }
                 None => return Ok(None),
             };
             counts.insert(&topic, found.partitions.len());
             check(found.partitions.len())?;
         }
+
         Ok(Some(Target {
             topic,
             partition: stream.map(StreamName::partition),
@@ -122,15 +148,24 @@ impl Write {
     }
 }
 
-/// The records for one topic, each with the index and the destination of its command.
+/// A command whose record is in a batch.
+struct BatchedCommand {
+    /// The command's index among all writes, which is also the index of its reply.
+    index: usize,
+    destination: Destination,
+}
+
+/// The records for one topic.
 #[derive(Default)]
 struct TopicBatch {
     records: Vec<Outgoing>,
-    commands: Vec<(usize, Destination)>,
+    /// The command of each record.
+    commands: Vec<BatchedCommand>,
     may_create: bool,
 }
 
 impl TopicBatch {
+    /// Writes the records, and returns the outcome of each.
     async fn send(&self, user: &User, topic: &Arc<str>) -> Result<Vec<Outcome>, ServiceError> {
         let mut sent = pin!(send_records(
             &user.gateway.resenders,
@@ -141,30 +176,30 @@ impl TopicBatch {
         if let Ok(outcomes) = timeout(METADATA_AGE_MAX, &mut sent).await {
             return outcomes;
         }
-        // The topic may have been deleted since it was cached. The producer is then retrying until it exists again.
-        let (_, destination) = &self.commands[0];
-        join(
-            sent,
-            destination.resolve(user, self.may_create, METADATA_AGE_MAX),
-        )
-        .await
-        .0
+
+        // The write is slow, perhaps because the topic was deleted after it was cached. The producer
+        // then retries until the topic exists, so resolve the destination again to recreate it.
+        let destination = &self.commands[0].destination;
+        let resolved = destination.resolve(user, self.may_create, METADATA_AGE_MAX);
+        let (outcomes, _) = join(sent, resolved).await;
+        outcomes
     }
 }
 
-/// Writes records, in order within each partition. Returns a reply for each, once it is durable or has failed.
+/// Writes records, in order within each partition. Returns a reply for each command once all
+/// records are durable or have failed.
 pub(crate) async fn write_all(user: &User, writes: Vec<Write>) -> Vec<Reply> {
+    // The null reply remains for an `XADD` with `NOMKSTREAM` whose stream does not exist.
     let mut replies = Vec::from_iter(writes.iter().map(|_| Reply::NullBulk));
+
+    // Group the records by topic.
     let mut batches = BTreeMap::<Arc<str>, TopicBatch>::new();
-    for (
-        index,
-        Write {
+    for (index, write) in writes.into_iter().enumerate() {
+        let Write {
             destination,
             record,
             may_create,
-        },
-    ) in writes.into_iter().enumerate()
-    {
+        } = write;
         match destination
             .resolve(user, may_create, METADATA_AGE_MAX)
             .await
@@ -172,11 +207,11 @@ pub(crate) async fn write_all(user: &User, writes: Vec<Write>) -> Vec<Reply> {
             Ok(Some(Target { topic, partition })) => {
                 let batch = batches.entry(topic).or_default();
                 batch.records.push(Outgoing { partition, record });
-                batch.commands.push((index, destination));
+                batch.commands.push(BatchedCommand { index, destination });
                 batch.may_create |= may_create;
             }
             Ok(None) => {}
-            // Each of the remaining commands would wait for the same timeout.
+            // Fail the remaining commands too, because each would wait for the same timeout.
             Err(RedisError::Kafka(error)) if error.is_transient() => {
                 replies[index..].fill_with(|| Reply::Error(error.clone().into()));
                 break;
@@ -184,10 +219,15 @@ pub(crate) async fn write_all(user: &User, writes: Vec<Write>) -> Vec<Reply> {
             Err(error) => replies[index] = Reply::Error(error),
         }
     }
-    let send = batches.iter().map(|(topic, it)| it.send(user, topic));
-    let sent = join_all(Vec::from_iter(send)).await;
+
+    let sends = batches.iter().map(|(topic, batch)| batch.send(user, topic));
+    let sent = join_all(Vec::from_iter(sends)).await;
+
+    // Turn each record's outcome into the reply to its command.
     for ((topic, batch), outcomes) in batches.into_iter().zip(sent) {
-        for (position, (index, destination)) in batch.commands.into_iter().enumerate() {
+        for (position, BatchedCommand { index, destination }) in
+            batch.commands.into_iter().enumerate()
+        {
             let outcome = match &outcomes {
                 Ok(outcomes) => outcomes[position].clone().map_err(RedisError::of_write),
                 Err(error) => Err(error.clone().into()),

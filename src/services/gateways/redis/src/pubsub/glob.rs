@@ -1,7 +1,17 @@
-//! The patterns of `PSUBSCRIBE`: `*`, `?`, `[a-z]`, `[^a]` and `\` on bytes.
+//! The patterns of `PSUBSCRIBE`: `*`, `?`, `[a-z]`, `[^a]` and `\`, applied to bytes.
 //!
-//! Matching uses the Shift-And algorithm (Baeza-Yates and Gonnet, 1992). It takes one step for each byte of the name,
-//! whereas backtracking lets a hostile pattern take exponential time (CVE-2022-36021).
+//! Matching uses the Shift-And algorithm (Baeza-Yates and Gonnet, 1992). It takes one step for each
+//! byte of the name, whereas backtracking lets a hostile pattern take exponential time
+//! (CVE-2022-36021).
+//!
+//! State N means that the first N elements of the pattern have matched, where `*` is not an element
+//! but a loop on a state. The matcher tracks all possible states at once, as bits. For the pattern
+//! `a*b`, state 1 loops and state 2 accepts:
+//!
+//! ```text
+//! input          a      b        x      b
+//! states   {0}   {1}    {1, 2}   {1}    {1, 2}    "abxb" matches
+//! ```
 
 use tokio::task::coop::consume_budget;
 
@@ -28,21 +38,26 @@ impl Glob {
             looping: 0,
             accepting: 1,
         };
+
         while let Some(&byte) = pattern.split_off_first() {
+            // The accepting state of the pattern so far is where the next element starts.
             let state = glob.accepting;
             match byte {
                 b'*' => {
                     glob.looping |= state;
                     continue;
                 }
-                b'?' => glob.advancing.iter_mut().for_each(|it| *it |= state),
+                b'?' => glob.add_range(u8::MIN, u8::MAX, state),
                 b'[' => glob.add_class(&mut pattern, state),
                 b'\\' => {
-                    glob.advancing[usize::from(*pattern.split_off_first().unwrap_or(&byte))] |=
-                        state
+                    // A backslash at the end of the pattern stands for itself.
+                    let escaped = pattern.split_off_first().copied().unwrap_or(byte);
+                    glob.add_range(escaped, escaped, state);
                 }
-                _ => glob.advancing[usize::from(byte)] |= state,
+                _ => glob.add_range(byte, byte, state),
             }
+
+            // Move on to the next bit, unless there is none.
             glob.accepting = state.checked_mul(2).ok_or(RedisError::Limit(
                 ELEMENTS_MAX,
                 "bytes besides '*' are allowed in a pattern",
@@ -51,10 +66,21 @@ impl Glob {
         Ok(glob)
     }
 
-    /// Consumes the rest of a class. As in Redis, the end of the pattern closes it, and a range may be reversed.
+    /// Lets the bytes from `low` to `high` advance `state`.
+    fn add_range(&mut self, low: u8, high: u8, state: States) {
+        for byte in low..=high {
+            self.advancing[usize::from(byte)] |= state;
+        }
+    }
+
+    /// Consumes a class after its `[`. As in Redis, the end of the pattern closes the class, and a
+    /// range may be reversed.
     fn add_class(&mut self, pattern: &mut &[u8], state: States) {
         let is_negated = pattern.starts_with(b"^");
-        *pattern = &pattern[usize::from(is_negated)..];
+        if is_negated {
+            *pattern = &pattern[1..];
+        }
+
         loop {
             let (low, high, len) = match **pattern {
                 [] | [b']', ..] => break,
@@ -62,24 +88,30 @@ impl Glob {
                 [from, b'-', to, ..] => (from.min(to), from.max(to), 3),
                 [byte, ..] => (byte, byte, 1),
             };
-            (low..=high).for_each(|byte| self.advancing[usize::from(byte)] |= state);
+            self.add_range(low, high, state);
             *pattern = &pattern[len..];
         }
+        // Skip the closing bracket.
         pattern.split_off_first();
+
         if is_negated {
-            self.advancing.iter_mut().for_each(|it| *it ^= state);
+            for states in &mut self.advancing {
+                *states ^= state;
+            }
         }
     }
 
+    /// Returns whether the pattern matches the whole of `name`.
     pub(crate) fn matches(&self, name: &[u8]) -> bool {
-        let step = |states: States, byte: &u8| {
-            let next =
-                ((states & self.advancing[usize::from(*byte)]) << 1) | (states & self.looping);
-            (next != 0).then_some(next)
-        };
-        name.iter()
-            .try_fold(1, step)
-            .is_some_and(|states| states & self.accepting != 0)
+        let mut states: States = 1;
+        for &byte in name {
+            let advanced = (states & self.advancing[usize::from(byte)]) << 1;
+            states = advanced | (states & self.looping);
+            if states == 0 {
+                return false;
+            }
+        }
+        states & self.accepting != 0
     }
 }
 

@@ -1,4 +1,9 @@
-//! The subscriptions of one connection. It follows each of their topics once, and filters the records by their keys.
+//! The subscriptions of one connection.
+//!
+//! The routes map each channel to a topic, and a message is a record whose key is its channel.
+//! [`Subscriptions::subscribe`] follows every topic that a subscription needs, once per connection.
+//! The session waits in [`Subscriptions::next_events`], and [`Subscriptions::deliver`] then matches
+//! each record's channel against the subscriptions.
 
 mod glob;
 mod receivers;
@@ -26,7 +31,7 @@ use crate::resp::{Connection, Reply};
 const SUBSCRIPTIONS_MAX: usize = 10_000;
 /// The approximate memory for a subscription, without its name and offsets.
 const SUBSCRIPTION_BYTES: usize = 512;
-/// The longest wait for the next of the messages that precede an `UNSUBSCRIBE`.
+/// How long an `UNSUBSCRIBE` waits for progress while it delivers the earlier messages.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a subscription names.
@@ -36,7 +41,25 @@ pub(crate) enum SubscriptionKind {
     Pattern,
 }
 
-/// The end of a topic at the time of a `SUBSCRIBE`. The connection may be behind it because of earlier subscriptions.
+impl SubscriptionKind {
+    /// Returns the command that subscribes, as its confirmation spells it.
+    fn subscribe_command(self) -> &'static str {
+        match self {
+            Self::Channel => "subscribe",
+            Self::Pattern => "psubscribe",
+        }
+    }
+
+    fn unsubscribe_command(self) -> &'static str {
+        match self {
+            Self::Channel => "unsubscribe",
+            Self::Pattern => "punsubscribe",
+        }
+    }
+}
+
+/// The end of a topic at the time of a `SUBSCRIBE`, where the subscription begins. The connection
+/// may still be reading earlier records for its older subscriptions.
 #[derive(Clone)]
 struct TopicStart {
     /// A clone of [`FollowedTopic::name`].
@@ -52,19 +75,23 @@ struct ActiveSubscription {
 }
 
 impl ActiveSubscription {
+    /// Returns whether a record is in one of the subscription's topics, and not older than the
+    /// subscription.
     fn includes(&self, topic: &str, partition: i32, offset: i64) -> bool {
-        let start = self.starts.iter().find(|it| *it.topic == *topic);
-        start.is_some_and(|it| {
-            it.position
-                .offsets()
-                .get(partition as usize)
-                .is_none_or(|first| offset >= *first)
-        })
+        let Some(start) = self.starts.iter().find(|start| *start.topic == *topic) else {
+            return false;
+        };
+
+        // A partition that was added later has only newer records.
+        let first = start.position.offsets().get(partition as usize);
+        first.is_none_or(|first| offset >= *first)
     }
 }
 
+/// A topic that the connection reads.
 struct FollowedTopic {
-    /// Shared only with the subscriptions that need the topic, so its reference count tells whether any does.
+    /// The topic's name. Only the subscriptions that need the topic hold clones, so the reference
+    /// count shows whether the topic is still needed.
     name: Arc<str>,
     /// The events, and the position after them.
     events: BoxStream<'static, (Result<Vec<Event>, FeedError>, Position)>,
@@ -99,7 +126,7 @@ pub(crate) struct TopicEvents {
 /// The channels and patterns of one connection.
 #[derive(Default)]
 pub(crate) struct Subscriptions {
-    /// By [`SubscriptionKind`].
+    /// The subscriptions by name. The array is indexed by [`SubscriptionKind`].
     active: [BTreeMap<String, ActiveSubscription>; 2],
     topics: Vec<FollowedTopic>,
 }
@@ -109,23 +136,26 @@ impl Subscriptions {
         self.active.iter().map(BTreeMap::len).sum()
     }
 
-    /// Subscribes to all names or none, and returns the confirmations. Every message published after that is delivered.
+    /// Subscribes to all `names`, or to none if one fails, and returns the confirmations. Every
+    /// message that is published afterwards is delivered.
     pub(crate) async fn subscribe(
         &mut self,
         user: &User,
         kind: SubscriptionKind,
         names: Vec<String>,
     ) -> Result<Vec<Reply>> {
+        // If `prepare` fails, nothing needs the topics that it has begun to follow.
         let prepared = self.prepare(user, kind, &names).await;
         self.drop_unused_topics();
         let mut added = prepared?;
+
+        // Activate the subscriptions one at a time, because each confirmation has the count so far.
         let mut replies = Vec::new();
         for name in names {
-            self.active[kind as usize].extend(added.remove_entry(&name));
-            replies.push(self.confirmation(
-                ["subscribe", "psubscribe"][kind as usize],
-                Reply::bulk(name),
-            ));
+            if let Some((name, subscription)) = added.remove_entry(&name) {
+                self.active[kind as usize].insert(name, subscription);
+            }
+            replies.push(self.confirmation(kind.subscribe_command(), Reply::bulk(name)));
         }
         Ok(replies)
     }
@@ -137,18 +167,22 @@ impl Subscriptions {
         mut names: Vec<String>,
     ) -> Result<Vec<Reply>> {
         check_count(names.len())?;
-        let command = ["unsubscribe", "punsubscribe"][kind as usize];
-        let mut replies = Vec::new();
         if names.is_empty() {
             names.extend(self.active[kind as usize].keys().cloned());
         }
+
+        let command = kind.unsubscribe_command();
+        let mut replies = Vec::new();
         for name in names {
             self.active[kind as usize].remove(&name);
             replies.push(self.confirmation(command, Reply::bulk(name)));
         }
+
+        // The command always gets a reply, even if there was nothing to unsubscribe from.
         if replies.is_empty() {
             replies.push(self.confirmation(command, Reply::NullBulk));
         }
+
         self.drop_unused_topics();
         Ok(replies)
     }
@@ -166,7 +200,7 @@ impl Subscriptions {
             .retain(|topic| Arc::strong_count(&topic.name) > 1);
     }
 
-    /// Creates the subscriptions to those names that have none.
+    /// Creates a subscription for each name that has none yet, without activating it.
     async fn prepare(
         &mut self,
         user: &User,
@@ -176,6 +210,7 @@ impl Subscriptions {
         check_count(names.len())?;
         let gateway = &user.gateway;
         let principal = user.caller.principal();
+
         let mut added = BTreeMap::new();
         let mut located = BTreeMap::<Arc<str>, TopicStart>::new();
         for name in names {
@@ -183,6 +218,8 @@ impl Subscriptions {
                 continue;
             }
             check_count(self.count() + added.len() + 1)?;
+
+            // Find the topics that can hold the subscription's messages.
             let topics = match kind {
                 SubscriptionKind::Channel => vec![gateway.topic_of(name)?],
                 SubscriptionKind::Pattern => gateway
@@ -192,6 +229,8 @@ impl Subscriptions {
             if topics.is_empty() {
                 return Err(RedisError::NoRoute(printable(name.as_bytes())));
             }
+
+            // Look up the end of each topic only once per command.
             let mut starts = Vec::new();
             for topic in topics {
                 if !located.contains_key(&topic) {
@@ -199,10 +238,12 @@ impl Subscriptions {
                 }
                 starts.push(located[&topic].clone());
             }
-            let starts_bytes: usize = starts
-                .iter()
-                .map(|it| size_of::<TopicStart>() + size_of_val(it.position.offsets()))
-                .sum();
+
+            let start_bytes = |start: &TopicStart| {
+                size_of::<TopicStart>() + size_of_val(start.position.offsets())
+            };
+            let starts_bytes: usize = starts.iter().map(start_bytes).sum();
+
             let subscription = ActiveSubscription {
                 _memory: reserve_memory(
                     &principal,
@@ -219,6 +260,7 @@ impl Subscriptions {
 
     /// Returns the current end of a topic, and follows it from there unless it is followed already.
     async fn follow(&mut self, user: &User, topic: &Arc<str>) -> Result<TopicStart> {
+        // A client may subscribe before anything has been published, so create a missing topic.
         let subscription = user.subscription(topic, OffsetQuery::HighWatermark);
         let mut located = subscription.locate().await;
         if located.as_ref().is_err_and(FeedError::is_unknown_topic) {
@@ -226,12 +268,15 @@ impl Subscriptions {
             located = subscription.locate().await;
         }
         let position = user.audited("Read", topic, located)?;
-        if let Some(followed) = self.topics.iter().find(|it| it.name == *topic) {
+
+        if let Some(followed) = self.topics.iter().find(|followed| followed.name == *topic) {
             return Ok(TopicStart {
                 topic: Arc::clone(&followed.name),
                 position,
             });
         }
+
+        // Keep the subscriber in a stream, so that a fetch in progress survives between polls.
         let state = (subscription.subscribe(position.clone())?, subscription);
         let events = stream::unfold(state, |(mut subscriber, subscription)| async move {
             let events = subscriber.next(&subscription).await;
@@ -240,6 +285,8 @@ impl Subscriptions {
                 (subscriber, subscription),
             ))
         });
+
+        // Copy the name into a new allocation, because its reference count has a meaning.
         let name = Arc::<str>::from(&**topic);
         self.topics.push(FollowedTopic {
             name: Arc::clone(&name),
@@ -252,11 +299,12 @@ impl Subscriptions {
         })
     }
 
-    /// Waits for events of any topic, and gives the topics turns. Cancelling loses none.
+    /// Waits for events from any topic. This is cancel-safe.
     pub(crate) async fn next_events(&mut self) -> TopicEvents {
         poll_fn(|cx| {
             for index in 0..self.topics.len() {
                 if let Poll::Ready(events) = self.topics[index].poll_events(cx) {
+                    // Move this topic to the back, so that a busy topic cannot starve the others.
                     self.topics.rotate_left(index + 1);
                     return Poll::Ready(events);
                 }
@@ -266,8 +314,9 @@ impl Subscriptions {
         .await
     }
 
-    /// Delivers the messages that were published before the call, as Redis does before it confirms an `UNSUBSCRIBE`.
-    /// That waits for the open transactions before them.
+    /// Delivers the messages that were published before the call, as Redis does before it confirms
+    /// an `UNSUBSCRIBE`. If an open transaction precedes such a message, this waits for the
+    /// transaction to end.
     pub(crate) async fn catch_up(
         &mut self,
         user: &User,
@@ -278,6 +327,8 @@ impl Subscriptions {
                 user.subscription(&self.topics[index].name, OffsetQuery::HighWatermark);
             let end = subscription.locate().await;
             let end = user.audited("Read", &subscription.topic, end)?;
+
+            // Deliver events until the topic has reached `end`. Any progress restarts the timeout.
             let mut deadline = Instant::now() + CATCH_UP_TIMEOUT;
             while let lag @ 1.. = self.topics[index].lag(&end) {
                 connection.flush().await?;
@@ -303,7 +354,8 @@ impl Subscriptions {
         next: TopicEvents,
         connection: &mut Connection,
     ) -> Result<()> {
-        let ([channels, patterns], topic) = (&self.active, &*next.topic);
+        let [channels, patterns] = &self.active;
+        let topic = &*next.topic;
         for event in user.audited("Read", topic, next.events)? {
             consume_budget().await;
             let Some(bytes) = event.record else { continue };
@@ -311,12 +363,17 @@ impl Subscriptions {
                 user.gateway.metrics.dropped_messages.inc();
                 continue;
             };
+
+            // The candidates are the subscription to the channel itself, and every pattern.
             let channel = user.gateway.routes.name_of(topic, record.key.as_deref());
-            for (name, subscription) in channels.get_key_value(channel).into_iter().chain(patterns)
-            {
+            let candidates = channels.get_key_value(channel).into_iter().chain(patterns);
+            for (name, subscription) in candidates {
                 glob::charge(channel.len()).await;
+                if !subscription.includes(topic, partition, record.offset) {
+                    continue;
+                }
+
                 let mut message = match &subscription.receiver.glob {
-                    _ if !subscription.includes(topic, partition, record.offset) => continue,
                     None => vec![Reply::bulk("message")],
                     Some(glob) if glob.matches(channel.as_bytes()) => {
                         vec![Reply::bulk("pmessage"), Reply::bulk(name.clone())]

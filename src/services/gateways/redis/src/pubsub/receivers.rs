@@ -1,4 +1,8 @@
-//! The number of subscriptions to each channel and pattern on this instance, which `PUBLISH` returns.
+//! The number of subscriptions to each channel and pattern on this instance, which `PUBLISH`
+//! returns.
+//!
+//! Each subscription holds a [`Receiver`], which counts in [`ReceiverCounts`] until it is dropped.
+//! All subscriptions to one pattern also share its compiled form.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock, Weak};
@@ -9,14 +13,16 @@ use super::SubscriptionKind;
 use super::glob::{Glob, charge};
 use crate::error::Result;
 
-/// The most distinct patterns, in total and of one user. Every `PUBLISH` is matched against all of them.
+/// The limits on distinct patterns, in total and for one user. Every `PUBLISH` is matched against
+/// all patterns.
 const PATTERNS_MAX: usize = 4096;
 const USER_PATTERNS_MAX: usize = 512;
 
+/// The subscriptions to one channel or pattern.
 #[derive(Default)]
 struct Counted {
     subscriptions: i64,
-    /// Only for a pattern.
+    /// The compiled pattern, or `None` for a channel.
     glob: Option<Arc<Glob>>,
     /// The permit that each principal's subscriptions to a pattern share.
     permits: HashMap<String, Weak<QuotaPermit<String>>>,
@@ -24,7 +30,7 @@ struct Counted {
 
 /// The subscriptions of all connections.
 pub(crate) struct ReceiverCounts {
-    /// By [`SubscriptionKind`].
+    /// The subscriptions by name. The array is indexed by [`SubscriptionKind`].
     tables: RwLock<[HashMap<String, Counted>; 2]>,
     patterns: Quota<String>,
 }
@@ -48,26 +54,31 @@ impl ReceiverCounts {
 
     /// Returns the number of subscriptions that match a channel.
     pub(crate) async fn count(&self, channel: &str) -> i64 {
-        let (count, steps) = {
+        let mut count = 0;
+        let steps;
+        {
             let [channels, patterns] = &*self.tables.read().unwrap_or_else(PoisonError::into_inner);
-            let is_match = |it: &&Counted| {
-                it.glob
+            if let Some(counted) = channels.get(channel) {
+                count += counted.subscriptions;
+            }
+            for counted in patterns.values() {
+                if counted
+                    .glob
                     .as_ref()
                     .is_some_and(|glob| glob.matches(channel.as_bytes()))
-            };
-            let matching = patterns
-                .values()
-                .filter(is_match)
-                .chain(channels.get(channel));
-            (
-                matching.map(|it| it.subscriptions).sum(),
-                patterns.len() * channel.len(),
-            )
-        };
+                {
+                    count += counted.subscriptions;
+                }
+            }
+            steps = patterns.len() * channel.len();
+        }
+
+        // This can yield to other tasks, so the lock must have been released.
         charge(steps).await;
         count
     }
 
+    /// Counts a new subscription. Fails if a pattern is too long or exceeds a limit.
     pub(super) fn add(
         self: &Arc<Self>,
         principal: &str,
@@ -75,6 +86,8 @@ impl ReceiverCounts {
         name: &str,
     ) -> Result<Receiver> {
         let table = &mut self.tables.write().unwrap_or_else(PoisonError::into_inner)[kind as usize];
+
+        // A pattern needs a permit, and is compiled only by its first subscriber.
         let (glob, permit) = match kind {
             SubscriptionKind::Channel => (None, None),
             SubscriptionKind::Pattern => {
@@ -87,15 +100,17 @@ impl ReceiverCounts {
                 (glob, Some(permit))
             }
         };
+
         let counted = table.entry(name.to_owned()).or_default();
         counted.subscriptions += 1;
         counted.glob.clone_from(&glob);
         if let Some(permit) = &permit {
-            counted.permits.retain(|_, it| it.strong_count() > 0);
+            counted.permits.retain(|_, held| held.strong_count() > 0);
             counted
                 .permits
                 .insert(principal.to_owned(), Arc::downgrade(permit));
         }
+
         Ok(Receiver {
             counts: Arc::clone(self),
             kind,
@@ -112,15 +127,18 @@ impl ReceiverCounts {
         principal: &str,
         pattern: &str,
     ) -> Option<Arc<QuotaPermit<String>>> {
-        let held = match table.get(pattern) {
+        match table.get(pattern) {
             None if table.len() >= PATTERNS_MAX => return None,
-            counted => counted.and_then(|it| it.permits.get(principal)?.upgrade()),
-        };
-        held.or_else(|| {
-            self.patterns
-                .try_acquire(principal.to_owned())
-                .map(Arc::new)
-        })
+            None => {}
+            Some(counted) => {
+                if let Some(held) = counted.permits.get(principal).and_then(Weak::upgrade) {
+                    return Some(held);
+                }
+            }
+        }
+        self.patterns
+            .try_acquire(principal.to_owned())
+            .map(Arc::new)
     }
 }
 

@@ -1,4 +1,8 @@
 //! A client's socket, with its buffers.
+//!
+//! [`Input`] reads bytes and decodes them into requests. [`Connection::send`] buffers replies, and
+//! [`Connection::flush`] writes them while it keeps reading. The limits on input are small until
+//! the client has authenticated, and afterwards the buffers count against the user's memory.
 
 use std::io;
 use std::pin::pin;
@@ -19,8 +23,9 @@ use crate::memory::PeakReservation;
 const UNAUTHENTICATED_BYTES_MAX: usize = 20 << 10;
 /// The most input that waits to be executed. At this limit the connection is closed.
 const INPUT_BYTES_MAX: usize = 64 << 20;
-/// The size of a read, and of one that follows a read of at least that size.
+/// The buffer space for an ordinary read.
 const READ_BYTES: usize = 4 << 10;
+/// The buffer space for a read after one that brought at least [`READ_BYTES`].
 const LARGE_READ_BYTES: usize = 256 << 10;
 /// The longest pause within a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,10 +33,11 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The receiving side of a connection.
 pub(crate) struct Input {
-    /// The user whose memory the buffer counts as, once there is one.
+    /// The user to whom the buffer is charged, or `None` before authentication.
     pub(crate) caller: Option<Caller>,
     socket: ReadHalf<ClientStream>,
     buffer: Vec<u8>,
+    /// The length of the buffer's prefix that the decoder has consumed.
     decoded_bytes: usize,
     decoder: Decoder,
     /// Whether the decoder needs more than the buffer has.
@@ -51,12 +57,15 @@ impl Input {
         Ok(request)
     }
 
-    /// Waits until there may be another request. With `is_blocked`, waits for new input, in order to notice its end.
-    /// Cancelling loses no input.
+    /// Waits until there may be another request. This is cancel-safe.
+    ///
+    /// A session that `is_blocked` cannot execute the buffered requests. It waits for new input
+    /// instead, in order to notice when the client disconnects.
     pub(crate) async fn wait(&mut self, is_blocked: bool) -> Result<()> {
         if is_blocked || self.is_empty() {
             self.read().await
         } else if self.is_exhausted {
+            // A client may be idle between requests, but not in the middle of one.
             let read = timeout(REQUEST_TIMEOUT, self.read()).await;
             read.unwrap_or(Err(RedisError::Protocol(
                 "the rest of the request did not arrive in time",
@@ -70,23 +79,26 @@ impl Input {
         self.decoded_bytes == self.buffer.len() && self.decoder.pending_bytes() == 0
     }
 
+    /// Returns `bytes_max` for an authenticated client, and a small limit for any other.
     fn limit(&self, bytes_max: usize) -> usize {
-        self.caller
-            .as_ref()
-            .map_or(UNAUTHENTICATED_BYTES_MAX, |_| bytes_max)
+        if self.caller.is_some() {
+            bytes_max
+        } else {
+            UNAUTHENTICATED_BYTES_MAX
+        }
     }
 
     async fn read(&mut self) -> Result<()> {
         self.make_room()?;
-        let read = self.socket.read_buf(&mut self.buffer).await;
-        self.last_read_bytes = read
-            .ok()
-            .filter(|count| *count > 0)
-            .ok_or(RedisError::Disconnected)?;
+        self.last_read_bytes = match self.socket.read_buf(&mut self.buffer).await {
+            Ok(0) | Err(_) => return Err(RedisError::Disconnected),
+            Ok(bytes) => bytes,
+        };
         self.is_exhausted = false;
         Ok(())
     }
 
+    /// Prepares the buffer for a read, and charges its memory to the user.
     fn make_room(&mut self) -> Result<()> {
         let waiting_bytes = self.buffer.len() - self.decoded_bytes;
         let bytes_max = self.limit(INPUT_BYTES_MAX);
@@ -96,9 +108,15 @@ impl Input {
                 "bytes of commands can wait to be executed",
             ));
         }
+
+        // Drop the decoded prefix once it is at least half of the buffer, which keeps the cost of
+        // moving the rest linear.
         if self.decoded_bytes >= waiting_bytes {
-            self.buffer.drain(..std::mem::take(&mut self.decoded_bytes));
+            self.buffer.drain(..self.decoded_bytes);
+            self.decoded_bytes = 0;
         }
+
+        // Keep the buffer small between requests, and grow it while much input is arriving.
         if self.is_empty() {
             self.buffer.shrink_to(READ_BYTES);
             self.memory = PeakReservation::default();
@@ -106,10 +124,12 @@ impl Input {
             self.buffer.reserve(self.limit(LARGE_READ_BYTES));
         }
         self.buffer.reserve(READ_BYTES);
-        let bytes = self.buffer.capacity() + self.decoder.pending_bytes();
-        self.caller
-            .as_ref()
-            .map_or(Ok(()), |caller| self.memory.cover(caller, bytes))
+
+        if let Some(caller) = &self.caller {
+            let bytes = self.buffer.capacity() + self.decoder.pending_bytes();
+            self.memory.cover(caller, bytes)?;
+        }
+        Ok(())
     }
 }
 
@@ -156,11 +176,15 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends the buffered replies. Keeps reading meanwhile, because many clients send a whole pipeline before they read.
+    /// Sends the buffered replies. Keeps reading in the meantime, because many clients send a whole
+    /// pipeline before they read, and both sides would otherwise block.
     pub(crate) async fn flush(&mut self) -> Result<()> {
         let chunks = self.output.take();
         let bytes = chunks.iter().map(Bytes::len).sum();
         let mut written = pin!(write_all(&mut self.socket, chunks));
+
+        // This future is polled only if the write blocks, so only a slow client is charged for its
+        // replies.
         let input = &mut self.input;
         let mut memory = PeakReservation::default();
         let read_ahead = async {
@@ -176,21 +200,25 @@ impl Connection {
             written = &mut written => return written.map_err(|_| RedisError::Disconnected),
             ended = read_ahead => ended,
         };
+
+        // Reading has failed before the write was complete.
         match ended {
             // The client may have closed only its sending side.
             Err(RedisError::Disconnected) => written.await.map_err(|_| RedisError::Disconnected),
-            // No error can be sent in the middle of a reply.
+            // A limit is exceeded, but an error cannot be sent in the middle of a reply.
             _ => Err(RedisError::Disconnected),
         }
     }
 
-    /// Sends the last replies. Discards input for a moment, because closing with unread input resets the connection.
+    /// Sends the last replies and `reason`. Then discards input for a moment, because closing with
+    /// unread input would reset the connection.
     pub(crate) async fn close(&mut self, reason: RedisError) -> Result<()> {
         if !matches!(reason, RedisError::Disconnected) {
             tracing::debug!(%reason, "closing a Redis connection");
             self.send(Reply::Error(reason)).await?;
         }
         self.flush().await?;
+
         let linger = async {
             self.socket.shutdown().await?;
             tokio::io::copy(&mut self.input.socket, &mut tokio::io::sink()).await

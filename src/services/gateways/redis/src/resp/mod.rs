@@ -12,9 +12,9 @@ pub(crate) use reply::{Protocol, Reply, put_bulk, put_header};
 
 /// Parses a decimal number without a plus sign.
 pub(crate) fn number<T: FromStr>(bytes: &[u8]) -> Option<T> {
-    str::from_utf8(bytes)
-        .ok()
-        .filter(|it| !it.starts_with('+'))?
-        .parse()
-        .ok()
+    let text = str::from_utf8(bytes).ok()?;
+    if text.starts_with('+') {
+        return None;
+    }
+    text.parse().ok()
 }

@@ -1,4 +1,7 @@
 //! Replies, and their encoding.
+//!
+//! Commands build a [`Reply`] without regard to the protocol version. [`Output::put`] encodes it,
+//! and falls back to arrays for the types that RESP2 lacks.
 
 use std::fmt::Display;
 use std::io::Write as _;
@@ -7,7 +10,8 @@ use bytes::Bytes;
 
 use crate::error::{RedisError, Result};
 
-/// The size from which bytes are sent from their own buffer, which subscribers share, instead of being copied.
+/// A value of at least this size is sent from its own buffer, which subscribers share, instead of
+/// being copied.
 const SHARED_BYTES_MIN: usize = 16 << 10;
 
 /// The version of RESP that `HELLO` has chosen.
@@ -66,7 +70,9 @@ pub(crate) fn put_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
 /// Encoded replies that have not been sent.
 #[derive(Default)]
 pub(super) struct Output {
+    /// The finished chunks: large values, and the small data before each of them.
     chunks: Vec<Bytes>,
+    /// The small data after the last chunk.
     tail: Vec<u8>,
 }
 
@@ -81,12 +87,15 @@ impl Output {
         std::mem::take(&mut self.chunks)
     }
 
+    /// Appends a reply in the encoding of `protocol`.
     pub(super) fn put(&mut self, reply: Reply, protocol: Protocol) {
         let out = &mut self.tail;
         let is_resp3 = protocol == Protocol::Resp3;
         match reply {
             Reply::Status(text) => put_header(out, '+', text),
             Reply::Error(error) => {
+                // A line break in the text would end the error, and the rest would be read as a
+                // reply.
                 put_header(out, '-', error.to_string().replace(['\r', '\n'], " "))
             }
             Reply::Integer(value) => put_header(out, ':', value),
@@ -114,6 +123,7 @@ impl Output {
         }
     }
 
+    /// Appends an aggregate: its header with `count`, and then its items.
     fn put_all(&mut self, kind: char, count: usize, items: Vec<Reply>, protocol: Protocol) {
         put_header(&mut self.tail, kind, count);
         for item in items {

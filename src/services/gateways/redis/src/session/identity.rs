@@ -1,4 +1,7 @@
-//! Who a client is: its credentials, and what it says about itself.
+//! A client's identity: its authenticated user, and the names that it gives itself.
+//!
+//! A connection must have a valid user. [`Identity::expired`] tells the session to close the
+//! connection when the client fails to authenticate in time, or when its credentials are revoked.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -27,8 +30,8 @@ pub(super) struct Identity {
     address: IpAddr,
     permit: ConnectionPermit,
     authentication_deadline: Instant,
-    /// Waits for the end of the user's credentials. It is a task because it takes a lock that the login's other
-    /// connections need, and so must not pause while this client is slow.
+    /// The task that waits for the user's credentials to be revoked. Waiting takes a lock that the
+    /// login's other connections need, so it must not be suspended while this client is slow.
     revocation: JoinSet<()>,
 }
 
@@ -67,7 +70,7 @@ impl Identity {
         }
     }
 
-    /// Changes the user. As in Redis, rejected credentials leave the previous one.
+    /// Changes the user. As in Redis, the previous user stays if the credentials are rejected.
     pub(super) async fn authenticate(&mut self, credentials: &Credentials) -> Result<()> {
         let gateway = Arc::clone(&self.gateway);
         let caller = Box::pin(gateway.context.authenticate(
@@ -76,10 +79,13 @@ impl Identity {
             self.address,
         ))
         .await?;
+
+        // Count the connection for the new user, and protect it from eviction.
         self.sign_out();
         self.permit.assign(&caller)?;
         self.permit.set_busy(true);
         self.permit.keep_open();
+
         let watched = caller.clone();
         self.revocation
             .spawn(async move { watched.revoked().await });
@@ -108,6 +114,7 @@ impl Identity {
 
     /// Completes when the client has not authenticated in time, or its credentials are no longer valid.
     pub(super) async fn expired(&mut self) -> RedisError {
+        // Without a user there is no task, so `join_next` returns `None` at once.
         if self.revocation.join_next().await.is_some() {
             return RedisError::WrongPass("the credentials are no longer valid");
         }

@@ -1,4 +1,9 @@
-//! One connection's state, and the loop that executes its commands. Replies are in the order of the commands.
+//! One connection's state, and the loop that executes its commands.
+//!
+//! [`Session::run`] waits for requests, for the result of a blocked `XREAD`, and for published
+//! messages. It executes requests in *turns* of limited size, so that a long pipeline does not
+//! starve the other two. Consecutive writes are collected and sent together, but replies are always
+//! in the order of the commands.
 
 mod identity;
 
@@ -20,9 +25,10 @@ use crate::stream::{ReadRequest, Snapshot, StreamReader};
 use crate::transaction::Transaction;
 use crate::write::{Write, write_all};
 
-/// The version of Redis whose commands these are. Clients choose their handshake by it.
+/// The version of Redis that the gateway reports. Clients choose their handshake by this version.
 const REDIS_VERSION: &str = "7.4.0";
-/// The size of the requests after which a session sends its writes, and attends to messages and its credentials.
+/// The size of the requests in one turn. After a turn, a session completes its writes, delivers
+/// messages and checks its credentials.
 const TURN_BYTES: usize = 512 << 10;
 
 /// Serves a connection until it ends.
@@ -37,10 +43,20 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, socket: Socket) {
         blocked_read: JoinSet::new(),
         has_quit: false,
     };
+
+    // End the subscriptions and a blocked read first, because closing can wait for the client.
     let Err(reason) = session.run().await;
-    drop((session.subscriptions, session.blocked_read));
+    drop(session.subscriptions);
+    drop(session.blocked_read);
     // The client may have left already.
     _ = session.connection.close(reason).await;
+}
+
+/// What has become of an allowed command.
+enum Admission {
+    Execute(Command),
+    /// The command is now part of the open transaction.
+    Queued,
 }
 
 struct Session {
@@ -57,19 +73,24 @@ struct Session {
 }
 
 impl Session {
+    /// Serves the client, and returns the reason for closing the connection.
     async fn run(&mut self) -> Result<Infallible> {
         Box::pin(self.reset()).await?;
+
         while !self.has_quit {
             let is_blocked = !self.blocked_read.is_empty();
             tokio::select! {
                 error = self.identity.expired() => return Err(error),
                 input = self.connection.input.wait(is_blocked) => {
                     input?;
+                    // Complete the collected writes even if a later request was malformed.
                     let executed = self.execute_requests().await;
-                    self.complete_writes().await.and(executed)?;
+                    let completed = self.complete_writes().await;
+                    completed.and(executed)?;
                 }
                 Some(read) = self.blocked_read.join_next() => {
-                    self.connection.send(read.map_err(|_| ServiceError::Internal)?.into()).await?;
+                    let result = read.map_err(|_| ServiceError::Internal)?;
+                    self.connection.send(result.into()).await?;
                 }
                 events = self.subscriptions.next_events() => {
                     let user = self.user()?;
@@ -99,46 +120,59 @@ impl Session {
             consume_budget().await;
             self.gateway.metrics.commands.inc();
             turn_bytes += request_bytes(&request);
+
             let admitted = self.admit(&request);
             drop(request);
-            if !matches!(admitted, Ok(Some(Command::Write(_)))) {
+
+            // Anything but another write must wait for the collected writes, so that it sees their
+            // effects and its reply follows theirs.
+            if !matches!(admitted, Ok(Admission::Execute(Command::Write(_)))) {
                 self.complete_writes().await?;
             }
+
             let replies = match admitted {
-                Ok(Some(command)) => self.execute(command).await,
-                Ok(None) => Ok(vec![Reply::Status("QUEUED")]),
+                Ok(Admission::Execute(command)) => self.execute(command).await,
+                Ok(Admission::Queued) => Ok(vec![Reply::Status("QUEUED")]),
                 Err(error) => {
+                    // As in Redis, a rejected command makes the transaction's `EXEC` fail.
                     if let Some(transaction) = &mut self.transaction {
                         transaction.has_failed = true;
                     }
                     Err(error)
                 }
             };
-            if matches!(replies, Err(RedisError::Disconnected)) {
-                return Err(RedisError::Disconnected);
-            }
-            for reply in replies.unwrap_or_else(|error| vec![Reply::Error(error)]) {
-                self.connection.send(reply).await?;
+
+            match replies {
+                Ok(replies) => {
+                    for reply in replies {
+                        self.connection.send(reply).await?;
+                    }
+                }
+                Err(RedisError::Disconnected) => return Err(RedisError::Disconnected),
+                Err(error) => self.connection.send(Reply::Error(error)).await?,
             }
         }
         Ok(())
     }
 
-    /// Parses a request and checks that it is allowed now. Returns `None` if it has become part of a transaction.
-    fn admit(&mut self, request: &[Bytes]) -> Result<Option<Command>> {
+    /// Parses a request, checks that it is allowed now, and queues it if a transaction is open.
+    fn admit(&mut self, request: &[Bytes]) -> Result<Admission> {
         let command = Command::parse(request)?;
         if self.is_resp2_subscriber() && !command.is_allowed_while_subscribed() {
             return Err(RedisError::Subscribed);
         }
+
         match (&self.identity.user, &mut self.transaction) {
             (None, _) if !command.is_allowed_before_authentication() => Err(RedisError::NoAuth),
-            (Some(user), Some(transaction)) if !command.controls_transaction() => transaction
-                .queue(user, command, request_bytes(request))
-                .map(|()| None),
-            _ => Ok(Some(command)),
+            (Some(user), Some(transaction)) if !command.controls_transaction() => {
+                transaction.queue(user, command, request_bytes(request))?;
+                Ok(Admission::Queued)
+            }
+            _ => Ok(Admission::Execute(command)),
         }
     }
 
+    /// Writes the collected records, and sends the replies to their commands.
     async fn complete_writes(&mut self) -> Result<()> {
         if !self.writes.is_empty() {
             let user = self.user()?;
@@ -150,8 +184,10 @@ impl Session {
         Ok(())
     }
 
-    /// Returns a command's replies, or none if its reply follows later.
+    /// Executes a command and returns its replies. A write or a blocked read has no reply yet, and
+    /// a subscription has one for each name.
     async fn execute(&mut self, command: Command) -> Result<Vec<Reply>> {
+        // Only some commands need a user, so each of them checks this result itself.
         let user = self.user();
         let reply = match command {
             Command::Write(write) => {
@@ -185,11 +221,12 @@ impl Session {
                     .ok_or(RedisError::Invalid("EXEC without MULTI"))?;
                 Box::pin(transaction.execute(&*user?)).await?
             }
-            Command::Discard => self
-                .transaction
-                .take()
-                .map(|_| Reply::OK)
-                .ok_or(RedisError::Invalid("DISCARD without MULTI"))?,
+            Command::Discard => {
+                if self.transaction.take().is_none() {
+                    return Err(RedisError::Invalid("DISCARD without MULTI"));
+                }
+                Reply::OK
+            }
             Command::Auth(credentials) => self.authenticate(&credentials).await?,
             Command::Hello(hello) => self.hello(hello).await?,
             Command::Ping(text) if self.is_resp2_subscriber() => Reply::Array(vec![
@@ -202,10 +239,12 @@ impl Session {
             Command::ClientId => Reply::Integer(self.identity.id),
             Command::GetName if self.identity.name.is_empty() => Reply::NullBulk,
             Command::GetName => Reply::bulk(self.identity.name.clone()),
-            Command::SetName(name) => self.change_identity(|it| it.name = name),
-            Command::SetLibraryName(name) => self.change_identity(|it| it.library_name = name),
+            Command::SetName(name) => self.change_identity(|identity| identity.name = name),
+            Command::SetLibraryName(name) => {
+                self.change_identity(|identity| identity.library_name = name)
+            }
             Command::SetLibraryVersion(version) => {
-                self.change_identity(|it| it.library_version = version)
+                self.change_identity(|identity| identity.library_version = version)
             }
             Command::Select => Reply::OK,
             Command::Reset => self.reset().await?,
@@ -221,13 +260,15 @@ impl Session {
     async fn read(&mut self, request: ReadRequest) -> Result<Option<Reply>> {
         let block = request.block;
         let mut reader = StreamReader::new(self.user()?, request);
-        Ok(match (reader.read().await?, block) {
-            (None, Some(time)) => {
-                self.blocked_read.spawn(reader.block(time));
-                None
-            }
-            (reply, _) => reply.or(Some(Reply::NullArray)),
-        })
+        if let Some(reply) = reader.read().await? {
+            return Ok(Some(reply));
+        }
+
+        let Some(time) = block else {
+            return Ok(Some(Reply::NullArray));
+        };
+        self.blocked_read.spawn(reader.block(time));
+        Ok(None)
     }
 
     fn change_identity(&mut self, change: impl FnOnce(&mut Identity)) -> Reply {
@@ -236,23 +277,26 @@ impl Session {
         Reply::OK
     }
 
+    /// Passes a change of the identity on to the input's memory accounting and the list of clients.
     fn apply_identity(&mut self) {
-        self.connection.input.caller = self.identity.user.as_ref().map(|it| it.caller.clone());
+        self.connection.input.caller = self.identity.user.as_ref().map(|user| user.caller.clone());
         self.identity.update_listing(self.connection.protocol);
     }
 
     async fn authenticate(&mut self, credentials: &Credentials) -> Result<Reply> {
-        // The subscriptions would keep the permissions of the previous user.
+        // Existing subscriptions would keep the permissions of the previous user.
         if self.subscriptions.count() > 0 {
             return Err(RedisError::Invalid(
                 "unsubscribe before authenticating again",
             ));
         }
+
         let authenticated = self.identity.authenticate(credentials).await;
         self.apply_identity();
         authenticated.map(|()| Reply::OK)
     }
 
+    /// Executes `HELLO`, and returns the server's properties in the chosen protocol.
     async fn hello(&mut self, hello: Hello) -> Result<Reply> {
         if let Some(credentials) = &hello.credentials {
             self.authenticate(credentials).await?;
@@ -262,6 +306,7 @@ impl Session {
         }
         self.connection.protocol = hello.protocol.unwrap_or(self.connection.protocol);
         self.apply_identity();
+
         let properties = [
             ("server", Reply::bulk("tailwater")),
             ("version", Reply::bulk(REDIS_VERSION)),
@@ -278,6 +323,7 @@ impl Session {
         ))
     }
 
+    /// Puts the session into the state of a new connection.
     async fn reset(&mut self) -> Result<Reply> {
         self.subscriptions = Subscriptions::default();
         self.transaction = None;

@@ -1,7 +1,15 @@
 //! The mapping between an entry's fields and a record.
 //!
-//! A record reads as its headers, then `key`, then `value`. Those come last so that they win over headers of the same
-//! names in clients that build a dictionary. An entry that would not read back like that gets a layout header.
+//! The fields named `key` and `value` become the record's key and value, and the others become
+//! headers. A record reads back as its headers, then `key`, then `value`. Those two come last so
+//! that they override headers of the same names in clients that build a dictionary. If an entry
+//! would read back in another order, a *layout header* records where the two fields were:
+//!
+//! ```text
+//! fields               headers                       key   value
+//! a 1 key k value v    a=1                           k     v
+//! value v a 1 key k    a=1, redis.layout=1,2,0       k     v
+//! ```
 
 use bytes::Bytes;
 use tailwater_client::{Header, Record};
@@ -10,8 +18,8 @@ use crate::resp::number;
 
 const KEY: &[u8] = b"key";
 const VALUE: &[u8] = b"value";
-/// The name of a last header that holds `1,KEY,VALUE`: the format's version, and the index of each of the two fields.
-/// An absent field has an empty index.
+/// The name of the layout header, which must be the last header. Its value is `1,KEY,VALUE`: the
+/// format's version, and the index of each of the two fields. An absent field has an empty index.
 const LAYOUT_HEADER: &[u8] = b"redis.layout";
 
 /// A name and a value.
@@ -19,33 +27,34 @@ type Field<'a> = [&'a [u8]; 2];
 
 /// Returns a record for which [`to_fields`] returns `fields`.
 pub(crate) fn to_record(fields: &[[Bytes; 2]]) -> Record {
-    let indexes =
-        [KEY, VALUE].map(|wanted| fields.iter().rposition(|[name, _]| name[..] == *wanted));
-    let [key, value] = indexes.map(|index| index.map(|it| fields[it][1].clone()));
-    let others = fields
-        .iter()
-        .enumerate()
-        .filter(|(index, _)| !indexes.contains(&Some(*index)));
-    let headers = others.map(|(_, [name, value])| Header {
-        key: name.clone(),
-        value: Some(value.clone()),
-    });
-    let mut record = Record {
-        key,
-        value,
-        headers: headers.collect(),
-        ..Record::default()
-    };
+    // If a name is repeated, its last field becomes the key or the value.
+    let last_index_of = |wanted: &[u8]| fields.iter().rposition(|[name, _]| name[..] == *wanted);
+    let key_index = last_index_of(KEY);
+    let value_index = last_index_of(VALUE);
+
+    let mut record = Record::default();
+    for (index, [name, content]) in fields.iter().enumerate() {
+        if key_index == Some(index) {
+            record.key = Some(content.clone());
+        } else if value_index == Some(index) {
+            record.value = Some(content.clone());
+        } else {
+            record.headers.push(Header {
+                key: name.clone(),
+                value: Some(content.clone()),
+            });
+        }
+    }
     if record.key.is_some() && !record.headers.is_empty() {
-        // Compaction would delete a tombstone, and the other fields with it.
+        // Avoid a tombstone, which compaction would delete together with the other fields.
         record.value.get_or_insert_default();
     }
-    if !fields
-        .iter()
-        .map(|[name, value]| [&name[..], &value[..]])
-        .eq(to_fields(&record))
-    {
-        let [key, value] = indexes.map(|index| index.map_or(String::new(), |it| it.to_string()));
+
+    let given = fields.iter().map(|[name, value]| [&name[..], &value[..]]);
+    if !given.eq(to_fields(&record)) {
+        let to_text = |index: Option<usize>| index.map_or(String::new(), |index| index.to_string());
+        let key = to_text(key_index);
+        let value = to_text(value_index);
         record.headers.push(Header {
             key: LAYOUT_HEADER.into(),
             value: Some(format!("1,{key},{value}").into()),
@@ -67,15 +76,19 @@ pub(crate) fn to_fields(record: &Record) -> Vec<Field<'_>> {
 fn header_fields(headers: &[Header]) -> Vec<Field<'_>> {
     headers
         .iter()
-        .map(|it| [&it.key[..], it.value.as_deref().unwrap_or_default()])
+        .map(|header| [&header.key[..], header.value.as_deref().unwrap_or_default()])
         .collect()
 }
 
+/// Returns the fields in the order of the layout header, or `None` if the record has no valid one.
 fn fields_by_layout(record: &Record) -> Option<Vec<Field<'_>>> {
-    let (layout, headers) = record
-        .headers
-        .split_last()
-        .filter(|(last, _)| last.key == LAYOUT_HEADER)?;
+    let (layout, headers) = record.headers.split_last()?;
+    if layout.key != LAYOUT_HEADER {
+        return None;
+    }
+
+    // Pair the key and the value with their indexes. Only a missing or empty part may lack an index,
+    // so that a forged layout cannot hide data.
     let mut indexes = layout
         .value
         .as_deref()?
@@ -88,14 +101,14 @@ fn fields_by_layout(record: &Record) -> Option<Vec<Field<'_>>> {
             (index, content) => placed.push((number::<usize>(index)?, [name, content?])),
         }
     }
+
+    // Insert them among the headers, lowest index first. No header of the same name may follow,
+    // because it would override the real field.
     placed.sort_unstable();
     let mut fields = header_fields(headers);
     for (index, field) in placed {
-        if fields
-            .get(index..)?
-            .iter()
-            .any(|[name, _]| *name == field[0])
-        {
+        let later_fields = fields.get(index..)?;
+        if later_fields.iter().any(|[name, _]| *name == field[0]) {
             return None;
         }
         fields.insert(index, field);

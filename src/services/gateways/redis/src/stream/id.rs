@@ -1,4 +1,13 @@
-//! Entry IDs. The record at offset N has the ID `N+1`-`0`, because `0-0` is reserved.
+//! Entry IDs.
+//!
+//! A Redis ID is two numbers, `MAJOR-SEQUENCE`. The record at offset N has the major number N + 1,
+//! because `0-0` is reserved, and its sequence number is always 0. An ID's major number is
+//! therefore also the offset of the first record *after* that ID:
+//!
+//! ```text
+//! offset    0      1      2
+//! ID        1-0    2-0    3-0        XRANGE 2 3 and XREAD after 1-0 both start at offset 1
+//! ```
 
 use std::ops::Range;
 
@@ -9,38 +18,58 @@ pub(crate) fn id_of(offset: i64) -> String {
     format!("{}-0", offset + 1)
 }
 
-/// Returns the two numbers of an ID. The first saturates, and is also the offset after the ID.
-fn parse_id(id: &[u8]) -> Result<(i64, Option<u64>)> {
-    let mut parts = id.splitn(2, |byte| *byte == b'-').map(number::<u64>);
-    match (parts.next(), parts.next()) {
-        (Some(Some(first)), sequence @ (None | Some(Some(_)))) => {
-            Ok((i64::try_from(first).unwrap_or(i64::MAX), sequence.flatten()))
+/// An ID as a client has written it.
+struct Id {
+    /// The first number, saturated at `i64::MAX`.
+    major: i64,
+    sequence: Option<u64>,
+}
+
+impl Id {
+    fn parse(text: &[u8]) -> Result<Self> {
+        let invalid =
+            || RedisError::Invalid("Invalid stream ID specified as stream command argument");
+        let mut parts = text.splitn(2, |byte| *byte == b'-');
+        let major = parts.next().and_then(number::<u64>).ok_or_else(invalid)?;
+        let sequence = match parts.next() {
+            Some(digits) => Some(number::<u64>(digits).ok_or_else(invalid)?),
+            None => None,
+        };
+        Ok(Self {
+            major: i64::try_from(major).unwrap_or(i64::MAX),
+            sequence,
+        })
+    }
+
+    /// Returns the offset of the first record whose ID is greater than this one.
+    fn offset_after(&self) -> i64 {
+        self.major
+    }
+
+    /// Returns the offset of the first record whose ID is not less than this one. A missing
+    /// sequence number counts as `default_sequence`.
+    fn offset_from(&self, default_sequence: u64) -> i64 {
+        match self.sequence.unwrap_or(default_sequence) {
+            0 => self.major - 1,
+            _ => self.major,
         }
-        _ => Err(RedisError::Invalid(
-            "Invalid stream ID specified as stream command argument",
-        )),
     }
 }
 
-/// Converts the bounds of `XRANGE`. A missing sequence number is 0 in the first, and the greatest possible in the last.
+/// Converts the bounds of `XRANGE` to offsets. A bound is inclusive unless it starts with `(`. A
+/// missing sequence number is 0 in the first bound, and the greatest possible in the last.
 pub(crate) fn offset_range(first: &[u8], last: &[u8]) -> Result<Range<i64>> {
     let start = match first {
         b"-" => 0,
         b"+" => i64::MAX,
-        [b'(', id @ ..] => parse_id(id)?.0,
-        id => match parse_id(id)? {
-            (next, None | Some(0)) => next - 1,
-            (next, _) => next,
-        },
+        [b'(', id @ ..] => Id::parse(id)?.offset_after(),
+        id => Id::parse(id)?.offset_from(0),
     };
     let end = match last {
         b"-" => 0,
         b"+" => i64::MAX,
-        [b'(', id @ ..] => match parse_id(id)? {
-            (next, Some(0)) => next - 1,
-            (next, _) => next,
-        },
-        id => parse_id(id)?.0,
+        [b'(', id @ ..] => Id::parse(id)?.offset_from(u64::MAX),
+        id => Id::parse(id)?.offset_after(),
     };
     Ok(start..end)
 }
@@ -49,9 +78,9 @@ pub(crate) fn offset_range(first: &[u8], last: &[u8]) -> Result<Range<i64>> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ReadStart {
     Offset(i64),
-    /// `$`
+    /// `$`: only entries that are added later.
     End,
-    /// `+`
+    /// `+`: the last existing entry.
     LastEntry,
 }
 
@@ -60,7 +89,7 @@ impl ReadStart {
         Ok(match id {
             b"$" => Self::End,
             b"+" => Self::LastEntry,
-            id => Self::Offset(parse_id(id)?.0),
+            id => Self::Offset(Id::parse(id)?.offset_after()),
         })
     }
 }

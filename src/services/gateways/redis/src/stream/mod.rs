@@ -26,7 +26,7 @@ pub(crate) enum Query {
 }
 
 impl Query {
-    /// Returns the reply for a stream, or with `None` for one that does not exist.
+    /// Returns the reply to the query. `stream` is `None` if the stream does not exist.
     pub(crate) async fn execute(&self, stream: Option<&Snapshot<'_>>) -> Result<Reply> {
         match (self, stream) {
             (Self::Length, None) => Ok(Reply::Integer(0)),

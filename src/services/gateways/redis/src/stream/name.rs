@@ -16,27 +16,28 @@ pub(crate) struct StreamName {
 
 impl StreamName {
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self> {
-        let parse = || {
-            let text = str::from_utf8(bytes).ok()?;
-            let (topic, partition) = match text.split_once('/') {
-                // Only one spelling, because `XREAD` must return the name as it was given.
-                Some((topic, index)) => (
-                    topic,
-                    Some(
-                        index
-                            .parse()
-                            .ok()
-                            .filter(|it: &u16| it.to_string() == index)?,
-                    ),
-                ),
-                None => (text, None),
-            };
-            is_legal_topic_name(topic).then(|| Self {
-                topic: topic.into(),
-                partition,
-            })
+        let invalid = || RedisError::StreamName(printable(bytes));
+        let text = str::from_utf8(bytes).map_err(|_| invalid())?;
+
+        let (topic, partition) = match text.split_once('/') {
+            Some((topic, digits)) => {
+                // Reject spellings such as `01`, because `XREAD` must return the name as it was given.
+                let partition: u16 = digits.parse().map_err(|_| invalid())?;
+                if partition.to_string() != digits {
+                    return Err(invalid());
+                }
+                (topic, Some(partition))
+            }
+            None => (text, None),
         };
-        parse().ok_or_else(|| RedisError::StreamName(printable(bytes)))
+
+        if !is_legal_topic_name(topic) {
+            return Err(invalid());
+        }
+        Ok(Self {
+            topic: topic.into(),
+            partition,
+        })
     }
 
     pub(crate) fn partition(&self) -> i32 {
@@ -45,10 +46,11 @@ impl StreamName {
 
     /// Checks that this names exactly one of the topic's partitions.
     pub(crate) fn check(&self, partitions: usize) -> Result<()> {
-        if self
-            .partition
-            .map_or(partitions == 1, |it| usize::from(it) < partitions)
-        {
+        let is_valid = match self.partition {
+            Some(partition) => usize::from(partition) < partitions,
+            None => partitions == 1,
+        };
+        if is_valid {
             return Ok(());
         }
         Err(RedisError::Partition {
@@ -61,6 +63,9 @@ impl StreamName {
 impl fmt::Display for StreamName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.topic)?;
-        self.partition.map_or(Ok(()), |it| write!(f, "/{it}"))
+        if let Some(partition) = self.partition {
+            write!(f, "/{partition}")?;
+        }
+        Ok(())
     }
 }

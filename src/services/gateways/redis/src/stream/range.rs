@@ -1,4 +1,9 @@
-//! Reading a range of entries. Offsets have gaps, so the size of a range says little about its number of entries.
+//! Reading a range of entries.
+//!
+//! Offsets have gaps, so the size of a range says little about its number of entries.
+//! [`Entries::first`] and [`Entries::last`] therefore read a *window* of offsets that would hold
+//! the wanted entries if there were no gaps, and continue with ever wider windows until they have
+//! enough.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,7 +17,7 @@ use crate::gateway::User;
 use crate::memory::PeakReservation;
 use crate::resp::{Reply, put_bulk, put_header};
 
-/// The most memory for the entries of one reply, unless there is only one.
+/// The limit on the memory for the entries of one reply. A single entry may exceed it.
 pub(super) const REPLY_BYTES_MAX: usize = 32 << 20;
 /// The approximate memory for an entry, without its encoding.
 const ENTRY_BYTES: usize = 32;
@@ -50,8 +55,11 @@ pub(super) struct Entries {
 }
 
 impl Entries {
-    /// Reads the first `count` entries. With `page_bytes`, stops before one that would exceed it or is undecodable,
-    /// unless that is the first.
+    /// Reads the first `count` entries in `offsets`.
+    ///
+    /// With `page_bytes`, the result may be shorter: reading stops before an entry that would
+    /// exceed that size or that cannot be decoded. The first entry is exempt, so that a reader
+    /// either makes progress or gets the error.
     pub(super) async fn first(
         stream: &Snapshot<'_>,
         mut offsets: Range<i64>,
@@ -61,19 +69,22 @@ impl Entries {
         let mut entries = Self::default();
         let mut width = i64::try_from(count).unwrap_or(i64::MAX);
         while !offsets.is_empty() && entries.encoded.len() < count {
-            // Decodes only the wanted entries, unless there are gaps.
+            // Decode no more records than are wanted. If gaps leave the window short, the next one
+            // is wider.
             let mut window = offsets.start..offsets.start.saturating_add(width).min(offsets.end);
             let records = stream.fetch(&mut window).await?;
             offsets.start = window.start;
             width = width.saturating_mul(4);
+
             for record in records.into_iter().take(count - entries.encoded.len()) {
-                let page_bytes = page_bytes.filter(|_| !entries.is_empty());
+                let page_bytes = if entries.is_empty() { None } else { page_bytes };
                 let entry = match record {
                     Ok(record) => encode(&record),
                     Err(_) if page_bytes.is_some() => return Ok(entries),
                     Err(record) => return Err(stream.undecodable(record)),
                 };
-                if page_bytes.is_some_and(|it| entries.bytes + ENTRY_BYTES + entry.len() > it) {
+                if page_bytes.is_some_and(|limit| entries.bytes + ENTRY_BYTES + entry.len() > limit)
+                {
                     return Ok(entries);
                 }
                 entries.push(stream.user, entry)?;
@@ -82,7 +93,8 @@ impl Entries {
         Ok(entries)
     }
 
-    /// Reads the last `count` entries, newest first. A log can only be read forward, so this reads windows from the end.
+    /// Reads the last `count` entries in `offsets`, newest first. A log can only be read forward,
+    /// so this reads one window after another, going back from the end.
     pub(super) async fn last(
         stream: &Snapshot<'_>,
         mut offsets: Range<i64>,
@@ -94,6 +106,8 @@ impl Entries {
             let mut window = (offsets.end - width).max(offsets.start)..offsets.end;
             offsets.end = window.start;
             width = width.saturating_mul(2);
+
+            // Read the window forward, and keep only its newest `missing` entries.
             let mut newest = Self::default();
             let missing = count - entries.encoded.len();
             let mut undecodable = None;
@@ -104,11 +118,19 @@ impl Entries {
                     }
                     match record {
                         Ok(record) => newest.push(stream.user, encode(&record))?,
-                        Err(record) => (newest, undecodable) = (Self::default(), Some(record)),
+                        // The entries before an undecodable record cannot be part of the reply.
+                        Err(record) => {
+                            newest = Self::default();
+                            undecodable = Some(record);
+                        }
                     }
                 }
             }
-            if let Some(record) = undecodable.filter(|_| newest.encoded.len() < missing) {
+
+            // An undecodable record is an error only if the reply would have to reach it.
+            if newest.encoded.len() < missing
+                && let Some(record) = undecodable
+            {
                 return Err(stream.undecodable(record));
             }
             for entry in newest.encoded.into_iter().rev() {
@@ -122,7 +144,8 @@ impl Entries {
         self.encoded.is_empty()
     }
 
-    /// Adds an entry. Fails at the size limit, because a client takes a short reply for the end of the range.
+    /// Adds an entry. Fails at the size limit, because a client would take a shortened reply for
+    /// the end of the range.
     fn push(&mut self, user: &User, entry: Box<[u8]>) -> Result<()> {
         self.bytes += ENTRY_BYTES + entry.len();
         if self.bytes > REPLY_BYTES_MAX && !self.is_empty() {
@@ -136,10 +159,9 @@ impl Entries {
     }
 
     fn remove_first(&mut self) {
-        self.bytes -= self
-            .encoded
-            .pop_front()
-            .map_or(0, |it| ENTRY_BYTES + it.len());
+        if let Some(entry) = self.encoded.pop_front() {
+            self.bytes -= ENTRY_BYTES + entry.len();
+        }
     }
 
     pub(super) fn into_reply(self, user: &User) -> Reply {
@@ -153,6 +175,7 @@ impl Entries {
     }
 }
 
+/// Encodes a record as an entry: an array of its ID and the flat array of its fields.
 fn encode(record: &Record) -> Box<[u8]> {
     let mut out = Vec::new();
     let fields = to_fields(record).into_flattened();

@@ -1,4 +1,8 @@
-//! `XREAD`. Blocked clients share a topic's feed, which only wakes them, so they hold no connection to a broker.
+//! `XREAD`.
+//!
+//! [`StreamReader::read`] reads each stream once. If that finds nothing and the client wants to
+//! wait, [`StreamReader::block`] waits for a stream to grow and reads again. Blocked clients share
+//! a topic's feed, which serves only to wake them, so they hold no connection to a broker.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +21,7 @@ use crate::resp::Reply;
 
 /// The arguments of `XREAD`.
 pub(crate) struct ReadRequest {
-    /// At least one.
+    /// The streams to read, of which there is at least one.
     pub(crate) streams: Vec<(StreamName, ReadStart)>,
     /// The most entries of each stream.
     pub(crate) count: usize,
@@ -36,15 +40,19 @@ impl Cursor {
     /// Returns the next entries. If there are none, the next call continues where this one has ended.
     async fn read(&mut self, user: &User, count: usize, page_bytes: usize) -> Result<Entries> {
         let stream = Snapshot::take(user, &self.name).await?;
-        let topic_id = stream.as_ref().map(|it| it.topic.id.as_u128());
+
+        // A recreated topic has new offsets, to which the cursor's position does not apply.
+        let topic_id = stream.as_ref().map(|stream| stream.topic.id.as_u128());
         if self.topic_id.is_some() && self.topic_id != topic_id {
             return Err(RedisError::Invalid("the stream's topic has been deleted"));
         }
         self.topic_id = topic_id;
+
         let entries = match (&stream, self.start) {
             (None, _) => Entries::default(),
             (Some(stream), ReadStart::End) => {
-                // An open transaction hides entries that are not new.
+                // Start at the high watermark, not at the snapshot's end. An open transaction can
+                // hide entries between the two, and those are not new.
                 self.start = ReadStart::Offset(stream.look_up(OffsetQuery::HighWatermark).await?);
                 Entries::default()
             }
@@ -52,20 +60,13 @@ impl Cursor {
                 Entries::last(stream, stream.offsets.clone(), 1).await?
             }
             (Some(stream), ReadStart::Offset(start)) => {
-                Entries::first(
-                    stream,
-                    stream.clamp(&(start..i64::MAX))?,
-                    count,
-                    Some(page_bytes),
-                )
-                .await?
+                let offsets = stream.clamp(&(start..i64::MAX))?;
+                Entries::first(stream, offsets, count, Some(page_bytes)).await?
             }
         };
-        self.start = ReadStart::Offset(
-            stream
-                .map_or(0, |it| it.offsets.end)
-                .max(self.next_offset()),
-        );
+
+        let end = stream.map_or(0, |stream| stream.offsets.end);
+        self.start = ReadStart::Offset(end.max(self.next_offset()));
         Ok(entries)
     }
 
@@ -87,8 +88,8 @@ impl Cursor {
         Ok(())
     }
 
-    /// Waits until another read is due. Without a feed, as for a missing topic, that is after a pause, and the read then
-    /// reports any error.
+    /// Waits until another read is due. If there is no feed to wait on, as for a missing topic,
+    /// this only pauses, and the next read reports any error.
     async fn wait(&self, user: &User) {
         if self.topic_id.is_none() || self.wait_for_growth(user).await.is_err() {
             sleep(RETRY_PAUSE).await;
@@ -133,13 +134,17 @@ impl StreamReader {
         Ok((!found.is_empty()).then_some(Reply::Pairs(found)))
     }
 
-    /// Waits for entries, after [`Self::read`] has found none. Reads once more at the end of the time, so that an
-    /// unavailable stream is an error instead of seeming empty.
+    /// Waits up to `time` for entries, after [`Self::read`] has found none. Reads once more when
+    /// the time is over, so that an unavailable stream gives an error instead of seeming empty.
     pub(crate) async fn block(mut self, time: Duration) -> Result<Reply> {
         let _blocked = GaugeGuard::new(&self.user.gateway.metrics.blocked_clients);
         let began = Instant::now();
         while let Some(remaining) = time.checked_sub(began.elapsed()) {
-            let waits = Vec::from_iter(self.cursors.iter().map(|it| Box::pin(it.wait(&self.user))));
+            let waits = Vec::from_iter(
+                self.cursors
+                    .iter()
+                    .map(|cursor| Box::pin(cursor.wait(&self.user))),
+            );
             _ = timeout(remaining, select_all(waits)).await;
             if let Some(reply) = self.read().await? {
                 return Ok(reply);

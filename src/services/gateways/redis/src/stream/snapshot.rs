@@ -1,4 +1,8 @@
 //! The extent of a stream at one moment, and fetching from it.
+//!
+//! Every stream command begins with [`Snapshot::take`], which checks the user's permission and
+//! looks up the partition's offsets. The command then calls [`Snapshot::fetch`] until it has read
+//! enough, or until the snapshot's deadline has passed.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -38,6 +42,7 @@ impl<'a> Snapshot<'a> {
             return Ok(None);
         };
         name.check(topic.partitions.len())?;
+
         let mut stream = Self {
             user,
             topic,
@@ -45,11 +50,13 @@ impl<'a> Snapshot<'a> {
             offsets: 0..0,
             deadline: Instant::now() + SCAN_TIMEOUT,
         };
-        stream.offsets = stream.look_up(OffsetQuery::Earliest).await?
-            ..stream.look_up(OffsetQuery::Latest).await?;
+        let start = stream.look_up(OffsetQuery::Earliest).await?;
+        let end = stream.look_up(OffsetQuery::Latest).await?;
+        stream.offsets = start..end;
         Ok(Some(stream))
     }
 
+    /// Returns the partition's current offset for a query.
     pub(super) async fn look_up(&self, at: OffsetQuery) -> Result<i64> {
         let mut client = self.user.caller.client().await?;
         let query = [(Arc::clone(&self.topic.name), self.partition, at)];
@@ -60,7 +67,8 @@ impl<'a> Snapshot<'a> {
     /// Returns the part of `wanted` that is in the stream.
     ///
     /// # Errors
-    /// A bound is evidently a time, as IDs are in Redis. Taken as an offset, it would select the wrong entries.
+    /// A bound looks like a timestamp, as IDs do in Redis, and is far beyond the stream's end.
+    /// Taking it as an offset would select the wrong entries.
     pub(super) fn clamp(&self, wanted: &Range<i64>) -> Result<Range<i64>> {
         let is_time =
             |bound: i64| PLAUSIBLE_TIMES_MS.contains(&bound) && bound / 2 > self.offsets.end;
@@ -72,7 +80,8 @@ impl<'a> Snapshot<'a> {
         Ok(wanted.start.max(self.offsets.start)..wanted.end.min(self.offsets.end))
     }
 
-    /// Fetches some of the first records in `offsets`, and moves its start past them and any gaps.
+    /// Fetches some records from the start of `offsets`, and advances the start past those records
+    /// and any gaps. The result can be empty even if records remain.
     pub(super) async fn fetch(
         &self,
         offsets: &mut Range<i64>,
@@ -84,6 +93,8 @@ impl<'a> Snapshot<'a> {
             gateway, caller, ..
         } = self.user;
         gateway.metrics.stream_fetches.inc();
+
+        // Point a pooled consumer at the range.
         let mut lease = gateway.consumers.acquire(caller).await?;
         let consumer = &mut lease.client;
         consumer.poll_bytes_max = FETCH_BYTES;
@@ -94,14 +105,16 @@ impl<'a> Snapshot<'a> {
         let polled = Box::pin(consumer.poll(FETCH_WAIT))
             .await
             .map_err(FeedError::from);
+
+        // If retention has deleted the records since the snapshot, skip to the new log start.
         if polled.as_ref().is_err_and(FeedError::is_out_of_range) {
-            // Retention has deleted these records since the snapshot.
             let log_start = self.look_up(OffsetQuery::Earliest).await?;
             if log_start > offsets.start {
                 offsets.start = log_start.min(offsets.end);
                 return Ok(Vec::new());
             }
         }
+
         let fetched = self.user.audited("Read", &self.topic.name, polled)?.pop();
         consumer.release_buffers();
         gateway.consumers.release(*lease);
