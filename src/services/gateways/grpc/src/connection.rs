@@ -1,4 +1,9 @@
 //! One HTTP/2 connection: its limits, and the authentication and routing of its calls.
+//!
+//! A call passes through [`Connection::handle`], which checks that it is gRPC and counts its
+//! status, [`Connection::admit`], which authenticates it and applies the limits, and [`route`],
+//! which runs its method. Every call has its own credentials, so a proxy can put several clients on
+//! one connection. Such a connection is called *shared*, and has stricter limits.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
@@ -23,7 +28,8 @@ use crate::input_gate::{InputGate, WaitingCall};
 use crate::status::{reserve, to_status, too_many};
 use crate::{consume, health, produce, reflection, topics};
 
-/// The streaming calls of one user on a connection, or all its calls on a shared one. Further ones fail.
+/// The limit on one user's calls on a connection. Beyond it, streaming calls fail, and on a shared
+/// connection all calls fail.
 const USER_CALLS_MAX: usize = STREAMS_MAX / 2;
 /// The approximate memory of a call without its messages.
 const CALL_BYTES: usize = 16 << 10;
@@ -42,6 +48,7 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, socket: Socket) {
         hasher: RandomState::new(),
         gate: Arc::default(),
     });
+
     let gate = &connection.gate;
     let stream = Arc::clone(gate).wrap(socket.stream);
     let handle = |request| {
@@ -64,18 +71,20 @@ struct Connection {
     address: IpAddr,
     permit: ConnectionPermit,
     auth: ConnectionAuth,
-    /// The number of [`Call`]s. Without any, the connection can be evicted.
+    /// The number of [`Call`]s in progress. A connection without calls can be evicted.
     calls: Mutex<usize>,
     /// The user of the latest call, and its entry in the list of clients.
     client: Mutex<Option<(String, Arc<ConnectedClient>)>>,
     user_calls: Quota<String>,
-    /// A hash of the first call's credentials and client address. A call with others makes the connection shared.
+    /// A hash of the first call's credentials and client address. A call with a different hash
+    /// makes the connection shared.
     first_sender: OnceLock<u64>,
     hasher: RandomState,
     gate: Arc<InputGate>,
 }
 
 impl Connection {
+    /// Responds to one HTTP/2 request.
     async fn handle(self: Arc<Self>, request: Request, waiting: WaitingCall) -> Response {
         let content_type = header_text(request.headers(), header::CONTENT_TYPE);
         if request.method() != "POST"
@@ -84,20 +93,23 @@ impl Connection {
             let message = "HTTP/2 serves only POST with application/grpc; use HTTP/1.1 for /ready and /metrics\n";
             return (StatusCode::UNSUPPORTED_MEDIA_TYPE, message).into_response();
         }
+
         let gateway = Arc::clone(&self.gateway);
         let method = Method::from_path(request.uri().path());
+        let admitted = Box::pin(self.admit(method, request, waiting)).await;
+        let mut response = admitted.unwrap_or_else(Status::into_http);
+        let encodings = header::HeaderValue::from_static("identity,gzip");
+        response
+            .headers_mut()
+            .insert("grpc-accept-encoding", encodings);
+
+        // Count the call's status. It is in the headers if the call has failed before its response
+        // began, and otherwise in the trailers.
         let count = move |headers: &HeaderMap| {
             if let Some(code) = headers.get("grpc-status") {
                 gateway.count_call(method, Code::from_bytes(code.as_bytes()));
             }
         };
-        let mut response = Box::pin(self.admit(method, request, waiting))
-            .await
-            .unwrap_or_else(Status::into_http);
-        let encodings = header::HeaderValue::from_static("identity,gzip");
-        response
-            .headers_mut()
-            .insert("grpc-accept-encoding", encodings);
         count(response.headers());
         response.map(|body| {
             Body::new(body.map_frame(move |frame| {
@@ -109,6 +121,8 @@ impl Connection {
         })
     }
 
+    /// Authenticates a call, checks its limits and runs it. `waiting` counts the call in the input
+    /// gate until it is authenticated.
     async fn admit(
         self: Arc<Self>,
         method: Method,
@@ -120,11 +134,15 @@ impl Connection {
         let address = context
             .trusted_proxies()
             .client_of_request(request.headers_mut(), self.address);
+
+        // Limit the unauthenticated calls of each address, to a single one while memory is short.
         let permit = gateway
             .unauthenticated_calls
             .try_acquire(limit_key(address));
-        let permit = permit.filter(|it| it.units_of_key() == 1 || !is_memory_short());
+        let permit = permit.filter(|permit| permit.units_of_key() == 1 || !is_memory_short());
         let permit = permit.ok_or_else(|| too_many("unauthenticated calls"))?;
+
+        // Health checks need no credentials.
         if let Method::Check | Method::Watch = method {
             drop(waiting);
             return match method {
@@ -132,12 +150,16 @@ impl Connection {
                 _ => health::watch(Arc::clone(gateway), address, request).await,
             };
         }
+
+        // Notice when the connection carries the calls of more than one client.
         let sender = self
             .hasher
             .hash_one((request.headers().get(header::AUTHORIZATION), address));
         if *self.first_sender.get_or_init(|| sender) != sender {
             self.gate.set_shared();
         }
+
+        // Authenticate, unless the input gate fails the call first.
         let caller = context.authenticate_headers(request.headers(), address, &self.auth);
         let caller = tokio::select! {
             biased;
@@ -147,7 +169,10 @@ impl Connection {
             }
         };
         let call = Arc::new(self.start_call(method, caller, request.headers())?);
-        drop((permit, waiting));
+        drop(permit);
+        drop(waiting);
+
+        // A streaming response outlives this function, so its body keeps the call alive.
         let response = Box::pin(route(&call, method, request)).await?;
         Ok(response.map(|body| {
             Body::new(body.map_frame(move |frame| {
@@ -157,17 +182,20 @@ impl Connection {
         }))
     }
 
+    /// Checks the limits for an authenticated call, and reserves its memory.
     fn start_call(
         self: &Arc<Self>,
         method: Method,
         caller: Caller,
         headers: &HeaderMap,
     ) -> Result<Call, Status> {
-        // These stop reading while their client does not read.
+        // These methods stop reading while their client does not read, so a whole stream window of
+        // input can pile up.
         let unread_bytes = match method {
             Method::ProduceStream | Method::Reflection => STREAM_WINDOW_BYTES,
             _ => 0,
         };
+
         let principal = caller.principal();
         let is_streaming = matches!(
             method,
@@ -178,12 +206,16 @@ impl Connection {
             return Err(too_many("calls of one user on a connection"));
         }
         let memory = reserve(&principal, CALL_BYTES + unread_bytes)?;
+
+        // The first call in progress assigns the connection to its user, and protects it from
+        // eviction.
         let mut calls = lock(&self.calls);
         if *calls == 0 {
             self.permit.assign(&caller).map_err(to_status)?;
             self.permit.set_busy(true);
         }
         *calls += 1;
+
         Ok(Call {
             client: self.client_of(&caller, headers),
             caller,
@@ -194,6 +226,8 @@ impl Connection {
         })
     }
 
+    /// Returns the connection's entry in the list of clients. A call of another user replaces the
+    /// entry.
     fn client_of(&self, caller: &Caller, headers: &HeaderMap) -> Arc<ConnectedClient> {
         let mut latest = lock(&self.client);
         latest.take_if(|(user, _)| user != caller.name());
@@ -209,6 +243,7 @@ impl Connection {
     }
 }
 
+/// Runs the method of an authenticated call.
 async fn route(call: &Arc<Call>, method: Method, request: Request) -> Result<Response, Status> {
     let caller = &call.caller;
     let principal = &call.principal;
@@ -216,6 +251,7 @@ async fn route(call: &Arc<Call>, method: Method, request: Request) -> Result<Res
         Method::Reflection => return Ok(reflection::serve(request).await),
         _ => MessageReader::new(request, Some(principal.clone()))?,
     };
+
     match method {
         Method::Produce => unary(principal, produce::once(call, reader).await?),
         Method::ProduceStream => Ok(respond(produce::stream(Arc::clone(call), reader))),

@@ -1,4 +1,4 @@
-//! `Read` and `Subscribe`.
+//! `Read`, which returns one page of a partition, and `Subscribe`, which streams a whole topic.
 
 use std::sync::Arc;
 
@@ -16,14 +16,16 @@ use crate::framing::{frame_for, respond};
 use crate::messages::{self, ReadRequest, ReadResponse, SubscribeRequest, SubscribeResponse};
 use crate::status::{MESSAGE_BYTES_MAX, shutting_down, to_status, too_many};
 
-/// The size of a page with several records. A compressed batch can exceed the 4 MiB that clients accept by default.
+/// The limit on a page with several records. Without it, one compressed batch could exceed the 4
+/// MiB that clients accept by default.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-fn to_message((partition, record): (i32, Record)) -> messages::Record {
+fn to_message(partition: i32, record: Record) -> messages::Record {
+    // A Protobuf string must be UTF-8, so any other header name goes into `raw_key`.
     let headers = record.headers.into_iter().map(|header| {
         let key = str::from_utf8(&header.key).map(str::to_owned);
         messages::Header {
-            raw_key: key.is_err().then_some(header.key),
+            raw_key: if key.is_ok() { None } else { Some(header.key) },
             key: key.unwrap_or_default(),
             value: header.value,
         }
@@ -38,22 +40,27 @@ fn to_message((partition, record): (i32, Record)) -> messages::Record {
     }
 }
 
+/// Returns a page of records from one partition.
 pub(crate) async fn read(call: &Call, request: ReadRequest) -> Result<ReadResponse, Status> {
     let permit = call
         .gateway()
         .own_clients
         .try_acquire(call.principal.clone());
     let _permit = permit.ok_or_else(|| too_many("reads in progress"))?;
+
     let range = ReadRange {
         partition: request.partition,
         offset: request.offset,
         timestamp: request.timestamp,
-        limit: request.limit.map(|it| it as usize),
+        limit: request.limit.map(|limit| limit as usize),
         wait_ms: Some(request.wait_ms.into()),
     };
     let fetched = read::read(&call.caller, &request.topic.into(), &range)
         .await
         .map_err(to_status)?;
+
+    // End the page before a record that is undecodable or too large. The first record is exempt, so
+    // that the client either makes progress or gets the error.
     let mut page = ReadResponse {
         records: Vec::new(),
         next_offset: fetched.next_offset,
@@ -76,18 +83,22 @@ pub(crate) async fn read(call: &Call, request: ReadRequest) -> Result<ReadRespon
             page.next_offset = record.offset;
             break;
         }
-        page.records.push(to_message((range.partition, record)));
+        page.records.push(to_message(range.partition, record));
     }
+
     call.client.count_out(page.records.len() as u64);
     Ok(page)
 }
 
+/// Streams a topic's records until the call is cancelled or fails.
 pub(crate) async fn subscribe(
     call: Arc<Call>,
     request: SubscribeRequest,
 ) -> Result<Response, Status> {
-    let position = (!request.position.is_empty()).then(|| request.position.parse::<Position>());
-    let position = position.transpose().map_err(to_status)?;
+    let position = match request.position.as_str() {
+        "" => None,
+        text => Some(text.parse::<Position>().map_err(to_status)?),
+    };
     let start = start_at(position, request.timestamp, request.from_earliest).map_err(to_status)?;
     let admitted = call.gateway().streams.admit(
         call.caller.clone(),
@@ -100,30 +111,46 @@ pub(crate) async fn subscribe(
         .open()
         .await
         .map_err(to_status)?;
+
     let frames = events.flat_map(move |events| {
         let mut messages = Vec::new();
-        let converted = events.map_err(to_status).and_then(|events| {
-            events
-                .into_iter()
-                .try_for_each(|event| to_response(event).map(|it| messages.push(it)))
-        });
-        // The records before an error are sent first.
-        let framed = (!messages.is_empty()).then(|| frame_for(&call.principal, &messages));
-        if matches!(framed, Some(Ok(_))) {
-            call.client
-                .count_out(messages.iter().filter(|it| it.record.is_some()).count() as u64);
+        let failure = match events {
+            Ok(events) => add_responses(&mut messages, events).err(),
+            Err(error) => Some(to_status(error)),
+        };
+
+        // Send the records before a failure first.
+        let mut framed = None;
+        if !messages.is_empty() {
+            let bytes = frame_for(&call.principal, &messages);
+            if bytes.is_ok() {
+                let records = messages.iter().filter(|message| message.record.is_some());
+                call.client.count_out(records.count() as u64);
+            }
+            framed = Some(bytes);
         }
-        stream::iter(framed.into_iter().chain(converted.err().map(Err)))
+        stream::iter(framed.into_iter().chain(failure.map(Err)))
     });
-    // OK would tell the client that the topic has no more records.
+
+    // The events end only at shutdown. End the call with an error, because OK would tell the client
+    // that the topic has no more records.
     Ok(respond(frames.chain(stream::iter([Err(shutting_down())]))))
 }
 
+/// Appends a response for each event, up to the first undecodable record.
+fn add_responses(responses: &mut Vec<SubscribeResponse>, events: Vec<Event>) -> Result<(), Status> {
+    for event in events {
+        responses.push(to_response(event)?);
+    }
+    Ok(())
+}
+
+/// Converts an event. The error for an undecodable record says how to resume after it.
 fn to_response(Event { position, record }: Event) -> Result<SubscribeResponse, Status> {
     match record.map(RawFormat::decode).transpose() {
         Ok(record) => Ok(SubscribeResponse {
             position,
-            record: record.map(to_message),
+            record: record.map(|(partition, record)| to_message(partition, record)),
         }),
         Err(record) => Err(Status::data_loss(resume_message(
             &record,

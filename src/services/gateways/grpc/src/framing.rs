@@ -1,7 +1,13 @@
-//! Length-prefixed messages and the status trailer (<https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>).
+//! Length-prefixed messages and the status trailer
+//! (<https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md>).
 //!
-//! tonic's codec keeps a buffer for each stream that no budget can count. Here a message counts in its principal's
-//! memory until its last byte is dropped, also in HTTP/2's send queue.
+//! [`MessageReader`] splits a request's body into messages, and [`respond`] builds a response from
+//! framed messages. Each message is a compression flag (one byte), a length (four bytes) and the
+//! encoded Protobuf.
+//!
+//! tonic's codec is not used, because it keeps a buffer for each stream that no budget can count.
+//! Here a message counts against its principal's memory until its last byte is dropped, even while
+//! it waits in HTTP/2's send queue.
 
 use std::convert::Infallible;
 use std::io::Read as _;
@@ -27,7 +33,8 @@ use crate::status::{reserve, shutting_down, to_status};
 
 /// The compression flag and the length.
 const PREFIX_BYTES: usize = 5;
-/// The size of a request without records, and the most that is decoded on the calling task.
+/// The limit on a request without records. It is also the largest message that is decoded on the
+/// calling task instead of a worker thread.
 pub(crate) const SMALL_MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// Time allowed for the next bytes of an incomplete request.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,7 +44,8 @@ pub(crate) struct MessageReader {
     body: Body,
     unread: Bytes,
     is_gzip: bool,
-    /// `None` for a health check, which must work when the memory is used up.
+    /// The user to whom the messages are charged. It is `None` for a health check, which must work
+    /// even when the memory is used up.
     principal: Option<String>,
 }
 
@@ -46,7 +54,7 @@ impl MessageReader {
         let is_gzip = match request
             .headers()
             .get("grpc-encoding")
-            .map(|it| it.as_bytes())
+            .map(|encoding| encoding.as_bytes())
         {
             None | Some(b"identity") => false,
             Some(b"gzip") => true,
@@ -81,7 +89,7 @@ impl MessageReader {
         }
     }
 
-    /// Waits for a stream's next message for any length of time. Not cancel-safe.
+    /// Waits, without a time limit, for a stream's next message. This is not cancel-safe.
     pub(crate) async fn next(&mut self, bytes_max: usize) -> Result<Option<Bytes>, Status> {
         if self.has_more().await? {
             self.message(bytes_max).await.map(Some)
@@ -90,23 +98,31 @@ impl MessageReader {
         }
     }
 
+    /// Reads one message, and decompresses it if necessary. The result holds its own reservation.
     async fn message(&mut self, bytes_max: usize) -> Result<Bytes, Status> {
         let prefix = self.take(PREFIX_BYTES).await?;
         let len = (&prefix[1..]).get_u32() as usize;
-        if prefix[0] > u8::from(self.is_gzip) {
-            return Err(Status::internal(
-                "the compression flag does not match grpc-encoding",
-            ));
-        }
+        let is_compressed = match prefix[0] {
+            0 => false,
+            1 if self.is_gzip => true,
+            _ => {
+                return Err(Status::internal(
+                    "the compression flag does not match grpc-encoding",
+                ));
+            }
+        };
+
+        // Check the declared length before allocating, and the real length after decompressing.
         let mut memory = self.admit(len, bytes_max)?;
         let mut message = self.take(len).await?;
-        if prefix[0] == 1 {
+        if is_compressed {
             message = inflate(self.principal.as_deref(), message, bytes_max).await?;
             memory = self.admit(message.len(), bytes_max)?;
         }
         Ok(with_permit(message, memory))
     }
 
+    /// Checks the size of a message, and reserves its memory if there is a principal.
     fn admit(&self, len: usize, bytes_max: usize) -> Result<Option<MemoryReservation>, Status> {
         if len > bytes_max {
             return Err(Status::resource_exhausted(format!(
@@ -115,10 +131,11 @@ impl MessageReader {
         }
         self.principal
             .as_deref()
-            .map(|it| reserve(it, len))
+            .map(|principal| reserve(principal, len))
             .transpose()
     }
 
+    /// Reads exactly `len` bytes.
     async fn take(&mut self, len: usize) -> Result<Vec<u8>, Status> {
         let mut bytes = Vec::with_capacity(len);
         while bytes.len() < len {
@@ -138,6 +155,7 @@ impl MessageReader {
         has_more.map_err(|_| Status::deadline_exceeded("the request did not arrive in time"))?
     }
 
+    /// Waits until there are unread bytes. Returns false at the end of the body.
     async fn has_more(&mut self) -> Result<bool, Status> {
         while self.unread.is_empty() {
             let Some(frame) = self.body.frame().await else {
@@ -150,7 +168,8 @@ impl MessageReader {
     }
 }
 
-/// Decompresses at most one byte more than `bytes_max`. A large message takes a worker thread.
+/// Decompresses a message. The result has at most `bytes_max + 1` bytes, which is enough for the
+/// caller to see that it is too large.
 async fn inflate(
     principal: Option<&str>,
     gzip: Vec<u8>,
@@ -166,14 +185,22 @@ async fn inflate(
         inflated.shrink_to_fit();
         Ok(inflated)
     };
+
+    // Try a small input on this task. That result is final if it is small too, or if `bytes_max` is
+    // so small that a second attempt would read no further.
     if is_small {
         let inflated = read(bytes_max.min(SMALL_MESSAGE_BYTES_MAX))?;
-        if inflated.len().min(bytes_max) <= SMALL_MESSAGE_BYTES_MAX {
+        if inflated.len() <= SMALL_MESSAGE_BYTES_MAX || bytes_max <= SMALL_MESSAGE_BYTES_MAX {
             return Ok(inflated);
         }
     }
+
+    // Use a worker thread. The stream is not read in the meantime, so its window can fill up.
     let principal = principal.unwrap_or_default().to_owned();
     let _unread_input = reserve(&principal, STREAM_WINDOW_BYTES)?;
+
+    // Wait for the pool in a separate task, so that a stalled stream keeps no place in the pool.
+    // The result has a reservation until this function takes it.
     // A task, so that a stalled stream keeps no place in the pool. Until it is taken, the result has a reservation.
     let mut task = JoinSet::from_iter([async move {
         let inflated = WorkerPool::Compute
@@ -195,12 +222,10 @@ pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> 
 
 /// Frames messages without counting their memory.
 pub(crate) fn frame(messages: &[impl Message]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(
-        messages
-            .iter()
-            .map(|it| PREFIX_BYTES + it.encoded_len())
-            .sum(),
-    );
+    let framed_bytes = messages
+        .iter()
+        .map(|message| PREFIX_BYTES + message.encoded_len());
+    let mut bytes = Vec::with_capacity(framed_bytes.sum());
     for message in messages {
         bytes.put_u8(0);
         bytes.put_u32(message.encoded_len() as u32);
@@ -218,10 +243,8 @@ pub(crate) fn frame_for(principal: &str, messages: &[impl Message]) -> Result<By
 
 /// Responds with one message.
 pub(crate) fn unary(principal: &str, message: impl Message) -> Result<Response, Status> {
-    Ok(respond(stream::iter([Ok(frame_for(
-        principal,
-        &[message],
-    )?)])))
+    let framed = frame_for(principal, &[message])?;
+    Ok(respond(stream::iter([Ok(framed)])))
 }
 
 /// Responds with one message of a few bytes.
@@ -233,6 +256,7 @@ pub(crate) fn unary_small(message: impl Message) -> Response {
 pub(crate) fn respond(
     messages: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
 ) -> Response {
+    // The state is the remaining messages, or `None` once the trailers have been sent.
     let frames = stream::unfold(Some(messages.boxed()), |messages| async move {
         let mut messages = messages?;
         let status = match messages.next().await {
@@ -246,6 +270,7 @@ pub(crate) fn respond(
             .expect("the message is percent-encoded");
         Some((Frame::trailers(trailers), None))
     });
+
     let body = Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)));
     ([(header::CONTENT_TYPE, "application/grpc")], body).into_response()
 }
@@ -258,6 +283,7 @@ pub fn fuzz(input: &[u8]) -> usize {
         is_gzip: true,
         principal: None,
     };
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .build();
@@ -266,32 +292,12 @@ pub fn fuzz(input: &[u8]) -> usize {
         .block_on(async {
             let mut records = 0;
             while let Ok(Some(message)) = reader.next(SMALL_MESSAGE_BYTES_MAX).await {
-                records +=
-                    crate::produce::Batch::decode("", message).map_or(0, |it| it.records.len());
+                records += crate::produce::Batch::decode("", message)
+                    .map_or(0, |batch| batch.records.len());
             }
             records
         })
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-    use crate::messages::{Header, ProduceRequest, Record};
-
-    proptest! {
-        #[test]
-        fn damaged_streams_do_not_panic(damage: Vec<(usize, u8)>, count in 1..5_usize) {
-            let record = Record { headers: vec![Header::default()], ..Record::default() };
-            let request = ProduceRequest { topic: "t".into(), records: vec![record; 3] };
-            let mut bytes = frame(&vec![request; count]);
-            prop_assert_eq!(fuzz(&bytes), 3 * count);
-            for (index, byte) in damage.into_iter().take(4) {
-                let index = index % bytes.len();
-                bytes[index] = byte;
-                fuzz(&bytes);
-            }
-        }
-    }
-}
+mod tests;

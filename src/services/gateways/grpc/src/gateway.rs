@@ -14,15 +14,18 @@ use crate::reflection::{V1_PATH, V1ALPHA_PATH};
 
 const ADDRESS_UNAUTHENTICATED_CALLS_MAX: usize = 2048;
 const WATCHERS_MAX: usize = 4096;
-/// Leaves most streams of a connection to other calls.
+/// The limit on one address's health watchers, which leaves most streams of a connection to other
+/// calls.
 const ADDRESS_WATCHERS_MAX: usize = 256;
 
 /// One instance of the gateway.
 pub(crate) struct Gateway {
     pub(crate) context: Arc<ServiceContext>,
     pub(crate) streams: Arc<Streams>,
+    /// The quota of calls that have their own Kafka client.
     pub(crate) own_clients: Quota<String>,
-    /// The calls that wait for authentication or a health check. A total limit would let strangers lock users out.
+    /// The calls that wait for authentication or a health check. There is only a limit for each
+    /// address, because a total limit would let strangers lock users out.
     pub(crate) unauthenticated_calls: Quota<IpAddr>,
     pub(crate) health_watchers: Quota<IpAddr>,
     calls: Family<[(&'static str, String); 2], Counter>,

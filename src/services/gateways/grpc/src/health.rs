@@ -1,6 +1,7 @@
 //! `grpc.health.v1.Health`, which needs no credentials and agrees with `GET /ready`.
 //!
-//! The status is computed on demand. tonic-health's server stores it, which would need probes while nobody asks.
+//! The status is computed on demand. tonic-health's server is not used, because it stores the
+//! status, which would have to be probed even while no client is asking.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use crate::status::{shutting_down, too_many};
 const REQUEST_BYTES_MAX: usize = 1024;
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Reads a request, and returns whether its service exists. The empty name means the whole server.
 async fn names_known_service(request: Request) -> Result<bool, Status> {
     let message = MessageReader::new(request, None)?
         .only(REQUEST_BYTES_MAX)
@@ -45,6 +47,7 @@ async fn current(gateway: &Gateway, is_known: bool) -> HealthCheckResponse {
     }
 }
 
+/// Responds with the current status.
 pub(crate) async fn check(gateway: &Gateway, request: Request) -> Result<Response, Status> {
     if names_known_service(request).await? {
         Ok(unary_small(current(gateway, true).await))
@@ -53,6 +56,7 @@ pub(crate) async fn check(gateway: &Gateway, request: Request) -> Result<Respons
     }
 }
 
+/// Streams the current status and every change of it, until shutdown.
 pub(crate) async fn watch(
     gateway: Arc<Gateway>,
     address: IpAddr,
@@ -61,21 +65,23 @@ pub(crate) async fn watch(
     let is_known = names_known_service(request).await?;
     let permit = gateway.health_watchers.try_acquire(limit_key(address));
     let permit = permit.ok_or_else(|| too_many("health watchers"))?;
+
+    // Poll the status, and yield it when it differs from the last one sent. The stream's state holds
+    // the permit for as long as the call lasts.
     let changes = stream::unfold(
         (gateway, permit, None),
         move |(gateway, permit, sent)| async move {
             loop {
                 let status = current(&gateway, is_known).await;
                 if sent != Some(status) {
-                    return Some((
-                        Ok(Bytes::from(frame(&[status]))),
-                        (gateway, permit, Some(status)),
-                    ));
+                    let message = Bytes::from(frame(&[status]));
+                    return Some((Ok(message), (gateway, permit, Some(status))));
                 }
-                if timeout(WATCH_INTERVAL, gateway.streams.stopped())
+
+                let has_stopped = timeout(WATCH_INTERVAL, gateway.streams.stopped())
                     .await
-                    .is_ok()
-                {
+                    .is_ok();
+                if has_stopped {
                     return None;
                 }
             }

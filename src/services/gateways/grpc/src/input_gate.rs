@@ -1,9 +1,15 @@
 //! The limit on input that is buffered for calls that wait for authentication.
 //!
-//! A client may fill the windows of all its calls before any of them is authenticated, and h2 reads all of that. So the
-//! socket is read in steps. While a call waits, each further step needs a permit that all connections share. Without one,
-//! reading pauses until the connection's calls are authenticated or rejected, so strangers cannot lock a user out.
-//! On a connection with several users, a pause would delay them all, so its waiting calls fail instead.
+//! A client may fill the windows of all its calls before any of them is authenticated, and h2 would
+//! read all of that. The socket is therefore read in *steps* of [`STEP_BYTES`]. After each step,
+//! [`GatedReader`] pauses until [`InputGate::run`] grants the next one:
+//!
+//! - If no call is waiting, the step is free.
+//! - If a call is waiting, the step needs a permit from a pool that all connections share.
+//! - If the pool is empty, reading resumes when the connection's calls have been authenticated or
+//!   rejected. That needs no permit, so strangers cannot lock a user out.
+//! - On a connection with several users, such a pause would delay all of them, so the waiting calls
+//!   fail instead.
 
 use std::convert::Infallible;
 use std::io;
@@ -16,8 +22,9 @@ use futures_util::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, ReadHalf};
 use tokio::sync::{Notify, Semaphore, watch};
 
-/// The last read of a step can exceed this by h2's read buffer, which is about one frame.
+/// The size of a step. Its last read can exceed this by h2's read buffer, which is about one frame.
 const STEP_BYTES: usize = 32 << 10;
+/// The pool of permits, for 16 MiB of input in total.
 static SHARED_STEPS: Semaphore = Semaphore::const_new((16 << 20) / STEP_BYTES);
 
 /// The state of one connection's input.
@@ -25,18 +32,21 @@ static SHARED_STEPS: Semaphore = Semaphore::const_new((16 << 20) / STEP_BYTES);
 pub(crate) struct InputGate {
     /// The bytes that the current step has read.
     read_bytes: AtomicUsize,
+    /// Tells [`Self::run`] that the step has ended, or that the connection has become shared.
     changed: Notify,
     reader: AtomicWaker,
-    /// Has a receiver for each [`WaitingCall`].
+    /// Has a receiver for each [`WaitingCall`]. The value is true when those calls must fail.
     waiting: watch::Sender<bool>,
     /// Whether the connection has had calls of several users.
     is_shared: AtomicBool,
 }
 
-/// A call that does not read its input yet, until this is dropped. The value says whether it must fail.
+/// A handle that counts a call as waiting until it is dropped. Its value says whether the call must
+/// fail.
 pub(crate) type WaitingCall = watch::Receiver<bool>;
 
 impl InputGate {
+    /// Returns `stream` with its reading side behind this gate.
     pub(crate) fn wrap<S: AsyncRead + AsyncWrite>(
         self: Arc<Self>,
         stream: S,
@@ -59,22 +69,28 @@ impl InputGate {
         self.is_shared.load(Relaxed)
     }
 
-    /// Grants the steps. It must run in the connection's task, so that all calls of a step have been added before the next.
+    /// Grants the steps. This must run in the connection's task, so that all calls that arrive in
+    /// one step have been added before the next step is granted.
     pub(crate) async fn run(&self) -> Infallible {
         let mut permits = Vec::new();
         loop {
             let is_paused = self.is_paused();
-            let may_fail = is_paused && self.is_shared() && !*self.waiting.borrow();
+            let is_failing_calls = *self.waiting.borrow();
+            let may_fail = is_paused && self.is_shared() && !is_failing_calls;
             tokio::select! {
                 biased;
+                // No call is waiting, so no permits are needed.
                 () = self.waiting.closed(), if is_paused || !permits.is_empty() => permits.clear(),
                 Ok(permit) = SHARED_STEPS.acquire(), if is_paused => permits.push(permit),
                 () = self.changed.notified() => continue,
+                // Nothing above is ready, and a shared connection must not stay paused.
                 () = std::future::ready(()), if may_fail => {
                     self.waiting.send_replace(true);
                     continue;
                 }
             }
+
+            // Stop failing calls, and start the next step.
             self.waiting.send_if_modified(std::mem::take);
             self.read_bytes.store(0, Relaxed);
             self.reader.wake();
@@ -86,6 +102,7 @@ impl InputGate {
     }
 }
 
+/// The reading side of a socket, which pauses at the end of each step.
 struct GatedReader<S> {
     inner: ReadHalf<S>,
     gate: Arc<InputGate>,
@@ -101,9 +118,11 @@ impl<S: AsyncRead> AsyncRead for GatedReader<S> {
             self.gate.reader.register(cx.waker());
             return Poll::Pending;
         }
+
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.inner).poll_read(cx, buffer);
         let count = buffer.filled().len() - before;
+
         self.gate.read_bytes.fetch_add(count, Relaxed);
         if self.gate.is_paused() {
             self.gate.changed.notify_one();

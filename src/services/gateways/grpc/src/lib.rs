@@ -68,16 +68,20 @@ impl Service for GrpcService {
 
 async fn serve(mut run: RunContext) -> io::Result<()> {
     if let Some(tls) = &mut run.service.tls {
-        // gRPC clients offer only h2. Those that offer both, like curl and Prometheus, want `/ready` or `/metrics`.
+        // Prefer HTTP/1.1. gRPC clients offer only h2, and clients that offer both, such as curl
+        // and Prometheus, want `/ready` or `/metrics`.
         Arc::make_mut(tls).alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
     }
+
     let context = ServiceContext::new("grpc", run.service, run.listener.local_addr()?)?;
     let gateway = Arc::new(Gateway::new(Arc::clone(&context)));
+
     let streams = Arc::clone(&gateway.streams);
     let shutdown = async move {
         run.shutdown.await;
         streams.stop();
     };
+
     let router = Router::new().route(PROTO_PATH, get(reflection::PROTO));
     let handler = move |socket| connection::serve(Arc::clone(&gateway), socket);
     context

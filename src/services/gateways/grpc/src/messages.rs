@@ -1,4 +1,5 @@
-//! The messages of `tailwater.proto`, which documents them. A test compares the two. Empty messages are `()`.
+//! The messages of `tailwater.proto`, which also documents them. A test checks that these types
+//! match that file. An empty message is `()`.
 
 use std::collections::BTreeMap;
 

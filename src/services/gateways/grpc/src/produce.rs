@@ -1,4 +1,8 @@
 //! `Produce` and `ProduceStream`.
+//!
+//! [`Batch::prepare`] decodes and checks a request, and [`send`] writes its records. [`once`] does
+//! this for a single request. [`stream()`] works in *rounds*: each round takes all requests that
+//! have arrived and writes them together, so that small requests share record batches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,19 +28,21 @@ use crate::messages::{self, ProduceRequest, ProduceResponse, ProduceResult};
 use crate::status::{reserve, shutting_down, to_status};
 
 const MESSAGE_BYTES_MAX: usize = 8 << 20;
-/// The memory after which a round of a stream takes no more requests.
+/// A round takes no more requests once its requests use this much memory.
 const ROUND_BYTES: usize = 1 << 20;
 /// The approximate memory of a decoded record and its result, without its bytes.
 const RECORD_BYTES: usize = 512;
 
-/// A [`ProduceRequest`] that decodes without allocating. A record of two bytes would otherwise take over a hundred.
+/// A view of a [`ProduceRequest`] that counts its records without allocating. A record that takes
+/// two bytes on the wire takes over a hundred when it is decoded.
 #[derive(Message)]
 struct RecordCount {
     #[prost(message, repeated, tag = "2")]
     records: Vec<()>,
 }
 
-/// The same for headers. Protobuf merges the repetitions of a singular field.
+/// A view of a [`ProduceRequest`] that counts the headers of all its records. It declares `records`
+/// as a singular field, so Protobuf merges all records into one.
 #[derive(Message)]
 struct HeaderCount {
     #[prost(message, required, tag = "2")]
@@ -57,7 +63,10 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
+    /// Decodes and checks a request, and charges its memory to `principal`.
     pub(crate) fn decode(principal: &str, message: Bytes) -> Result<Self, Status> {
+        // Count the records and headers first, so that their memory is reserved before it is
+        // allocated.
         let records = decode::<RecordCount>(message.clone())?.records.len();
         check_range("the number of records", records, 1..=BATCH_RECORDS_MAX).map_err(to_status)?;
         let headers = decode::<HeaderCount>(message.clone())?
@@ -70,11 +79,14 @@ impl Batch {
             0..=records * RECORD_HEADERS_MAX,
         )
         .map_err(to_status)?;
+
+        // Reserve the message's size a second time, because decoding copies its strings.
         // The message counts again, because strings are copied.
         let memory = reserve(
             principal,
             message.len() + records * RECORD_BYTES + headers * size_of::<messages::Header>(),
         )?;
+
         let request: ProduceRequest = decode(message)?;
         check_topic_name(&request.topic).map_err(to_status)?;
         let records: Result<_, _> = request.records.into_iter().map(to_outgoing).collect();
@@ -85,6 +97,7 @@ impl Batch {
         })
     }
 
+    /// Decodes a request, on a worker thread if it is large, and prepares its topic for writing.
     async fn prepare(call: &Call, message: Result<Bytes, Status>) -> Result<Self, Status> {
         let message = message?;
         let batch = if message.len() <= SMALL_MESSAGE_BYTES_MAX {
@@ -95,6 +108,7 @@ impl Batch {
                 .run(&call.principal, move |_| Self::decode(&principal, message));
             decoded.await.map_err(to_status)??
         };
+
         let prepared = write::prepare(&call.caller, &batch.topic, &batch.records).await;
         Audit::topic(&call.caller, "Write", &batch.topic)
             .access(prepared)
@@ -103,19 +117,24 @@ impl Batch {
     }
 }
 
+/// Checks a record, and converts it for the producer.
 fn to_outgoing(input: messages::Record) -> Result<Outgoing, ApiError> {
     check_range(
         "the number of headers",
         input.headers.len(),
         0..=RECORD_HEADERS_MAX,
     )?;
-    let mut raw_keys = input.headers.iter().filter_map(|it| it.raw_key.as_deref());
+    let mut raw_keys = input
+        .headers
+        .iter()
+        .filter_map(|header| header.raw_key.as_deref());
     if raw_keys.any(|key| str::from_utf8(key).is_err()) {
         return Err(ApiError::bad_request("a header's key must be UTF-8"));
     }
-    let headers = input.headers.into_iter().map(|it| Header {
-        key: it.raw_key.unwrap_or_else(|| it.key.into()),
-        value: it.value,
+
+    let headers = input.headers.into_iter().map(|header| Header {
+        key: header.raw_key.unwrap_or_else(|| header.key.into()),
+        value: header.value,
     });
     let record = Record {
         key: input.key,
@@ -143,6 +162,7 @@ fn to_result(result: Result<RecordMetadata, ApiError>) -> ProduceResult {
     }
 }
 
+/// Writes records to one topic, and returns a result for each.
 async fn send(call: &Call, topic: &Arc<str>, records: &[Outgoing]) -> Vec<ProduceResult> {
     let sent = write::send(&call.gateway().own_clients, &call.caller, topic, records).await;
     match Audit::topic(&call.caller, "Write", topic).access(sent) {
@@ -155,25 +175,36 @@ async fn send(call: &Call, topic: &Arc<str>, records: &[Outgoing]) -> Vec<Produc
     }
 }
 
+/// Executes `Produce`. The call itself fails only if every record fails.
 pub(crate) async fn once(call: &Call, reader: MessageReader) -> Result<ProduceResponse, Status> {
     let batch = Batch::prepare(call, reader.only(MESSAGE_BYTES_MAX).await).await?;
     let results = send(call, &batch.topic, &batch.records).await;
-    let errors: Option<Vec<_>> = results.iter().map(|it| it.error.as_ref()).collect();
-    // UNAVAILABLE takes precedence, because it says that a record may have been written.
+    if results.iter().any(|result| result.error.is_none()) {
+        return Ok(ProduceResponse { results });
+    }
+
+    // Report the first error, but prefer UNAVAILABLE, which says that a record may have been written.
     let unavailable = i32::from(tonic::Code::Unavailable);
-    match errors.and_then(|all| all.into_iter().min_by_key(|it| it.code != unavailable)) {
+    let errors = || results.iter().filter_map(|result| result.error.as_ref());
+    let error = errors()
+        .find(|error| error.code == unavailable)
+        .or_else(|| errors().next());
+    match error {
         Some(error) => Err(Status::new(error.code.into(), error.message.clone())),
         None => Ok(ProduceResponse { results }),
     }
 }
 
-/// Writes a stream in rounds. Each takes the requests that arrived during the previous one, so they share batches.
+/// Executes `ProduceStream`, and returns the framed responses of each round.
 pub(crate) fn stream(
     call: Arc<Call>,
     reader: MessageReader,
 ) -> impl Stream<Item = Result<Bytes, Status>> {
     let messages = stream::try_unfold(reader, |mut reader| async move {
-        Ok(reader.next(MESSAGE_BYTES_MAX).await?.map(|it| (it, reader)))
+        Ok(reader
+            .next(MESSAGE_BYTES_MAX)
+            .await?
+            .map(|message| (message, reader)))
     });
     let state = ProduceStream {
         interrupted: JoinSet::from_iter([interrupted(Arc::clone(&call))]),
@@ -181,6 +212,7 @@ pub(crate) fn stream(
         messages: messages.fuse().boxed(),
         failure: None,
     };
+
     stream::try_unfold(state, |mut state| async move {
         let batches = state.next_round().await;
         if batches.is_empty() {
@@ -194,14 +226,16 @@ pub(crate) fn stream(
 struct ProduceStream {
     call: Arc<Call>,
     messages: BoxStream<'static, Result<Bytes, Status>>,
-    /// A task, because it holds a lock of the login while it verifies the credentials, and the stream may stall.
+    /// The task that waits for a revocation or the shutdown. Verifying the credentials holds a lock
+    /// of the login, so it must not be suspended when the stream stalls.
     interrupted: JoinSet<Status>,
-    /// The status that follows the responses to the requests before it.
+    /// The error that ends the call, once the requests before it have their responses.
     failure: Option<Status>,
 }
 
 impl ProduceStream {
-    /// Waits for a request, and adds those that are ready. Returns none at the stream's end.
+    /// Waits for one request, and adds the requests that have already arrived. The result is empty
+    /// at the end of the stream.
     async fn next_round(&mut self) -> Vec<Batch> {
         let mut batches = Vec::new();
         let mut bytes = 0;
@@ -223,6 +257,7 @@ impl ProduceStream {
         batches
     }
 
+    /// Waits for the next message, or for a reason to end the call.
     async fn wait(&mut self) -> Option<Result<Bytes, Status>> {
         tokio::select! {
             biased;
@@ -239,8 +274,10 @@ async fn interrupted(call: Arc<Call>) -> Status {
     }
 }
 
-/// Writes all topics concurrently, and each topic's records in order.
+/// Writes a round, and returns a response for each request. Topics are written concurrently, and
+/// each topic's records in order.
 async fn write_round(call: &Call, mut batches: Vec<Batch>) -> Vec<ProduceResponse> {
+    // Concatenate the records of each topic, and remember how many came from each request.
     let mut by_topic = BTreeMap::<_, Vec<_>>::new();
     let mut counts = Vec::new();
     for batch in &mut batches {
@@ -250,6 +287,7 @@ async fn write_round(call: &Call, mut batches: Vec<Batch>) -> Vec<ProduceRespons
             .or_default()
             .append(&mut batch.records);
     }
+
     let sends = Vec::from_iter(
         by_topic
             .iter()
@@ -257,6 +295,8 @@ async fn write_round(call: &Call, mut batches: Vec<Batch>) -> Vec<ProduceRespons
     );
     let results = join_all(sends).await.into_iter().map(Vec::into_iter);
     let mut results: BTreeMap<_, _> = by_topic.keys().zip(results).collect();
+
+    // Split each topic's results among its requests, in the same order.
     let responses = batches.iter().zip(counts).map(|(batch, count)| {
         let of_topic = results
             .get_mut(&batch.topic)

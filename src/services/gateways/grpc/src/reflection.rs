@@ -1,4 +1,5 @@
-//! Server reflection. The published file is compiled at its first use.
+//! Server reflection, with which tools such as grpcurl discover the methods. The published `.proto`
+//! file is compiled when it is first needed.
 
 use std::sync::LazyLock;
 
@@ -18,6 +19,7 @@ pub(crate) const V1ALPHA_PATH: &str =
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo";
 const REQUEST_BYTES_MAX: usize = 4096;
 
+/// The servers for the two versions of the reflection protocol.
 static SERVERS: LazyLock<Router> = LazyLock::new(|| {
     let own = compile().encode_file_descriptor_set();
     let files = [
@@ -32,10 +34,12 @@ static SERVERS: LazyLock<Router> = LazyLock::new(|| {
             Builder::register_encoded_file_descriptor_set,
         )
     };
+
     let v1 = builder().build_v1().expect("the descriptors are valid");
     let v1alpha = builder()
         .build_v1alpha()
         .expect("the descriptors are valid");
+
     Router::new()
         .route_service(
             V1_PATH,
@@ -50,6 +54,7 @@ static SERVERS: LazyLock<Router> = LazyLock::new(|| {
         )
 });
 
+/// A resolver that returns the embedded file for any name.
 struct Embedded;
 
 impl FileResolver for Embedded {

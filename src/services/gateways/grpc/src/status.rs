@@ -4,9 +4,11 @@ use tailwater_feed::api::error::{ApiError, TOPIC_RECREATED};
 use tailwater_service::{MemoryReservation, reserve_memory};
 use tonic::{Code, Status};
 
-/// A message is percent-encoded in a trailer, and clients reject more than 8 KiB of those.
+/// The limit on a status message. The message is percent-encoded in a trailer, and clients reject
+/// more than 8 KiB of trailers.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 1024;
 
+/// Converts an error of the shared API, by its HTTP status.
 pub(crate) fn to_status(error: impl Into<ApiError>) -> Status {
     let error: ApiError = error.into();
     let code = match error.status().as_u16() {

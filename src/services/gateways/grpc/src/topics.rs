@@ -22,10 +22,10 @@ pub(crate) async fn list(
 ) -> Result<ListTopicsResponse, Status> {
     reader.decode::<()>().await?;
     let listed = topics::list(caller).await.map_err(to_status)?;
-    let topics = listed.into_iter().map(|it| TopicSummary {
-        name: it.name,
-        partitions: it.partitions as i32,
-        internal: it.internal,
+    let topics = listed.into_iter().map(|topic| TopicSummary {
+        name: topic.name,
+        partitions: topic.partitions as i32,
+        internal: topic.internal,
     });
     Ok(ListTopicsResponse {
         topics: topics.collect(),
@@ -38,13 +38,14 @@ pub(crate) async fn describe(
 ) -> Result<DescribeTopicResponse, Status> {
     let DescribeTopicRequest { name } = reader.decode().await?;
     let topic = topics::describe(caller, &name).await.map_err(to_status)?;
-    let partitions = topic.partitions.into_iter().map(|it| Partition {
-        partition: it.partition,
-        leader: it.leader,
-        replicas: it.replicas,
-        isr: it.isr,
-        start_offset: it.start_offset,
-        end_offset: it.end_offset,
+
+    let partitions = topic.partitions.into_iter().map(|partition| Partition {
+        partition: partition.partition,
+        leader: partition.leader,
+        replicas: partition.replicas,
+        isr: partition.isr,
+        start_offset: partition.start_offset,
+        end_offset: partition.end_offset,
     });
     Ok(DescribeTopicResponse {
         name,
@@ -64,12 +65,14 @@ pub(crate) async fn create(caller: &Caller, reader: MessageReader) -> Result<Res
         1..=i32::from(i16::MAX),
     )
     .map_err(to_status)?;
+
     let creation = TopicCreation {
         name: request.name,
         partitions: request.partitions,
-        replication_factor: request.replication_factor.map(|it| it as i16),
+        replication_factor: request.replication_factor.map(|factor| factor as i16),
         configs: request.configs,
     };
+
     match topics::create(caller, creation).await {
         Err(error) if error.error_code == CONFLICT => Err(Status::already_exists(error.message)),
         created => created.map(unary_small).map_err(to_status),
@@ -78,6 +81,8 @@ pub(crate) async fn create(caller: &Caller, reader: MessageReader) -> Result<Res
 
 pub(crate) async fn alter(caller: &Caller, reader: MessageReader) -> Result<Response, Status> {
     let request: AlterTopicRequest = reader.decode().await?;
+
+    // Merge the two lists into one map, in which `None` resets a key.
     let mut configs = BTreeMap::from_iter(request.reset_configs.into_iter().map(|key| (key, None)));
     for (key, value) in request.configs {
         if configs.insert(key, Some(value)).is_some() {
@@ -86,6 +91,7 @@ pub(crate) async fn alter(caller: &Caller, reader: MessageReader) -> Result<Resp
             ));
         }
     }
+
     let change = TopicChange {
         partitions: request.partitions,
         configs,
