@@ -1,7 +1,12 @@
 //! The limits that a request must keep before it is parsed, validated and executed.
 //!
-//! juniper limits the tokens of a document and its validation of overlapping fields. It does not limit what lists and
-//! variables multiply.
+//! juniper limits the tokens of a document and its validation of overlapping fields, but not how
+//! lists, fragments and variables multiply the work. [`check_tokens`] runs before parsing, and
+//! protects the recursive parser. [`measure`] then walks the parsed document with its fragments
+//! expanded, and returns its [`Cost`].
+//!
+//! Aliases can select the same data many times. In `{ topics { a: name b: name } }` the path
+//! `topics.name` is *repeated* twice, so the resolvers pay twice for what they return.
 
 use std::collections::{HashMap, HashSet};
 
@@ -15,22 +20,29 @@ use tailwater_feed::api::error::ApiError;
 use crate::context::VALUE_BYTES;
 use crate::error::too_large;
 
-/// The standard introspection query has about 20 levels with its fragments.
+/// The limit on nesting. The standard introspection query has about 20 levels with its fragments.
 pub(crate) const DEPTH_MAX: usize = 32;
-/// The fields and fragments of a document, with each fragment expanded wherever it is spread.
+/// The limit on the fields and fragments of a document, with each fragment expanded wherever it is
+/// spread.
 pub(crate) const SELECTIONS_MAX: usize = 2000;
-/// An alias is copied for each item of a list.
+/// The limit on a name. It matters because an alias is copied for each item of a list.
 const NAME_BYTES_MAX: usize = 128;
-/// Validation reports a fragment's errors for each operation.
+/// The limit on a document's operations. It matters because validation reports a fragment's errors
+/// once for each operation.
 const OPERATIONS_MAX: usize = 32;
+/// The limit on the directives of one selection, which allows for `@skip` and `@include`.
+const DIRECTIVES_MAX: usize = 2;
 const ARGUMENT_BYTES_MAX: usize = 32 << 20;
-/// The standard introspection query is estimated at about half of this.
+/// The limit on the estimated size of an introspection result. The standard introspection query
+/// reaches about half of it.
 const INTROSPECTED_VALUES_MAX: usize = 500_000;
-/// Most lists are far shorter than [`introspected_items_max`] assumes.
+/// The memory that is charged for an estimated value. It is less than a real value needs, because
+/// most lists are far shorter than [`introspected_items_max`] assumes.
 const INTROSPECTED_VALUE_BYTES: usize = VALUE_BYTES / 8;
 
 /// Returns an upper bound on the values in JSON text, without allocating.
 pub(crate) fn count_json_values(json: &[u8]) -> usize {
+    // Every value but the outermost follows a comma or an opening bracket.
     let mut values = 1;
     let mut in_string = false;
     let mut is_escaped = false;
@@ -62,7 +74,9 @@ pub(crate) fn check_tokens(source: &str) -> Result<(), ApiError> {
             Token::CurlyOpen | Token::BracketOpen => depth += 1,
             Token::CurlyClose | Token::BracketClose => depth = depth.saturating_sub(1),
             Token::Name(name) => check_limit(name.len(), NAME_BYTES_MAX, "bytes in a name")?,
-            Token::Scalar(ScalarToken::String(StringLiteral::Block(it))) => check_block_string(it)?,
+            Token::Scalar(ScalarToken::String(StringLiteral::Block(literal))) => {
+                check_block_string(literal)?
+            }
             _ => {}
         }
         check_limit(depth, DEPTH_MAX, "levels of nesting")?;
@@ -72,20 +86,24 @@ pub(crate) fn check_tokens(source: &str) -> Result<(), ApiError> {
 
 /// Rejects a block string whose value juniper gets wrong (GraphQL, October 2021, section 2.9.4).
 ///
-/// It takes all Unicode white space for indentation, and removes it or panics inside a character. In text without
-/// indentation it keeps carriage returns and the blank lines at both ends.
+/// juniper treats all Unicode white space as indentation, and either removes it or panics inside a
+/// character. In text without indentation, it keeps carriage returns and the blank lines at both
+/// ends.
 fn check_block_string(literal: &str) -> Result<(), ApiError> {
     let has_plain_indent =
         |line: &str| line.trim_start().len() == line.trim_start_matches([' ', '\t']).len();
     let is_normalized = |value: &str| {
-        let mut ends = value.split('\n').take(1).chain(value.rsplit('\n').take(1));
-        value.is_empty() || !value.contains('\r') && ends.all(|it| !it.trim().is_empty())
+        let first_line = value.split('\n').next().unwrap_or_default();
+        let last_line = value.rsplit('\n').next().unwrap_or_default();
+        let has_blank_end = first_line.trim().is_empty() || last_line.trim().is_empty();
+        value.is_empty() || (!value.contains('\r') && !has_blank_end)
     };
+
+    // Check the indentation first, because parsing would panic on other white space.
     let text = literal.trim_start_matches('"');
     if text.lines().all(has_plain_indent)
-        && StringLiteral::Block(literal)
-            .parse()
-            .is_ok_and(|it| is_normalized(&it))
+        && let Ok(value) = StringLiteral::Block(literal).parse()
+        && is_normalized(&value)
     {
         return Ok(());
     }
@@ -101,11 +119,13 @@ pub(crate) struct Cost {
     pub(crate) repeats: usize,
     /// The memory for copies of arguments, and for introspection.
     pub(crate) bytes: usize,
-    /// Whether the client can tell that a record's contents were left out.
+    /// Whether the document selects `omitted`, and so can tell when a record's contents are left
+    /// out.
     pub(crate) selects_omitted: bool,
 }
 
-/// Measures all operations of a document, which need not be valid.
+/// Checks the limits on all operations of a document, and returns its cost. The document need not
+/// be valid.
 pub(crate) fn measure<'a>(
     document: &'a [Definition<'a, DefaultScalarValue>],
     variables: &'a Variables,
@@ -114,38 +134,59 @@ pub(crate) fn measure<'a>(
     let mut operations = Vec::new();
     for definition in document {
         match definition {
-            Definition::Operation(it) => operations.push(&it.item),
-            Definition::Fragment(it) => {
-                _ = walk
-                    .fragments
-                    .insert(it.item.name.item, &it.item.selection_set)
+            Definition::Operation(operation) => operations.push(&operation.item),
+            Definition::Fragment(fragment) => {
+                let fragment = &fragment.item;
+                walk.fragments
+                    .insert(fragment.name.item, &fragment.selection_set);
             }
         }
     }
     check_limit(operations.len(), OPERATIONS_MAX, "operations")?;
+
     for operation in operations {
+        // Give each declared variable its value from the request, or else its default.
+        walk.variables.clear();
         let declared = operation
             .variables_definition
             .iter()
-            .flat_map(|it| it.item.iter());
-        walk.variables = HashMap::from_iter(declared.filter_map(|(name, definition)| {
-            let default = definition.default_value.as_ref().map(|it| &it.item);
-            Some((name.item, variables.get(name.item).or(default)?))
-        }));
-        walk.mutations = (operation.operation_type == OperationType::Mutation).then(HashSet::new);
-        let has_one_field = matches!(&operation.selection_set[..], [Selection::Field(it)] if !it.item.name.item.starts_with("__"));
-        if operation.operation_type == OperationType::Subscription && !has_one_field {
-            return Err(ApiError::bad_request(
-                "a subscription must select exactly one field, without a fragment around it",
-            ));
+            .flat_map(|list| list.item.iter());
+        for (name, definition) in declared {
+            let default = definition.default_value.as_ref().map(|value| &value.item);
+            if let Some(value) = variables.get(name.item).or(default) {
+                walk.variables.insert(name.item, value);
+            }
+        }
+
+        walk.mutations = None;
+        match operation.operation_type {
+            OperationType::Query => {}
+            OperationType::Mutation => walk.mutations = Some(HashSet::new()),
+            OperationType::Subscription => check_subscription(&operation.selection_set)?,
         }
         walk.visit(&operation.selection_set, Place::default())?;
     }
+
     Ok(Cost {
         selects_omitted: walk.paths.keys().any(|(_, name)| *name == "omitted"),
-        repeats: walk.paths.values().map(|it| it.repeats).max().unwrap_or(1),
+        repeats: walk
+            .paths
+            .values()
+            .map(|path| path.repeats)
+            .max()
+            .unwrap_or(1),
         bytes: walk.argument_bytes + walk.introspected_values * INTROSPECTED_VALUE_BYTES,
     })
+}
+
+/// Checks that a subscription selects one field, which is not an introspection field.
+fn check_subscription(selections: &[Selection<'_>]) -> Result<(), ApiError> {
+    match selections {
+        [Selection::Field(field)] if !field.item.name.item.starts_with("__") => Ok(()),
+        _ => Err(ApiError::bad_request(
+            "a subscription must select exactly one field, without a fragment around it",
+        )),
+    }
 }
 
 /// Returns the most items that a field of the introspection schema has.
@@ -169,20 +210,22 @@ struct Place {
     introspected: usize,
 }
 
-/// The selections with the same field names from one root field on, whatever their aliases.
+/// All selections that lead from one root field through the same field names, whatever their
+/// aliases.
 struct Path {
     id: usize,
     repeats: usize,
 }
 
-/// A traversal that expands fragments. Its limits also end cycles.
+/// A traversal of a document that expands its fragments. The limits also end a cycle of fragments.
 #[derive(Default)]
 struct Walk<'a> {
     fragments: HashMap<&'a str, &'a [Selection<'a>]>,
     variables: HashMap<&'a str, &'a InputValue>,
-    /// The response names at the root of a mutation.
+    /// The response names that have been seen at the root, or `None` if the operation is no
+    /// mutation.
     mutations: Option<HashSet<&'a str>>,
-    /// By the parent's path and the field's name.
+    /// The paths, by the ID of the parent's path and the field's name.
     paths: HashMap<(usize, &'a str), Path>,
     selections: usize,
     argument_bytes: usize,
@@ -190,63 +233,58 @@ struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
+    /// Counts a selection set and everything below it.
     fn visit(&mut self, selections: &'a [Selection<'a>], mut place: Place) -> Result<(), ApiError> {
         check_limit(place.depth, DEPTH_MAX, "levels of nesting")?;
         place.depth += 1;
+
         for selection in selections {
-            let (children, inner, directives) = match selection {
+            // A field's children are below the field. A fragment's children take the fragment's
+            // own place, as if they were written there.
+            let mut children_place = place;
+            let (children, directives) = match selection {
                 Selection::Field(field) => {
-                    let (field, name) = (&field.item, field.item.name.item);
-                    self.check_mutation(
-                        field.alias.as_ref().map_or(name, |it| it.item),
-                        name,
-                        place,
-                    )?;
-                    for (_, value) in field.arguments.iter().flat_map(|it| &it.item.items) {
+                    let field = &field.item;
+                    let name = field.name.item;
+                    let alias = field.alias.as_ref().map_or(name, |alias| alias.item);
+                    self.check_mutation(alias, name, place)?;
+                    for (_, value) in field.arguments.iter().flat_map(|list| &list.item.items) {
                         self.count_argument(&value.item)?;
                     }
-                    (
-                        field.selection_set.as_deref(),
-                        self.enter(name, place)?,
-                        &field.directives,
-                    )
+                    children_place = self.enter(name, place)?;
+                    (field.selection_set.as_deref(), &field.directives)
                 }
                 Selection::FragmentSpread(spread) => {
                     self.enter("...", place)?;
-                    (
-                        self.fragments.get(spread.item.name.item).copied(),
-                        place,
-                        &spread.item.directives,
-                    )
+                    let children = self.fragments.get(spread.item.name.item).copied();
+                    (children, &spread.item.directives)
                 }
                 Selection::InlineFragment(fragment) => {
                     self.enter("...", place)?;
                     (
                         Some(&fragment.item.selection_set[..]),
-                        place,
                         &fragment.item.directives,
                     )
                 }
             };
-            check_limit(
-                directives.as_ref().map_or(0, Vec::len),
-                2,
-                "directives in one place",
-            )?;
-            let arguments = directives
+
+            // Reject a null condition. juniper panics if a variable that has a default is set to
+            // null in a directive.
+            let directives = directives.as_deref().unwrap_or_default();
+            check_limit(directives.len(), DIRECTIVES_MAX, "directives in one place")?;
+            for arguments in directives
                 .iter()
-                .flatten()
-                .flat_map(|it| &it.item.arguments);
-            // juniper panics if a variable with a default is set to null here.
-            if arguments
-                .flat_map(|it| &it.item.items)
-                .any(|(_, it)| self.resolve(&it.item).is_null())
+                .flat_map(|directive| &directive.item.arguments)
             {
-                return Err(ApiError::bad_request(
-                    "the condition of @skip or @include is null",
-                ));
+                let mut arguments = arguments.item.items.iter();
+                if arguments.any(|(_, value)| self.resolve(&value.item).is_null()) {
+                    return Err(ApiError::bad_request(
+                        "the condition of @skip or @include is null",
+                    ));
+                }
             }
-            self.visit(children.unwrap_or_default(), inner)?;
+
+            self.visit(children.unwrap_or_default(), children_place)?;
         }
         Ok(())
     }
@@ -255,6 +293,8 @@ impl<'a> Walk<'a> {
     fn enter(&mut self, name: &'a str, place: Place) -> Result<Place, ApiError> {
         self.selections += 1;
         check_limit(self.selections, SELECTIONS_MAX, "selections")?;
+
+        // Within introspection, each list multiplies the number of objects below it.
         let introspected = match name {
             "__schema" | "__type" => 1,
             _ => place.introspected * introspected_items_max(name),
@@ -265,6 +305,9 @@ impl<'a> Walk<'a> {
             INTROSPECTED_VALUES_MAX,
             "introspected values",
         )?;
+
+        // The selection's number is a fresh ID. A root field always starts a new path, and any
+        // other selection repeats the path of the same name below its parent, if there is one.
         let mut id = self.selections;
         if let Some(parent) = place.path {
             let path = self
@@ -283,19 +326,20 @@ impl<'a> Walk<'a> {
 
     /// Rejects a repeated mutation, which juniper would execute twice instead of merging it.
     fn check_mutation(&mut self, alias: &'a str, name: &str, place: Place) -> Result<(), ApiError> {
-        let seen = self
-            .mutations
-            .as_mut()
-            .filter(|_| place.path.is_none() && name != "__typename");
-        if seen.is_none_or(|seen| seen.insert(alias)) {
-            Ok(())
-        } else {
-            Err(ApiError::bad_request(format!(
+        let is_root_field = place.path.is_none() && name != "__typename";
+        if is_root_field
+            && let Some(seen) = &mut self.mutations
+            && !seen.insert(alias)
+        {
+            return Err(ApiError::bad_request(format!(
                 "the mutation {alias} is repeated: select it once, or use aliases"
-            )))
+            )));
         }
+        Ok(())
     }
 
+    /// Returns the value of a variable, if `value` is a variable that has one. Otherwise returns
+    /// `value`.
     fn resolve(&self, value: &'a InputValue) -> &'a InputValue {
         match value {
             InputValue::Variable(name) => {
@@ -311,11 +355,13 @@ impl<'a> Walk<'a> {
         while let Some(value) = pending.pop() {
             self.argument_bytes += VALUE_BYTES;
             match self.resolve(value) {
-                InputValue::Scalar(it) => {
-                    self.argument_bytes += it.try_as_str().map_or(0, str::len)
+                InputValue::Scalar(scalar) => {
+                    self.argument_bytes += scalar.try_as_str().map_or(0, str::len)
                 }
-                InputValue::List(items) => pending.extend(items.iter().map(|it| &it.item)),
-                InputValue::Object(fields) => pending.extend(fields.iter().map(|(_, it)| &it.item)),
+                InputValue::List(items) => pending.extend(items.iter().map(|item| &item.item)),
+                InputValue::Object(fields) => {
+                    pending.extend(fields.iter().map(|(_, field)| &field.item))
+                }
                 _ => {}
             }
             check_limit(
@@ -329,51 +375,4 @@ impl<'a> Walk<'a> {
 }
 
 #[cfg(test)]
-mod tests {
-    use juniper::meta::MetaType;
-    use juniper::parser::parse_document_source;
-
-    use super::*;
-    use crate::schema::SCHEMA;
-
-    #[test]
-    fn repeats_multiply_within_a_root_field_only() {
-        let repeats = |source| {
-            let document = parse_document_source(source, &SCHEMA.schema).unwrap();
-            measure(&document, &Variables::new()).unwrap().repeats
-        };
-        assert_eq!(repeats("{ a: topics { name id } b: topics { name } }"), 1);
-        assert_eq!(
-            repeats(
-                "{ topics { a: partitions { ...F } b: partitions { ...F } } } fragment F on Partition { isr isr c: isr }"
-            ),
-            6
-        );
-    }
-
-    #[test]
-    fn schema_is_within_the_estimates_for_introspection() {
-        let check =
-            |field, len: usize| assert!(len <= introspected_items_max(field), "{len} {field}");
-        check("types", SCHEMA.schema.concrete_type_list().len());
-        check("directives", SCHEMA.schema.directive_list().len());
-        for each in SCHEMA.schema.concrete_type_list() {
-            match each {
-                MetaType::Object(object) => {
-                    check(
-                        "fields",
-                        object.fields.iter().filter(|it| !it.is_builtin()).count(),
-                    );
-                    object
-                        .fields
-                        .iter()
-                        .flat_map(|it| &it.arguments)
-                        .for_each(|it| check("args", it.len()));
-                }
-                MetaType::InputObject(input) => check("inputFields", input.input_fields.len()),
-                MetaType::Enum(it) => check("enumValues", it.values.len()),
-                _ => assert!(!each.is_abstract()),
-            }
-        }
-    }
-}
+mod tests;

@@ -1,4 +1,8 @@
 //! One operation's budget of Kafka calls and memory.
+//!
+//! Resolvers fetch data with [`Context::load`], and call one of the `spend` methods for what they
+//! return. Once a limit is exceeded, every later attempt to spend fails, which ends the operation's
+//! work.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -14,7 +18,8 @@ use crate::analysis::{Cost, count_json_values};
 use crate::error::too_large;
 use crate::gateway::Session;
 
-/// A call is one function of `tailwater_feed::api`, which makes a few Kafka requests.
+/// The limit on an operation's calls. A call is one function of `tailwater_feed::api`, which makes
+/// a few Kafka requests.
 const CALLS_MAX: usize = 200;
 const CONCURRENT_CALLS_MAX: usize = 4;
 const MEMORY_BYTES_MAX: usize = 128 << 20;
@@ -29,6 +34,7 @@ pub(crate) struct Context {
     pub(crate) cost: Cost,
     spent: Mutex<Spent>,
     concurrent_calls: Semaphore,
+    /// The result of each call, by the key that was given to [`Self::load`].
     loaded: Mutex<HashMap<String, Arc<OnceCell<Loaded>>>>,
 }
 
@@ -58,24 +64,39 @@ impl Context {
         &self.session.caller
     }
 
-    /// Counts Kafka calls, and memory that the operation keeps.
+    /// Counts Kafka calls, and memory that the operation keeps. Fails if the operation's budget or
+    /// the user's memory is exhausted.
     pub(crate) fn spend(&self, calls: usize, bytes: usize) -> Result<(), ApiError> {
         let mut spent = lock(&self.spent);
         spent.calls += calls;
         spent.bytes += bytes;
-        let reserved = match &spent.exceeded {
-            Some(error) => Err(error.clone()),
-            None if spent.calls > CALLS_MAX => Err(too_large(CALLS_MAX, "Kafka calls")),
-            None if spent.bytes > MEMORY_BYTES_MAX => Err(too_large(
+        if let Some(error) = &spent.exceeded {
+            return Err(error.clone());
+        }
+
+        let reserved = if spent.calls > CALLS_MAX {
+            Err(too_large(CALLS_MAX, "Kafka calls"))
+        } else if spent.bytes > MEMORY_BYTES_MAX {
+            Err(too_large(
                 MEMORY_BYTES_MAX,
                 "bytes of memory for its result",
-            )),
-            None if bytes == 0 => return Ok(()),
-            None => reserve_memory(&self.session.principal, bytes).map_err(ApiError::from),
+            ))
+        } else if bytes == 0 {
+            return Ok(());
+        } else {
+            reserve_memory(&self.session.principal, bytes).map_err(ApiError::from)
         };
-        spent.exceeded = reserved.as_ref().err().cloned();
-        spent.memory.push(reserved?);
-        Ok(())
+
+        match reserved {
+            Ok(memory) => {
+                spent.memory.push(memory);
+                Ok(())
+            }
+            Err(error) => {
+                spent.exceeded = Some(error.clone());
+                Err(error)
+            }
+        }
     }
 
     /// Counts data that a resolver returns, as often as the operation may select it.
@@ -100,10 +121,10 @@ impl Context {
         self.spend(0, 0)
     }
 
-    /// Makes a call once for each key, and keeps its result.
+    /// Makes a call once for each key, and returns the same result whenever the key is repeated.
     ///
-    /// juniper resolves a field again wherever it is repeated, and merges lists by index. Two calls could therefore pair
-    /// one record's key with another's value.
+    /// juniper resolves a field again wherever it is repeated, and merges lists by index. Two
+    /// separate calls could therefore pair one record's key with another record's value.
     pub(crate) async fn load<'a, T>(
         &self,
         key: String,
@@ -114,14 +135,18 @@ impl Context {
     {
         self.check()?;
         let cell = Arc::clone(lock(&self.loaded).entry(key).or_default());
+
         let loaded = cell.get_or_init(|| async move {
             self.spend(1, 0)?;
             let _turn = self.concurrent_calls.acquire().await;
+
+            // The budget may have run out while this call waited for its turn.
             self.check()?;
             let data = call().await?;
             self.spend(0, 2 * to_json(&data).len())?;
             Loaded::Ok(Arc::new(data))
         });
+
         Ok(loaded
             .await
             .clone()?

@@ -8,9 +8,11 @@ use tailwater_feed::api::error::{ApiError, TOO_LARGE};
 use tailwater_service::ServiceError;
 
 const REPORTED_ERRORS_MAX: usize = 20;
-/// Validation errors quote the request's values.
+/// The limit on an error's message, which matters because validation errors quote the request's
+/// values.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
+/// Returns the value of `extensions.code` for an error.
 fn code_name(error: &ApiError) -> &'static str {
     match error.status().as_u16() {
         400 | 405 | 415 | 422 => "BAD_REQUEST",
@@ -26,7 +28,7 @@ fn code_name(error: &ApiError) -> &'static str {
     }
 }
 
-/// Returns the error for an operation that exceeds a fixed limit, so that retrying is of no use.
+/// Returns the error for an operation that exceeds a fixed limit, and that must not be retried.
 pub(crate) fn too_large(max: usize, what: &str) -> ApiError {
     ApiError::new(
         TOO_LARGE,
@@ -67,6 +69,8 @@ pub(crate) struct RequestError {
 }
 
 impl RequestError {
+    /// Creates the failure of an invalid document. `errors` must serialize as an array of GraphQL
+    /// errors.
     pub(crate) fn of_document(errors: impl Serialize) -> Self {
         let mut errors = json!(errors);
         for error in errors.as_array_mut().into_iter().flatten() {

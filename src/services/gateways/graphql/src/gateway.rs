@@ -1,4 +1,4 @@
-//! The state that all requests share, and that of one client.
+//! The state that all requests share ([`Gateway`]), and the state of one client ([`Session`]).
 
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
@@ -20,6 +20,7 @@ use tokio::task::block_in_place;
 
 use crate::error::RequestError;
 
+/// The limits on threads that execute operations at the same moment, in total and for one user.
 const THREADS_MAX: usize = 32;
 const USER_THREADS_MAX: usize = 4;
 
@@ -36,13 +37,15 @@ pub(crate) struct Gateway {
 
 impl Gateway {
     pub(crate) fn new(service: Arc<ServiceContext>, registry: Option<RegistryClient>) -> Self {
-        let (operations, failed_operations): (Counter, Counter) = Default::default();
+        let operations = Counter::default();
+        let failed_operations = Counter::default();
         service.register_metric("operations", "Started operations", operations.clone());
         service.register_metric(
             "failed_operations",
             "Operations with errors",
             failed_operations.clone(),
         );
+
         Self {
             streams: Streams::new(&service),
             service,
@@ -75,6 +78,7 @@ impl Session {
             .service
             .register_client(caller.name(), caller.address(), id);
         client.set_details(protocol);
+
         Arc::new(Self {
             gateway,
             principal: caller.principal(),
@@ -83,17 +87,21 @@ impl Session {
         })
     }
 
-    /// Returns a renderer that leaves keys and values unchanged, or else decodes them with the caller's schemas.
+    /// Returns a renderer for records. With `decodes`, it converts keys and values with the schemas
+    /// that the caller may read. Otherwise it leaves them unchanged.
     pub(crate) fn renderer(&self, decodes: bool) -> Renderer {
         let encoding = if decodes {
             RequestedEncoding::Auto
         } else {
             RequestedEncoding::Text
         };
+
+        // Each login keeps one registry client with its own credentials.
         let of_login = |shared: &RegistryClient| {
             self.caller
                 .state(|| shared.with_authorization(self.caller.authorization()))
         };
+
         Renderer {
             principal: self.principal.clone(),
             registry: self.gateway.registry.as_ref().map(of_login),
@@ -102,27 +110,35 @@ impl Session {
         }
     }
 
-    /// Runs an operation without delaying the runtime's other tasks, because juniper never yields.
+    /// Runs an operation without delaying the runtime's other tasks, although juniper never yields.
     ///
-    /// It takes one of its principal's threads only while it is polled. In a `WorkerPool` it would also keep the thread
-    /// while it waits for the brokers or its client.
+    /// Each poll runs in `block_in_place`, and takes one of the principal's threads only for that
+    /// poll. In a `WorkerPool`, the operation would keep its thread while it waits for the brokers
+    /// or its client.
     pub(crate) async fn run<T>(
         &self,
         operation: BoxFuture<'_, Result<T, RequestError>>,
     ) -> Result<T, RequestError> {
         self.gateway.operations.inc();
         let mut operation = AssertUnwindSafe(operation).catch_unwind();
+
         let result = loop {
+            // Poll the operation exactly once.
             let thread = self.gateway.threads.acquire(&self.principal, 1).await;
-            if let Poll::Ready(result) =
-                poll_fn(|cx| Poll::Ready(block_in_place(|| operation.poll_unpin(cx)))).await
-            {
+            let polled =
+                poll_fn(|cx| Poll::Ready(block_in_place(|| operation.poll_unpin(cx)))).await;
+            if let Poll::Ready(result) = polled {
                 break result.unwrap_or_else(|_| Err(ServiceError::Internal.into()));
             }
+
+            // Wait without the thread. The operation has registered this task's waker.
             drop(thread);
-            // The operation has registered this task's waker.
             futures_util::pending!();
         };
-        result.inspect_err(|_| _ = self.gateway.failed_operations.inc())
+
+        if result.is_err() {
+            self.gateway.failed_operations.inc();
+        }
+        result
     }
 }

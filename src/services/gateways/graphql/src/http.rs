@@ -1,4 +1,7 @@
 //! GraphQL over HTTP (<https://graphql.github.io/graphql-over-http/draft/>).
+//!
+//! [`get`] rewrites its query string as the JSON body of a POST request, so that both methods share
+//! [`execute`] and [`respond`].
 
 use std::sync::Arc;
 
@@ -25,6 +28,7 @@ const JSON: &str = "application/json";
 const GRAPHQL_RESPONSE: &str = "application/graphql-response+json";
 const UNSUPPORTED_MEDIA_TYPE: i32 = 41501;
 
+/// A request's parameters. In a query string, `variables` is text that holds JSON.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Params<V> {
@@ -33,24 +37,26 @@ struct Params<V> {
     variables: Option<V>,
 }
 
-/// Returns the body of the equivalent POST request.
+/// Returns the body of the POST request that is equivalent to a GET request for `uri`.
 fn to_body(uri: &Uri) -> Result<Vec<u8>, ApiError> {
     if uri.query().is_none_or(str::is_empty) {
         return Err(ApiError::bad_request(
             "no query: POST a JSON object with the field `query`, or try GET /graphql?query={topics{name}}",
         ));
     }
+
     let Query(Params::<String> {
         query,
         operation_name,
         variables,
     }) = Query::try_from_uri(uri)?;
     let variables = variables
-        .filter(|it| !it.is_empty())
+        .filter(|json| !json.is_empty())
         .map(RawValue::from_string)
         .transpose();
     let variables =
         variables.map_err(|error| ApiError::bad_request(format!("invalid variables: {error}")))?;
+
     Ok(to_json(&Params {
         query,
         operation_name,
@@ -59,10 +65,12 @@ fn to_body(uri: &Uri) -> Result<Vec<u8>, ApiError> {
 }
 
 pub(crate) async fn get(State(gateway): State<Arc<Gateway>>, mut parts: Parts) -> Response {
-    // Only an upgrade arrives without a caller.
+    // The server authenticates every request except a WebSocket upgrade, so only an upgrade has no
+    // caller.
     let Some(caller) = parts.extensions.remove::<Caller>() else {
         return websocket::upgrade(gateway, parts).await.into_response();
     };
+
     let result = match to_body(&parts.uri) {
         Ok(body) => execute(gateway, caller, &parts, &body).await,
         Err(error) => Err(error.into()),
@@ -79,15 +87,17 @@ pub(crate) async fn post(
     let media_type = header_text(&parts.headers, header::CONTENT_TYPE)
         .split(';')
         .next();
-    let result = if media_type.is_some_and(|it| it.trim().eq_ignore_ascii_case(JSON)) {
-        execute(gateway, caller, &parts, &body).await
-    } else {
-        Err(ApiError::new(
-            UNSUPPORTED_MEDIA_TYPE,
-            "the Content-Type must be application/json",
-        )
-        .into())
-    };
+    let result =
+        if media_type.is_some_and(|media_type| media_type.trim().eq_ignore_ascii_case(JSON)) {
+            execute(gateway, caller, &parts, &body).await
+        } else {
+            Err(ApiError::new(
+                UNSUPPORTED_MEDIA_TYPE,
+                "the Content-Type must be application/json",
+            )
+            .into())
+        };
+
     respond(&parts.headers, result)
 }
 
@@ -95,6 +105,7 @@ pub(crate) async fn unknown_path() -> ApiError {
     ApiError::new(UNKNOWN_PATH, "no such path; use /graphql")
 }
 
+/// Parses, validates and executes a query or a mutation, and returns the response's body.
 async fn execute(
     gateway: Arc<Gateway>,
     caller: Caller,
@@ -120,11 +131,14 @@ async fn execute(
 }
 
 fn respond(headers: &HeaderMap, result: Result<Bytes, RequestError>) -> Response {
+    // An invalid document gets status 400 only if the client accepts the newer media type. With
+    // plain JSON, the specification asks for status 200.
     let (media_type, invalid) = if header_text(headers, header::ACCEPT).contains(GRAPHQL_RESPONSE) {
         (GRAPHQL_RESPONSE, StatusCode::BAD_REQUEST)
     } else {
         (JSON, StatusCode::OK)
     };
+
     let (status, body) = match result {
         Ok(body) => (StatusCode::OK, body),
         Err(error) => (
@@ -132,6 +146,7 @@ fn respond(headers: &HeaderMap, result: Result<Bytes, RequestError>) -> Response
             to_json(&json!({"errors": error.errors})).into(),
         ),
     };
+
     let mut response = (
         status,
         [

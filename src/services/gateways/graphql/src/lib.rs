@@ -1,6 +1,6 @@
 //! The GraphQL gateway: [`tailwater_feed::api`] as queries, mutations and subscriptions.
 //!
-//! `http` and `websocket` receive requests and hand them to `operation`. That checks their size with `analysis`, and runs the
+//! `http` and `websocket` receive requests and hand them to `operation`. `operation` checks their size with `analysis`, and runs the
 //! resolvers of `schema`, which spend the budget of their `context`.
 //!
 //! ```
@@ -73,6 +73,7 @@ async fn serve(run: RunContext) -> io::Result<()> {
         run.shutdown.await;
         streams.stop();
     };
+
     let router = Router::new()
         .route("/graphql", get(http::get).post(http::post))
         .fallback(http::unknown_path)

@@ -1,4 +1,8 @@
 //! Parsing, validating and executing one request, whatever its transport.
+//!
+//! A transport calls [`admit`] to reserve memory, [`Request::parse`] for the JSON, and
+//! [`Operation::new`] to validate the document. It then executes the operation or subscribes to it,
+//! and serializes each result with [`Operation::finish`].
 
 use std::sync::Arc;
 
@@ -26,7 +30,9 @@ type Validated<'a> = ValidatedOperation<'a, Query, Mutation, Subscription>;
 
 /// Reserves the memory for parsing a request of `len` bytes.
 pub(crate) fn admit(session: &Session, len: usize) -> Result<MemoryReservation, RequestError> {
-    let bytes = OPERATION_BYTES + 4 * len + (len / 2).min(JSON_VALUES_MAX) * VALUE_BYTES;
+    // A JSON value takes at least two bytes with its separator.
+    let values_max = (len / 2).min(JSON_VALUES_MAX);
+    let bytes = OPERATION_BYTES + 4 * len + values_max * VALUE_BYTES;
     Ok(reserve_memory(&session.principal, bytes)?)
 }
 
@@ -45,7 +51,7 @@ fn null_as_empty<'de, D: serde::Deserializer<'de>>(json: D) -> Result<Variables,
 }
 
 impl Request {
-    /// Parses JSON, whose nesting serde_json limits to 128.
+    /// Parses a JSON request. serde_json limits its nesting to 128 levels.
     pub(crate) fn parse(json: &[u8]) -> Result<Self, ApiError> {
         if !json.trim_ascii_start().starts_with(b"{") {
             return Err(ApiError::bad_request("the request must be one JSON object"));
@@ -55,8 +61,12 @@ impl Request {
             .map_err(|error| ApiError::bad_request(format!("invalid request: {error}")))
     }
 
+    /// Checks the gateway's own limits, and then lets juniper validate the document.
     fn validate(&self) -> Result<(Validated<'_>, Cost), RequestError> {
         check_tokens(&self.query).map_err(of_document)?;
+
+        // Parse the document here, although juniper parses it again, because a validated operation
+        // hides its document.
         // Parsed twice, because a validated operation hides its document.
         let document =
             parse_document_source(&self.query, &SCHEMA.schema).map_err(GraphQLError::from)?;
@@ -65,22 +75,23 @@ impl Request {
             .try_for_each(check_variable_types)
             .map_err(of_document)?;
         let cost = measure(&document, &self.variables).map_err(of_document)?;
-        let name = self.operation_name.as_deref().filter(|it| !it.is_empty());
+
+        let name = self
+            .operation_name
+            .as_deref()
+            .filter(|name| !name.is_empty());
         Ok((Validated::new(&self.query, name, &SCHEMA)?, cost))
     }
 }
 
-/// Rejects variables of unknown types, on whose defaults juniper's validation panics.
+/// Rejects a variable of an unknown type, because juniper's validation would panic on its default.
 fn check_variable_types(definition: &Definition<'_, DefaultScalarValue>) -> Result<(), ApiError> {
     let Definition::Operation(operation) = definition else {
         return Ok(());
     };
-    for (_, variable) in operation
-        .item
-        .variables_definition
-        .iter()
-        .flat_map(|it| &it.item.items)
-    {
+
+    let lists = operation.item.variables_definition.iter();
+    for (_, variable) in lists.flat_map(|list| &list.item.items) {
         let name = variable.var_type.item.innermost_name();
         if SCHEMA.schema.concrete_type_by_name(name).is_none() {
             return Err(ApiError::bad_request(format!("unknown type {name:.100}")));
@@ -89,6 +100,7 @@ fn check_variable_types(definition: &Definition<'_, DefaultScalarValue>) -> Resu
     Ok(())
 }
 
+/// Blames an error on the document. Only a transient error keeps its own HTTP status.
 fn of_document(error: ApiError) -> RequestError {
     let status = error.is_transient().then(|| error.status());
     RequestError {
@@ -128,12 +140,14 @@ impl<'a> Operation<'a> {
         self.validated.operation_type()
     }
 
-    /// Executes a query or a mutation. Over its budget a query fails as a whole, and a mutation reports what it has done.
+    /// Executes a query or a mutation. A query that exceeds its budget fails as a whole, while a
+    /// mutation still reports the changes that it has made.
     pub(crate) async fn execute(&self) -> Result<Output, RequestError> {
         let (data, errors) = self
             .validated
             .execute(self.variables, &self.context)
             .await?;
+
         if self.kind() == OperationType::Query {
             self.context.check().map_err(of_document)?;
         }
@@ -154,6 +168,7 @@ impl<'a> Operation<'a> {
         if !errors.is_empty() {
             return Err(RequestError::of_document(errors));
         }
+
         let Value::Object(root) = root else {
             return Ok(None);
         };
@@ -163,7 +178,8 @@ impl<'a> Operation<'a> {
         })
     }
 
-    /// Serializes a result, which counts in its principal's memory until it is sent, and renews the budget.
+    /// Serializes a result and renews the budget. The bytes count against the principal's memory
+    /// until they are sent.
     pub(crate) fn finish(&self, message: impl Serialize) -> Result<Bytes, RequestError> {
         let mut json = to_json(&message);
         json.shrink_to_fit();
@@ -232,16 +248,16 @@ mod tests {
         let session = session();
         for _ in 0..100 {
             let result = session.run::<()>(Box::pin(async { panic!("a bug") })).await;
-            assert_eq!(result.err().and_then(|it| it.status).unwrap(), 500);
+            assert_eq!(result.err().and_then(|error| error.status).unwrap(), 500);
         }
         assert!(session.run(Box::pin(async { Ok(()) })).await.is_ok());
     }
 
     #[tokio::test]
     async fn damaged_documents_do_not_panic() {
-        assert!(VALID.iter().all(|it| fuzz(it.as_bytes())));
+        assert!(VALID.iter().all(|document| fuzz(document.as_bytes())));
         let session = session();
-        let vocabulary = Vec::from_iter(VALID.iter().flat_map(|it| it.split(' ')));
+        let vocabulary = Vec::from_iter(VALID.iter().flat_map(|document| document.split(' ')));
         let word = prop_oneof![select(vocabulary).prop_map(str::to_owned), NOISE];
         let damage = prop::collection::vec((any::<usize>(), word), 4);
         let values = [
@@ -251,7 +267,7 @@ mod tests {
             json!(1e300),
             json!([{"value": {}}]),
         ];
-        let variables = select(values.map(|it| json!({"v": it})).to_vec());
+        let variables = select(values.map(|value| json!({"v": value})).to_vec());
         proptest!(|(valid in select(VALID.to_vec()), damage in damage, variables in prop::option::of(variables))| {
             let mut words = Vec::from_iter(valid.split(' '));
             for (index, word) in &damage {
@@ -260,8 +276,10 @@ mod tests {
                 let json = to_json(&json!({"query": words.join(" "), "variables": variables}));
                 let request = Request::parse(&json).unwrap();
                 match Operation::new(&session, &request) {
-                    Ok(it) if it.kind() == OperationType::Subscription => drop(it.subscribe().now_or_never()),
-                    Ok(it) => drop(it.execute().now_or_never()),
+                    Ok(operation) if operation.kind() == OperationType::Subscription => {
+                        drop(operation.subscribe().now_or_never());
+                    }
+                    Ok(operation) => drop(operation.execute().now_or_never()),
                     Err(_) => {}
                 }
             }

@@ -9,7 +9,8 @@ use super::Long;
 use crate::context::Context;
 use crate::error::Resolved;
 
-/// The fields that are not in a summary, and the futures that load them.
+/// The approximate number of values for a group's fields that are not in its summary, and for the
+/// futures that load them.
 const DETAIL_VALUES: usize = 10;
 
 pub(super) struct Group {
@@ -17,12 +18,11 @@ pub(super) struct Group {
     state: String,
 }
 
+/// Loads a group's details, once per operation.
 async fn describe(context: &Context, id: &str) -> Resolved<Arc<GroupDescription>> {
-    Ok(context
-        .load(format!("group {id}"), || {
-            Box::pin(groups::describe(context.caller(), id))
-        })
-        .await?)
+    let key = format!("group {id}");
+    let loaded = context.load(key, || Box::pin(groups::describe(context.caller(), id)));
+    Ok(loaded.await?)
 }
 
 impl Group {
@@ -32,9 +32,10 @@ impl Group {
             .await?;
         context.spend_on(&*listed)?;
         context.spend_on_output(listed.len() * DETAIL_VALUES, 0)?;
-        Ok(Vec::from_iter(listed.iter().map(|it| Self {
-            id: it.group.clone(),
-            state: it.state.clone(),
+
+        Ok(Vec::from_iter(listed.iter().map(|summary| Self {
+            id: summary.group.clone(),
+            state: summary.state.clone(),
         })))
     }
 
@@ -71,10 +72,11 @@ impl Group {
     async fn members(&self, context: &Context) -> Resolved<Option<Vec<Member>>> {
         let group = describe(context, &self.id).await?;
         context.spend_on(&group.members)?;
+
         let members = group.members.iter().map(|member| {
-            let assignment = member.assignment.iter().map(|it| TopicPartition {
-                topic: it.topic.clone(),
-                partition: it.partition,
+            let assignment = member.assignment.iter().map(|assigned| TopicPartition {
+                topic: assigned.topic.clone(),
+                partition: assigned.partition,
             });
             Member {
                 id: member.id.clone(),
@@ -89,12 +91,13 @@ impl Group {
     async fn offsets(&self, context: &Context) -> Resolved<Option<Vec<CommittedOffset>>> {
         let group = describe(context, &self.id).await?;
         context.spend_on(&group.offsets)?;
-        let offsets = group.offsets.iter().map(|it| CommittedOffset {
-            topic: it.topic.clone(),
-            partition: it.partition,
-            offset: Long(it.offset),
-            end_offset: Long(it.end_offset),
-            lag: Long(it.lag),
+
+        let offsets = group.offsets.iter().map(|committed| CommittedOffset {
+            topic: committed.topic.clone(),
+            partition: committed.partition,
+            offset: Long(committed.offset),
+            end_offset: Long(committed.end_offset),
+            lag: Long(committed.lag),
         });
         Ok(Some(offsets.collect()))
     }

@@ -1,7 +1,8 @@
 //! The schema. The doc comments of its types and fields are what introspection returns.
 //!
-//! A resolver pays for what it returns, because juniper copies the fields below it unchecked. Fields that can fail are
-//! nullable, so that an error leaves the other results intact.
+//! Each resolver charges the operation's budget for the data that it returns, because juniper
+//! copies the fields below it without any check. Fields that can fail are nullable, so that an
+//! error leaves the other results intact.
 
 mod groups;
 mod mutation;
@@ -42,21 +43,30 @@ pub(crate) static SCHEMA: LazyLock<RootNode<Query, Mutation, Subscription>> = La
 struct Long(i64);
 
 impl Long {
+    fn into_inner(self) -> i64 {
+        self.0
+    }
+
     fn to_output(&self) -> String {
         self.0.to_string()
     }
 
     fn from_input(value: &Scalar<impl ScalarValue>) -> Result<Self, Box<str>> {
-        let is_exact = |it: &f64| it.fract() == 0.0 && it.abs() < 2_f64.powi(53);
+        // A float represents integers exactly only below 2^53.
+        let is_exact = |number: &f64| number.fract() == 0.0 && number.abs() < 2_f64.powi(53);
         let parsed = match value.try_as_str() {
             Some(text) => text.parse().ok(),
-            None => value.try_to_float().filter(is_exact).map(|it| it as i64),
+            None => value
+                .try_to_float()
+                .filter(is_exact)
+                .map(|number| number as i64),
         };
         parsed
             .map(Self)
             .ok_or_else(|| "expected a 64-bit integer as a string".into())
     }
 
+    /// Parses a literal. An integer is kept as text, so that it need not fit GraphQL's 32 bits.
     fn parse_token<S: ScalarValue>(token: ScalarToken<'_>) -> ParseScalarResult<S> {
         match token {
             ScalarToken::Int(digits) => Ok(digits.to_owned().into()),
@@ -106,8 +116,8 @@ impl Query {
         check_range("limit", limit, 1..=1000)?;
         let range = ReadRange {
             partition,
-            offset: offset.map(|it| it.0),
-            timestamp: timestamp.map(|it| it.0),
+            offset: offset.map(Long::into_inner),
+            timestamp: timestamp.map(Long::into_inner),
             limit: Some(limit as usize),
             wait_ms: None,
         };
@@ -138,7 +148,7 @@ impl Subscription {
             .as_deref()
             .map(str::parse::<Position>)
             .transpose()?;
-        let start = start_at(position, timestamp.map(|it| it.0), from_earliest)?;
+        let start = start_at(position, timestamp.map(Long::into_inner), from_earliest)?;
         records::subscribe(&context.session, topic.into(), start, decode).await
     }
 }

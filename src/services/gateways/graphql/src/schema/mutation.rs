@@ -1,4 +1,5 @@
-//! Mutations. Each pays before it changes anything.
+//! Mutations. Each one charges the operation's budget before it changes anything, so that an
+//! exceeded budget never hides a change.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use crate::context::Context;
 use crate::error::{Resolved, ResolverError};
 use crate::gateway::Session;
 
-/// The values of a record's result, or the equivalent of its error.
+/// The number of values that are charged for a record's result or its error.
 const RESULT_VALUES: usize = 8;
 
 pub(crate) struct Mutation;
@@ -47,13 +48,17 @@ impl Mutation {
         )?;
         context.spend(1, 0)?;
         context.spend_on_output(RESULT_VALUES * records.len(), 0)?;
+
         let records = records
             .into_iter()
             .map(RecordInput::into_outgoing)
             .collect::<Result<Vec<_>, _>>()?;
+
         let topic: Arc<str> = topic.into();
         let sent = Box::pin(send(&context.session, &topic, &records)).await;
         let results = Audit::topic(context.caller(), "Write", &topic).access(sent)?;
+
+        // A failed record becomes null in the list, and adds an error to the response.
         let places = results.into_iter().enumerate().map(|(index, result)| {
             let report = |error: ApiError| {
                 let error = ApiError::new(error.error_code, format!("record {index}: {error}"));
@@ -82,15 +87,16 @@ impl Mutation {
             1..=i32::from(i16::MAX),
         )?;
         context.spend(1, 0)?;
+
         let configs = configs
             .into_iter()
             .flatten()
-            .filter_map(|it| Some((it.name, it.value?)))
+            .filter_map(|config| Some((config.name, config.value?)))
             .collect();
         let creation = TopicCreation {
             name,
             partitions,
-            replication_factor: replication_factor.map(|it| it as i16),
+            replication_factor: replication_factor.map(|factor| factor as i16),
             configs,
         };
         topics::create(context.caller(), creation).await?;
@@ -108,7 +114,7 @@ impl Mutation {
         let configs = configs
             .into_iter()
             .flatten()
-            .map(|it| (it.name, it.value))
+            .map(|config| (config.name, config.value))
             .collect();
         topics::alter(
             context.caller(),
@@ -135,18 +141,20 @@ impl Mutation {
         id: String,
         offsets: Vec<OffsetInput>,
     ) -> Resolved<Option<bool>> {
+        // The change makes one call, and one more to look up each topic.
         let lookups = offsets
             .iter()
-            .map(|it| &it.topic)
+            .map(|input| &input.topic)
             .collect::<HashSet<_>>()
             .len();
         context.spend(1 + lookups, 0)?;
+
         let offsets = offsets
             .into_iter()
-            .map(|it| NewOffset {
-                topic: it.topic,
-                partition: it.partition,
-                offset: it.offset.0,
+            .map(|input| NewOffset {
+                topic: input.topic,
+                partition: input.partition,
+                offset: input.offset.into_inner(),
             })
             .collect();
         groups::set_offsets(context.caller(), &id, offsets).await?;
@@ -161,6 +169,7 @@ impl Mutation {
     }
 }
 
+/// Prepares the topic and writes the records. Returns a result for each record.
 async fn send(
     session: &Session,
     topic: &Arc<str>,
@@ -209,10 +218,11 @@ impl RecordInput {
             headers.len(),
             0..=RECORD_HEADERS_MAX,
         )?;
-        let headers = headers.into_iter().map(|it| {
+
+        let headers = headers.into_iter().map(|header| {
             Ok(Header {
-                key: it.key.into(),
-                value: to_bytes(it.value)?,
+                key: header.key.into(),
+                value: to_bytes(header.value)?,
             })
         });
         let record = Record {
@@ -221,7 +231,7 @@ impl RecordInput {
             headers: headers.collect::<Result<_, ApiError>>()?,
             ..Record::default()
         };
-        write::outgoing(self.partition, self.timestamp.map(|it| it.0), record)
+        write::outgoing(self.partition, self.timestamp.map(Long::into_inner), record)
     }
 }
 
@@ -240,14 +250,16 @@ struct PayloadInput {
 }
 
 fn to_bytes(payload: Option<PayloadInput>) -> Result<Option<Bytes>, ApiError> {
-    match payload.map(|it| (it.text, it.base64)) {
-        None => Ok(None),
-        Some((Some(text), None)) => Ok(Some(text.into())),
-        Some((None, Some(encoded))) => match BASE64_STANDARD.decode(encoded) {
+    let Some(payload) = payload else {
+        return Ok(None);
+    };
+    match (payload.text, payload.base64) {
+        (Some(text), None) => Ok(Some(text.into())),
+        (None, Some(encoded)) => match BASE64_STANDARD.decode(encoded) {
             Ok(bytes) => Ok(Some(bytes.into())),
             Err(error) => Err(ApiError::bad_request(format!("invalid Base64: {error}"))),
         },
-        Some(_) => Err(ApiError::bad_request(
+        _ => Err(ApiError::bad_request(
             "a payload needs either text or base64",
         )),
     }

@@ -1,4 +1,8 @@
-//! Records, converted from the JSON that the HTTP API's renderer produces.
+//! Records in queries and subscriptions.
+//!
+//! [`read()`] and [`subscribe`] get records as the JSON that the HTTP API's renderer produces,
+//! which includes decoding them with their schemas. [`Record::new`] parses that JSON again, and the
+//! resolvers return its parts.
 
 use std::sync::Arc;
 
@@ -18,10 +22,11 @@ use crate::context::Context;
 use crate::error::{Resolved, ResolverError};
 use crate::gateway::Session;
 
-/// The most values that a record without headers has in a result, and that a header has.
+/// The most values that a record without headers has in a result.
 const RECORD_VALUES: usize = 16;
+/// The most values that one header adds.
 const HEADER_VALUES: usize = 7;
-/// The copies of a record's bytes: parsed, as text and as Base64.
+/// The number of times that a record's size is charged, for its parsed, text and Base64 forms.
 const COPIES: usize = 4;
 
 /// The result of one read.
@@ -36,6 +41,7 @@ fn parse<'a, T: Deserialize<'a>>(rendered: &'a [u8]) -> T {
     serde_json::from_slice(rendered).expect("the renderer has written this type")
 }
 
+/// Reads a page of records, and renders each as JSON.
 async fn render(
     session: &Session,
     topic: Arc<str>,
@@ -47,10 +53,12 @@ async fn render(
         .own_clients
         .try_acquire(session.principal.clone());
     let _permit = permit.ok_or_else(|| ApiError::limit("reads in progress"))?;
+
     let fetched = read::read(&session.caller, &topic, &range).await?;
     let end_offset = fetched.end_offset;
     let page = session.renderer(decodes).render(fetched).await?;
     session.client.count_out(page.records.len() as u64);
+
     let records = page
         .records
         .into_iter()
@@ -62,6 +70,7 @@ async fn render(
     })
 }
 
+/// Resolves the query `records`.
 pub(super) async fn read(
     context: &Context,
     topic: Arc<str>,
@@ -74,10 +83,11 @@ pub(super) async fn read(
             Box::pin(render(&context.session, topic, range, decodes))
         })
         .await?;
+
     let records = page
         .records
         .iter()
-        .map(|it| Record::new(context, it.get().as_bytes()));
+        .map(|json| Record::new(context, json.get().as_bytes()));
     Ok(RecordPage {
         records: records.collect::<Resolved<_>>()?,
         next_offset: Long(page.next_offset),
@@ -85,23 +95,27 @@ pub(super) async fn read(
     })
 }
 
+/// Resolves the subscription `records`.
 pub(super) async fn subscribe(
     session: &Arc<Session>,
     topic: Arc<str>,
     start: Start,
     decodes: bool,
 ) -> Resolved<RecordEvents> {
-    let (session, renderer) = (Arc::clone(session), Arc::new(session.renderer(decodes)));
+    let session = Arc::clone(session);
+    let renderer = Arc::new(session.renderer(decodes));
     let admitted = session
         .gateway
         .streams
         .admit(session.caller.clone(), topic, renderer, start)?;
     let batches = admitted.open().await?.map_ok(move |events| {
-        session
-            .client
-            .count_out(events.iter().filter(|it| it.record.is_some()).count() as u64);
+        let records = events.iter().filter(|event| event.record.is_some());
+        session.client.count_out(records.count() as u64);
         stream::iter(events).map(RecordEvent).map(Ok::<_, ApiError>)
     });
+
+    // The events end only at shutdown. End with an error, because `complete` would tell the client
+    // that the topic has no more records.
     // `complete` would tell the client that the topic has no more records.
     let end = stream::iter([Err(ApiError::new(
         UNAVAILABLE,
@@ -141,7 +155,7 @@ impl RecordEvent {
         self.0
             .record
             .as_deref()
-            .map(|it| Record::new(context, it))
+            .map(|json| Record::new(context, json))
             .transpose()
     }
 }
@@ -154,7 +168,8 @@ impl Record {
         Ok(Self(parse(rendered)))
     }
 
-    /// Fails if the contents are left out, and the client would take them for nulls.
+    /// Returns the record for reading its contents. Fails if the contents are left out and the
+    /// client has not selected `omitted`, because it would take them for nulls.
     fn contents(&self, context: &Context) -> Resolved<&RenderedRecord> {
         if self.omitted() && !context.cost.selects_omitted {
             let RenderedRecord {
@@ -188,26 +203,30 @@ impl Record {
     }
 
     fn key(&self, context: &Context) -> Resolved<Option<Payload>> {
-        let it = self.contents(context)?;
-        Ok(Payload::new(&it.key, it.key_encoding, it.key_schema_id))
+        let record = self.contents(context)?;
+        Ok(Payload::new(
+            &record.key,
+            record.key_encoding,
+            record.key_schema_id,
+        ))
     }
 
     /// Null for a tombstone.
     fn value(&self, context: &Context) -> Resolved<Option<Payload>> {
-        let it = self.contents(context)?;
+        let record = self.contents(context)?;
         Ok(Payload::new(
-            &it.value,
-            it.value_encoding,
-            it.value_schema_id,
+            &record.value,
+            record.value_encoding,
+            record.value_schema_id,
         ))
     }
 
     /// Null if the record is omitted.
     fn headers(&self, context: &Context) -> Resolved<Option<Vec<Header>>> {
         context.spend_on_output(HEADER_VALUES * self.0.headers.len(), 0)?;
-        let headers = self.contents(context)?.headers.iter().map(|it| Header {
-            key: it.key.clone(),
-            value: Payload::new(&it.value, it.encoding, None),
+        let headers = self.contents(context)?.headers.iter().map(|header| Header {
+            key: header.key.clone(),
+            value: Payload::new(&header.value, header.encoding, None),
         });
         Ok((!self.omitted()).then(|| headers.collect()))
     }
@@ -233,6 +252,7 @@ struct Payload {
 }
 
 impl Payload {
+    /// Recovers the bytes of a rendered key or value. Returns `None` if it is null.
     fn new(json: &RawValue, encoding: Encoding, schema_id: Option<i32>) -> Option<Self> {
         let json = json.get().as_bytes();
         let bytes = match encoding {

@@ -9,7 +9,8 @@ use super::Long;
 use crate::context::Context;
 use crate::error::Resolved;
 
-/// The fields that are not in a summary, and the futures that load them.
+/// The approximate number of values for a topic's fields that are not in its summary, and for the
+/// futures that load them.
 const DETAIL_VALUES: usize = 8;
 
 pub(super) struct Topic {
@@ -18,12 +19,11 @@ pub(super) struct Topic {
     is_internal: bool,
 }
 
+/// Loads a topic's details, once per operation.
 async fn describe(context: &Context, name: &str) -> Resolved<Arc<TopicDescription>> {
-    Ok(context
-        .load(format!("topic {name}"), || {
-            Box::pin(topics::describe(context.caller(), name))
-        })
-        .await?)
+    let key = format!("topic {name}");
+    let loaded = context.load(key, || Box::pin(topics::describe(context.caller(), name)));
+    Ok(loaded.await?)
 }
 
 impl Topic {
@@ -33,10 +33,11 @@ impl Topic {
             .await?;
         context.spend_on(&*listed)?;
         context.spend_on_output(listed.len() * DETAIL_VALUES, 0)?;
-        Ok(Vec::from_iter(listed.iter().map(|it| Self {
-            name: it.name.clone(),
-            partition_count: it.partitions,
-            is_internal: it.internal,
+
+        Ok(Vec::from_iter(listed.iter().map(|summary| Self {
+            name: summary.name.clone(),
+            partition_count: summary.partitions,
+            is_internal: summary.internal,
         })))
     }
 
@@ -74,13 +75,14 @@ impl Topic {
     async fn partitions(&self, context: &Context) -> Resolved<Option<Vec<Partition>>> {
         let topic = describe(context, &self.name).await?;
         context.spend_on(&topic.partitions)?;
-        let partitions = topic.partitions.iter().map(|it| Partition {
-            partition: it.partition,
-            leader: it.leader,
-            replicas: it.replicas.clone(),
-            isr: it.isr.clone(),
-            start_offset: it.start_offset.map(Long),
-            end_offset: it.end_offset.map(Long),
+
+        let partitions = topic.partitions.iter().map(|partition| Partition {
+            partition: partition.partition,
+            leader: partition.leader,
+            replicas: partition.replicas.clone(),
+            isr: partition.isr.clone(),
+            start_offset: partition.start_offset.map(Long),
+            end_offset: partition.end_offset.map(Long),
         });
         Ok(Some(partitions.collect()))
     }
@@ -90,11 +92,12 @@ impl Topic {
         let topic = describe(context, &self.name).await?;
         let pairs = topic.configs.as_ref().map(Vec::from_iter);
         context.spend_on(&pairs)?;
+
         let to_config = |(name, value): (&String, &String)| Config {
             name: name.clone(),
             value: value.clone(),
         };
-        Ok(pairs.map(|it| it.into_iter().map(to_config).collect()))
+        Ok(pairs.map(|pairs| pairs.into_iter().map(to_config).collect()))
     }
 }
 

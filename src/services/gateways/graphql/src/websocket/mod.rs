@@ -1,6 +1,9 @@
 //! Operations over WebSocket.
 //!
-//! Browsers cannot set headers on a WebSocket, so the upgrade is public and `connection_init` authenticates the client.
+//! Browsers cannot set headers on a WebSocket, so [`upgrade`] needs no credentials, and the client
+//! authenticates with its first message, `connection_init`. [`Connection::run`] then starts and
+//! stops [`Operations`] as the client asks, forwards their results, and sends pings. Every way to
+//! end the connection is a [`Close`] error.
 
 mod operations;
 mod protocol;
@@ -29,15 +32,16 @@ use self::operations::Operations;
 use self::protocol::{Close, Incoming, Protocol};
 use crate::gateway::{Gateway, Session};
 
-/// Small, because it also applies before authentication.
+/// The limit on a client's message. It is small because it also applies before authentication.
 const INCOMING_BYTES_MAX: usize = 64 << 10;
 const READ_BUFFER_BYTES: usize = 4 << 10;
 const INIT_TIMEOUT: Duration = Duration::from_secs(10);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// The consecutive pings without any message from the client at which it counts as gone.
+/// The client counts as gone after this many consecutive pings without any message from it.
 const UNANSWERED_PINGS_MAX: u32 = 6;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Negotiates the subprotocol and upgrades the connection.
 pub(crate) async fn upgrade(gateway: Arc<Gateway>, mut parts: Parts) -> Result<Response, ApiError> {
     let upgrade = WebSocketUpgrade::from_request_parts(&mut parts, &()).await;
     let upgrade = upgrade
@@ -47,15 +51,17 @@ pub(crate) async fn upgrade(gateway: Arc<Gateway>, mut parts: Parts) -> Result<R
         .write_buffer_size(0)
         .max_frame_size(INCOMING_BYTES_MAX)
         .max_message_size(INCOMING_BYTES_MAX);
-    let is_selected = |it: &Protocol| {
+
+    let is_selected = |protocol: &Protocol| {
         upgrade
             .selected_protocol()
-            .is_some_and(|name| name == it.name())
+            .is_some_and(|name| name == protocol.name())
     };
     let protocol = Protocol::ALL.into_iter().find(is_selected);
     let protocol = protocol.ok_or_else(|| {
         ApiError::bad_request("the subprotocol must be graphql-transport-ws or graphql-ws")
     })?;
+
     let peer = parts.extensions.remove().ok_or(ServiceError::Internal)?;
     let permit = parts.extensions.remove().ok_or(ServiceError::Internal)?;
     Ok(upgrade.on_upgrade(move |socket| {
@@ -78,11 +84,12 @@ struct InitPayload {
     headers: Option<Box<InitPayload>>,
 }
 
+/// Returns the credentials in the payload of `connection_init`, if it has any.
 fn authorization(payload: &RawValue) -> Result<Option<String>, Close> {
     let payload: InitPayload = serde_json::from_str(payload.get()).map_err(|_| Close::INVALID)?;
     Ok(payload
         .authorization
-        .or(payload.headers.and_then(|it| it.authorization)))
+        .or(payload.headers.and_then(|headers| headers.authorization)))
 }
 
 struct Connection {
@@ -90,18 +97,21 @@ struct Connection {
     protocol: Protocol,
     peer: Peer,
     permit: ConnectionPermit,
-    /// The memory for the largest result so far: the socket's write buffer copies each message and never shrinks.
+    /// The reservation for the largest result so far. The socket's write buffer copies each
+    /// message, and never shrinks.
     write_buffer: Option<MemoryReservation>,
 }
 
 impl Connection {
     async fn serve(mut self, gateway: Arc<Gateway>, headers: HeaderMap) {
+        // The connection can be evicted until its client has authenticated.
         let permit = self.permit.clone();
         permit.set_busy(false);
         let served = async {
             let session = self.initialize(&gateway, headers).await?;
             self.run(session).await
         };
+
         let close = tokio::select! {
             Err(close) = Box::pin(served) => close,
             () = permit.evicted() => return,
@@ -110,6 +120,8 @@ impl Connection {
         _ = timeout(CLOSE_TIMEOUT, self.close(close)).await;
     }
 
+    /// Waits for `connection_init`, authenticates the client and acknowledges. Credentials in the
+    /// message replace those in the `headers` of the upgrade request.
     async fn initialize(
         &mut self,
         gateway: &Arc<Gateway>,
@@ -122,18 +134,18 @@ impl Connection {
                 value.try_into().map_err(|_| Close::FORBIDDEN)?,
             );
         }
+
         let auth = ConnectionAuth::default();
-        let caller = match Box::pin(gateway.service.authenticate_headers(
-            &headers,
-            self.peer.0,
-            &auth,
-        ))
-        .await
-        {
+        let Peer(address) = self.peer;
+        let authenticated = gateway
+            .service
+            .authenticate_headers(&headers, address, &auth);
+        let caller = match Box::pin(authenticated).await {
             Ok(caller) => caller,
             Err(error) if error.is_transient() => return Err(Close::BUSY),
             Err(_) => return Err(Close::FORBIDDEN),
         };
+
         self.permit.assign(&caller).map_err(|_| Close::BUSY)?;
         self.permit.set_busy(true);
         let session = Session::new(Arc::clone(gateway), caller, &headers, self.protocol.name());
@@ -154,11 +166,16 @@ impl Connection {
         }
     }
 
+    /// Serves an authenticated client, and returns the reason for closing the connection.
     async fn run(&mut self, session: Arc<Session>) -> Result<Infallible, Close> {
         let mut operations = Operations::new(Arc::clone(&session), self.protocol);
         let caller = session.caller.clone();
+
+        // Wait for a revocation in a separate task. Verifying the credentials holds a lock of the
+        // login, so it must not be suspended when a send stalls.
         // A task, because it holds a lock of the login while it verifies the credentials, and a send may stall.
         let mut revoked = JoinSet::from_iter([async move { caller.revoked().await }]);
+
         let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
         pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut unanswered_pings = 0;
@@ -216,14 +233,13 @@ impl Connection {
     }
 
     async fn send_result(&mut self, session: &Session, json: Bytes) -> Result<(), Close> {
-        if json.len()
-            > self
-                .write_buffer
-                .as_ref()
-                .map_or(0, MemoryReservation::units)
-        {
-            self.write_buffer =
-                Some(reserve_memory(&session.principal, json.len()).map_err(|_| Close::BUSY)?);
+        let reserved_bytes = self
+            .write_buffer
+            .as_ref()
+            .map_or(0, MemoryReservation::units);
+        if json.len() > reserved_bytes {
+            let memory = reserve_memory(&session.principal, json.len()).map_err(|_| Close::BUSY)?;
+            self.write_buffer = Some(memory);
         }
         self.send_json(json).await
     }
@@ -239,7 +255,8 @@ impl Connection {
         self.socket.send(message).await.map_err(|_| Close::NORMAL)
     }
 
-    /// Sends the pong that the socket has queued. Those of a client that does not read would otherwise pile up.
+    /// Sends the pong that the socket may have queued. Otherwise the pongs for a client that does
+    /// not read would pile up.
     async fn flush(&mut self) -> Result<(), Close> {
         futures_util::SinkExt::flush(&mut self.socket)
             .await
@@ -247,13 +264,13 @@ impl Connection {
     }
 
     /// Completes the closing handshake. Closing with unread input would reset the connection and lose the reason.
-    async fn close(&mut self, Close(code, reason): Close) -> Result<(), Close> {
-        if self.protocol == Protocol::Legacy && code >= Close::INVALID.0 {
-            self.send_json(
-                json!({"type": "connection_error", "payload": {"message": reason}}).to_string(),
-            )
-            .await?;
+    async fn close(&mut self, Close { code, reason }: Close) -> Result<(), Close> {
+        // The legacy protocol reports errors in a message, instead of the close codes from 4400.
+        if self.protocol == Protocol::Legacy && code >= Close::INVALID.code {
+            let error = json!({"type": "connection_error", "payload": {"message": reason}});
+            self.send_json(error.to_string()).await?;
         }
+
         self.send(Message::Close(Some(CloseFrame {
             code,
             reason: reason.into(),

@@ -1,4 +1,8 @@
 //! The running operations of one WebSocket.
+//!
+//! [`Operations::start`] spawns a task for each operation. The tasks put their messages into one
+//! bounded queue, from which [`Operations::next`] takes them for sending. Operations run
+//! concurrently, except that mutations run in the order in which they arrived.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,7 +23,7 @@ use crate::gateway::Session;
 use crate::operation::{Operation, Output, Request, admit};
 
 const OPERATIONS_MAX: usize = 100;
-/// The unsent messages at which operations wait.
+/// Operations wait while this many messages are unsent.
 const QUEUED_MESSAGES_MAX: usize = 8;
 /// The time after which a subscription that never has to wait yields its thread, and notices a cancellation.
 const TURN_MAX: Duration = Duration::from_millis(10);
@@ -27,29 +31,33 @@ const TURN_MAX: Duration = Duration::from_millis(10);
 /// A message of an operation.
 struct Queued {
     id: String,
-    /// Tells the operation from an earlier one with the same ID.
+    /// The operation's task, which distinguishes it from an earlier operation with the same ID.
     task: task::Id,
     json: Bytes,
     is_last: bool,
 }
 
-/// An operation's place in the order of mutations, until this is dropped. Each gets one, because only its task parses it.
+/// An operation's place in the order of mutations, which it holds until this is dropped.
+///
+/// Every operation gets a place, because its kind is not known until its task has parsed it. A
+/// place is a channel that never carries a value, and that closes when the place is dropped.
 struct QueuePlace {
     earlier: Vec<watch::Receiver<()>>,
     _own: watch::Sender<()>,
 }
 
 impl QueuePlace {
-    /// Adds a place to `queue`, whose channels close when their places are dropped.
+    /// Adds a place at the end of `queue`, and removes the places that have been dropped.
     fn new(queue: &mut Vec<watch::Receiver<()>>) -> Self {
-        queue.retain(|it| it.has_changed().is_ok());
+        queue.retain(|place| place.has_changed().is_ok());
         let earlier = queue.clone();
         let own = watch::Sender::new(());
         queue.push(own.subscribe());
         Self { earlier, _own: own }
     }
 
-    /// Waits for all earlier places, because the previous one may be dropped before its turn.
+    /// Waits until all earlier places have been dropped. The previous place alone is not enough,
+    /// because it may be dropped before its turn.
     async fn wait(&mut self) {
         while let Some(mut earlier) = self.earlier.pop() {
             _ = earlier.changed().await;
@@ -86,6 +94,7 @@ impl Operations {
             return Err(ApiError::limit("operations on this connection").into());
         }
         let memory = admit(&self.session, request.get().len())?;
+
         let responder = Responder {
             id: id.to_owned(),
             protocol: self.protocol,
@@ -93,6 +102,7 @@ impl Operations {
         };
         let session = Arc::clone(&self.session);
         let place = QueuePlace::new(&mut self.mutation_order);
+
         let task = tokio::spawn(async move {
             let result = session
                 .run(Box::pin(responder.respond(&session, &request, place)))
@@ -108,30 +118,37 @@ impl Operations {
 
     /// Cancels an operation and its unsent messages. Returns whether it was running.
     pub(super) fn stop(&mut self, id: &str) -> bool {
-        self.running.remove(id).inspect(JoinHandle::abort).is_some()
+        let Some(task) = self.running.remove(id) else {
+            return false;
+        };
+        task.abort();
+        true
     }
 
     /// Waits for a message to send. Cancel-safe.
     pub(super) async fn next(&mut self) -> Bytes {
         loop {
             let queued = self.queue.recv().await.expect("this holds a sender");
-            if self
-                .running
-                .get(&queued.id)
-                .is_some_and(|it| it.id() == queued.task)
-            {
-                if queued.is_last {
-                    self.running.remove(&queued.id);
-                }
-                return queued.json;
+
+            // Discard the messages of an operation that has been stopped or replaced.
+            let running = self.running.get(&queued.id);
+            if running.is_none_or(|task| task.id() != queued.task) {
+                continue;
             }
+
+            if queued.is_last {
+                self.running.remove(&queued.id);
+            }
+            return queued.json;
         }
     }
 }
 
 impl Drop for Operations {
     fn drop(&mut self) {
-        self.running.values().for_each(JoinHandle::abort);
+        for task in self.running.values() {
+            task.abort();
+        }
     }
 }
 
@@ -143,18 +160,26 @@ struct Responder {
 }
 
 impl Responder {
+    /// Runs an operation and queues its results, except for the last message.
     async fn respond(
         &self,
         session: &Arc<Session>,
         request: &RawValue,
-        place: QueuePlace,
+        mut place: QueuePlace,
     ) -> Result<(), RequestError> {
         let request = Request::parse(request.get().as_bytes())?;
         let operation = Operation::new(session, &request)?;
-        let mut place = (operation.kind() == OperationType::Mutation).then_some(place);
-        if let Some(place) = &mut place {
+
+        // A mutation waits for its turn, and keeps its place until it ends. Any other operation
+        // gives up its place now.
+        let _place = if operation.kind() == OperationType::Mutation {
             place.wait().await;
-        }
+            Some(place)
+        } else {
+            drop(place);
+            None
+        };
+
         let encode = |output| operation.finish(self.protocol.next(&self.id, output));
         if operation.kind() != OperationType::Subscription {
             let json = encode(operation.execute().await?)?;
@@ -162,22 +187,22 @@ impl Responder {
             self.send(json, false).await;
             return Ok(());
         }
+
         let Some((name, mut values)) = operation.subscribe().await? else {
             return Ok(());
         };
         let mut turn_started = Instant::now();
         while let Some(value) = values.next().await {
-            // Continuing after an event with errors would skip its record.
+            // End the subscription at an event with errors, because continuing would skip its
+            // record.
             let field = (name.as_str(), value.map_err(RequestError::of_document)?);
             let data = Value::Object([field].into_iter().collect());
-            self.send(
-                encode(Output {
-                    data,
-                    errors: Vec::new(),
-                })?,
-                false,
-            )
-            .await;
+            let json = encode(Output {
+                data,
+                errors: Vec::new(),
+            })?;
+            self.send(json, false).await;
+
             if turn_started.elapsed() > TURN_MAX {
                 task::yield_now().await;
                 turn_started = Instant::now();

@@ -1,4 +1,5 @@
-//! The messages of the two subprotocols.
+//! The messages of the two WebSocket subprotocols for GraphQL. They differ mainly in the names of
+//! their messages, so [`Protocol::decode`] maps both to [`Incoming`].
 
 use axum::extract::ws::Message;
 use bytes::Bytes;
@@ -14,29 +15,40 @@ const ID_BYTES_MAX: usize = 128;
 
 /// A close code and its reason.
 #[derive(Clone, Copy)]
-pub(super) struct Close(pub(super) u16, pub(super) &'static str);
+pub(super) struct Close {
+    pub(super) code: u16,
+    pub(super) reason: &'static str,
+}
 
 impl Close {
-    pub(super) const NORMAL: Self = Self(1000, "");
-    pub(super) const SHUTDOWN: Self = Self(1001, "the gateway is shutting down");
-    pub(super) const SILENT: Self = Self(1008, "no response to pings");
-    pub(super) const BUSY: Self = Self(
+    pub(super) const NORMAL: Self = Self::new(1000, "");
+    pub(super) const SHUTDOWN: Self = Self::new(1001, "the gateway is shutting down");
+    pub(super) const SILENT: Self = Self::new(1008, "no response to pings");
+    pub(super) const BUSY: Self = Self::new(
         1013,
         "a limit is reached or the brokers are unavailable; retry later",
     );
-    pub(super) const INVALID: Self = Self(4400, "the message is invalid or larger than 64 KiB");
-    pub(super) const UNINITIALIZED: Self = Self(4401, "send connection_init first");
+    pub(super) const INVALID: Self =
+        Self::new(4400, "the message is invalid or larger than 64 KiB");
+    pub(super) const UNINITIALIZED: Self = Self::new(4401, "send connection_init first");
     pub(super) const FORBIDDEN: Self =
-        Self(4403, "the credentials are missing, invalid or revoked");
-    pub(super) const INIT_TIMEOUT: Self = Self(4408, "connection_init did not arrive in time");
-    pub(super) const DUPLICATE_ID: Self = Self(4409, "an operation with this ID is running");
-    pub(super) const REINITIALIZED: Self = Self(4429, "connection_init was repeated");
+        Self::new(4403, "the credentials are missing, invalid or revoked");
+    pub(super) const INIT_TIMEOUT: Self = Self::new(4408, "connection_init did not arrive in time");
+    pub(super) const DUPLICATE_ID: Self = Self::new(4409, "an operation with this ID is running");
+    pub(super) const REINITIALIZED: Self = Self::new(4429, "connection_init was repeated");
+
+    const fn new(code: u16, reason: &'static str) -> Self {
+        Self { code, reason }
+    }
 }
 
 /// A client's message.
 pub(super) enum Incoming {
+    /// `connection_init`, with its payload.
     Init(Option<Box<RawValue>>),
+    /// Starts an operation, given its ID and its request.
     Start(String, Box<RawValue>),
+    /// Stops the operation with this ID.
     Stop(String),
     Ping,
     /// A message that only shows that the client is alive.
@@ -61,7 +73,8 @@ pub(super) enum Protocol {
 }
 
 impl Protocol {
-    /// In order of preference. gql offers both, misses the lower-case response header, and then assumes the older one.
+    /// The protocols in order of preference. The legacy one is first because the gql client offers
+    /// both, overlooks the lower-case response header, and then assumes the legacy protocol.
     pub(super) const ALL: [Self; 2] = [Self::Legacy, Self::Current];
 
     pub(super) fn name(self) -> &'static str {
@@ -71,6 +84,7 @@ impl Protocol {
         }
     }
 
+    /// Decodes a client's message, or returns how to close the connection.
     pub(super) fn decode(self, message: Message) -> Result<Incoming, Close> {
         let json = match message {
             Message::Text(_) | Message::Binary(_) => message.into_data(),
@@ -79,8 +93,10 @@ impl Protocol {
         };
         let Envelope::<String, _> { kind, id, payload } =
             serde_json::from_slice(&json).map_err(|_| Close::INVALID)?;
+
+        // Only some kinds of message need an ID, so this error is not returned yet.
         let id = id
-            .filter(|it| it.len() <= ID_BYTES_MAX)
+            .filter(|id| id.len() <= ID_BYTES_MAX)
             .ok_or(Close::INVALID);
         match (self, kind.as_str()) {
             (_, "connection_init") => Ok(Incoming::Init(payload)),
@@ -112,8 +128,12 @@ impl Protocol {
     pub(super) fn last(self, id: &str, result: Result<(), RequestError>) -> Bytes {
         let message = match (result, self) {
             (Ok(()), _) => json!({"type": "complete", "id": id}),
-            (Err(it), Self::Current) => json!({"type": "error", "id": id, "payload": it.errors}),
-            (Err(it), Self::Legacy) => json!({"type": "error", "id": id, "payload": it.errors[0]}),
+            (Err(error), Self::Current) => {
+                json!({"type": "error", "id": id, "payload": error.errors})
+            }
+            (Err(error), Self::Legacy) => {
+                json!({"type": "error", "id": id, "payload": error.errors[0]})
+            }
         };
         to_json(&message).into()
     }
