@@ -1,4 +1,8 @@
-//! `apply` for GitOps controllers. Each request runs in a worker process, which bounds the cost of a hostile file.
+//! `apply` for GitOps controllers.
+//!
+//! Each request runs in a worker process, which bounds the cost of a hostile file. [`apply_file`]
+//! sends the request and the caller's credentials to a worker, and [`run_worker`] is the other
+//! side, which applies the file and responds with a report.
 
 use std::io;
 use std::net::IpAddr;
@@ -26,7 +30,7 @@ use tailwater_service_host::{KafkaEndpoint, Peers, ServiceUrl};
 use crate::request::{Params, RawBody};
 use crate::state::HttpState;
 
-/// Maximum running requests, in total and of one user. Further ones get status 429.
+/// The limits on running requests, in total and for one user. Further requests get status 429.
 const REQUESTS_MAX: usize = 16;
 const REQUESTS_PER_USER_MAX: usize = 2;
 /// The memory of one worker.
@@ -72,24 +76,30 @@ impl WorkerTarget {
         }
     }
 
+    /// Creates the clients with which the worker acts as the caller.
     fn load(self) -> Result<ApplyTarget, String> {
         let kafka = Config {
             bootstrap: self
                 .brokers
                 .iter()
-                .map(|it| it.parse())
+                .map(|broker| broker.parse())
                 .collect::<Result<_, String>>()?,
             sasl: self.credentials.map(Into::into),
             forwarded_for: self.forwarded_for,
             ..client_config("http", self.kafka.load()?)
         };
+
+        // The registry and the analytics service get the same credentials as the brokers.
         let header = kafka.sasl.as_ref().and_then(authorization);
-        let registry = self.registry.map(|it| it.registry_client()).transpose()?;
-        let analytics = self.analytics.map(|it| it.analytics_client()).transpose()?;
+        let registry = self.registry.map(|url| url.registry_client()).transpose()?;
+        let analytics = self
+            .analytics
+            .map(|url| url.analytics_client())
+            .transpose()?;
         Ok(ApplyTarget {
             kafka,
-            registry: registry.map(|it| it.with_authorization(header.clone())),
-            analytics: analytics.map(|it| it.with_authorization(header)),
+            registry: registry.map(|client| client.with_authorization(header.clone())),
+            analytics: analytics.map(|client| client.with_authorization(header)),
         })
     }
 }
@@ -123,6 +133,8 @@ pub(crate) async fn apply_file(
         .requests
         .try_acquire(principal.clone())
         .ok_or_else(|| ApiError::limit("running apply requests"))?;
+
+    // Replace the parser's error, which could quote a secret.
     // The parser's error could quote a secret.
     let request: ApplyRequest = body.json_object().map_err(|_| {
         ApiError::bad_request(
@@ -134,6 +146,8 @@ pub(crate) async fn apply_file(
         options,
         WorkerTarget::new(&workers.peers, caller.kafka()?),
     );
+
+    // Run the task in a worker, unless memory runs out first.
     let mut worker = workers
         .pool
         .take(&principal, false)
@@ -147,6 +161,7 @@ pub(crate) async fn apply_file(
         received = exchange => received,
         () = out_of_memory => Err(io::ErrorKind::OutOfMemory.into()),
     };
+
     match received {
         Ok((report, memory)) => {
             workers.pool.release(worker);
@@ -155,6 +170,7 @@ pub(crate) async fn apply_file(
         Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {
             Err(ServiceError::Busy("memory").into())
         }
+        // The worker has failed, and the way it exited tells why.
         Err(_) => Err(match worker.stop().await {
             WorkerExit::OutOfMemory | WorkerExit::StackOverflow => ApiError::new(
                 TOO_LARGE,
@@ -177,6 +193,7 @@ fn response(report: &ApplyReport, memory: impl Send + 'static) -> Response {
         #[serde(flatten)]
         report: &'a ApplyReport,
     }
+
     let error_code = match report.status {
         ApplyStatus::InSync | ApplyStatus::Differs | ApplyStatus::Applied => None,
         ApplyStatus::Invalid => Some(BAD_REQUEST),
@@ -184,6 +201,7 @@ fn response(report: &ApplyReport, memory: impl Send + 'static) -> Response {
         ApplyStatus::Rejected => Some(REJECTED),
         ApplyStatus::Unavailable => Some(UNAVAILABLE),
     };
+
     let status = error_code.map_or(StatusCode::OK, |code| ApiError::new(code, "").status());
     let body =
         serde_json::to_vec(&ReportBody { error_code, report }).expect("a report is serializable");

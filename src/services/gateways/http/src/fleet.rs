@@ -1,4 +1,5 @@
-//! The administration of edge sites.
+//! The administration of edge sites. The handlers call `tailwater_fleet` with the caller's
+//! credentials.
 
 use std::collections::BTreeMap;
 
@@ -105,6 +106,7 @@ struct SiteChange {
 }
 
 impl SiteChange {
+    /// Parses the site's file, on a worker thread.
     async fn parse(self, caller: &Caller) -> Result<SiteUpdate, ApiError> {
         let Self {
             file,
@@ -179,6 +181,8 @@ pub(crate) async fn enroll_site(
     }
     .parse(&caller)
     .await?;
+
+    // Build the properties first, so that nothing can fail between the enrollment and the response.
     let (mut admin, mut client) = connect(&caller).await?;
     let cluster = client.describe(Some(&[])).await?;
     let properties = enrollment.properties(
@@ -239,6 +243,7 @@ pub(crate) async fn revoke_site(
     Ok(StatusCode::NO_CONTENT)
 }
 
+/// Applies a change to one site after another, and stops at the first error.
 async fn configure(
     caller: &Caller,
     sites: &[SiteName],
@@ -258,7 +263,8 @@ async fn configure(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Opens a connection for changes. Holding a pooled client beside it limits the number of these.
+/// Opens a dedicated connection for changes. The caller must keep the pooled client too, so that
+/// the pool's limit also bounds the number of these connections.
 async fn connect(caller: &Caller) -> Result<(FleetAdmin<Tokio>, PooledClient), ApiError> {
     let pooled = caller.client().await?;
     Ok((FleetAdmin::new(caller.connect().await?), pooled))

@@ -66,12 +66,14 @@ pub async fn serve(
     let context = ServiceContext::new("http", config.service, listener.local_addr()?)
         .map_err(io::Error::other)?;
     let state = Arc::new(HttpState::new(&context, config.registry, config.peers));
+
     let options = ServerOptions {
         connections_max: 20_000,
         connections_per_address_max: 10_000,
         body_bytes_max: BODY_BYTES_MAX,
         public_paths: &[openapi::PATH],
     };
+
     let streams = Arc::clone(&state.streams);
     let shutdown = async move {
         shutdown.await;

@@ -73,13 +73,14 @@ impl Modify for SharedParts {
         ] {
             components.add_security_scheme(name, SecurityScheme::Http(Http::new(scheme)));
         }
-        let operations = document.paths.paths.values_mut().flat_map(|it| {
+
+        let operations = document.paths.paths.values_mut().flat_map(|path| {
             [
-                &mut it.get,
-                &mut it.post,
-                &mut it.put,
-                &mut it.patch,
-                &mut it.delete,
+                &mut path.get,
+                &mut path.post,
+                &mut path.put,
+                &mut path.patch,
+                &mut path.delete,
             ]
         });
         for operation in operations.flatten() {
@@ -91,6 +92,8 @@ impl Modify for SharedParts {
                 let responses = &mut operation.responses.responses;
                 responses.insert(status.to_owned(), response.into());
             }
+
+            // Every request body that is an array is a batch of records.
             let bodies = operation.request_body.iter_mut();
             for content in bodies.flat_map(|body| body.content.values_mut()) {
                 if let Some(RefOr::T(Schema::Array(batch))) = &mut content.schema {
@@ -98,6 +101,8 @@ impl Modify for SharedParts {
                     batch.max_items = Some(BATCH_RECORDS_MAX);
                 }
             }
+
+            // The body of a single record is optional, because an empty body is an empty value.
             // An empty body is an empty value.
             if operation.operation_id.as_deref() == Some("produce_record")
                 && let Some(body) = &mut operation.request_body

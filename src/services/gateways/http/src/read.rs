@@ -65,6 +65,7 @@ pub(crate) async fn read_records(
 ) -> Result<Response, ApiError> {
     let permit = state.readers.try_acquire(caller.principal());
     let permit = permit.ok_or_else(|| ApiError::limit("reads in progress"))?;
+
     let partition = params.partition.unwrap_or(0);
     let range = ReadRange {
         partition,
@@ -75,6 +76,7 @@ pub(crate) async fn read_records(
     };
     let fetched = read(&caller, &topic, &range).await?;
     let end_offset = fetched.end_offset;
+
     let renderer = Renderer {
         principal: caller.principal(),
         registry: state.registry(&caller),
@@ -83,6 +85,9 @@ pub(crate) async fn read_records(
     };
     let page = renderer.render(fetched).await?;
     state.metrics.read_records.inc_by(page.records.len() as u64);
+
+    // The page holds its records as JSON with commas, so the body is assembled around them. The
+    // read counts against the quota until the body has been sent.
     let next_offset = page.next_offset;
     let tail = format!(r#"],"next_offset":{next_offset},"end_offset":{end_offset}}}"#);
     let body = [br#"{"records":["#, &page.bytes[..], tail.as_bytes()].concat();

@@ -58,7 +58,8 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        Ok(Self(Query::try_from_uri(&parts.uri)?.0))
+        let Query(params) = Query::try_from_uri(&parts.uri)?;
+        Ok(Self(params))
     }
 }
 

@@ -24,6 +24,7 @@ pub(crate) fn router(state: Arc<HttpState>) -> Router {
         .post(fleet::enroll_site)
         .patch(fleet::configure_sites);
     let site = get(fleet::describe_site).patch(fleet::configure_site);
+
     Router::new()
         .route(openapi::PATH, get(openapi::document))
         .route("/v1/topics", topics)
@@ -48,7 +49,7 @@ pub(crate) async fn unknown_path() -> ApiError {
     ApiError::new(UNKNOWN_PATH, message)
 }
 
-/// The router adds the `Allow` header.
+/// Responds to an unsupported method. The router adds the `Allow` header.
 async fn method_not_allowed(method: Method) -> ApiError {
     let message = format!("this path does not support {method}");
     ApiError::new(METHOD_NOT_ALLOWED, message)

@@ -17,11 +17,13 @@ const WEBSOCKET_BYTES_MAX: usize = 512 << 20;
 /// The state of one instance of the service.
 pub(crate) struct HttpState {
     pub(crate) metrics: Metrics,
-    /// The requests that have a Kafka client of their own, by user. A read counts until its response has been sent.
+    /// The quota of requests that have their own Kafka client. A read counts until its response has
+    /// been sent.
     pub(crate) readers: Quota<String>,
     pub(crate) idempotency: Idempotency,
     pub(crate) apply: ApplyWorkers,
     pub(crate) streams: Arc<Streams>,
+    /// The memory for the write buffers of WebSockets, in bytes.
     pub(crate) websocket_memory: Quota<String>,
     registry: Option<RegistryClient>,
 }

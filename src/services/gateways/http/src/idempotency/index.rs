@@ -1,4 +1,7 @@
 //! The markers of completed requests, and their index in memory.
+//!
+//! A writer fills its [`MarkerIndex`] from the marker topic and from its own commits, and asks
+//! [`MarkerIndex::decide`] what to do with each request.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,12 +13,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::produce::Written;
 
+#[cfg(test)]
+mod tests;
+
 /// The time for which a key is remembered: the documented 15 minutes, and a margin for clock skew and the write itself.
 pub(super) const RETENTION_MS: i64 = 17 * 60 * 1000;
 const INDEX_BYTES_MAX: usize = 8 << 20;
 /// The approximate memory for a marker, without its offsets.
 const MARKER_BYTES: usize = 112;
 const FORMAT_VERSION: u8 = 1;
+/// The size of a record's partition and offset in a marker's value.
+const PLACE_BYTES: usize = size_of::<i32>() + size_of::<i64>();
 
 /// The first 128 bits of a SHA-256 hash.
 pub(crate) type Digest = [u8; 16];
@@ -45,14 +53,16 @@ impl Marker {
         }
     }
 
-    /// Returns `None` for a record that is not a marker.
+    /// Returns the key and the marker in a record, or `None` if the record is not a marker.
     pub(super) fn from_record(record: &Record) -> Option<(Digest, Self)> {
         let key = record.key.as_deref()?.try_into().ok()?;
         let value = record.value.as_deref()?.strip_prefix(&[FORMAT_VERSION])?;
         let (fingerprint, offsets) = value.split_first_chunk()?;
-        let (offsets @ [_, ..], []) = offsets.as_chunks::<12>() else {
+        let (offsets, excess) = offsets.as_chunks::<PLACE_BYTES>();
+        if offsets.is_empty() || !excess.is_empty() {
             return None;
-        };
+        }
+
         let written = offsets.iter().map(|bytes| {
             let mut bytes = &bytes[..];
             Written {
@@ -69,11 +79,30 @@ impl Marker {
     }
 }
 
-/// The committed markers of one partition that have not expired. When it is full, it rejects new ones.
+/// What to do with a request, given the markers of earlier requests.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Decision<'a> {
+    /// The key is new, so the records must be written.
+    Write,
+    /// The same request has been written before, to these places.
+    Replay(&'a [Written]),
+    /// The key has been used for a different request.
+    KeyReused,
+}
+
+/// One insertion into the index, which holds the marker's memory until it expires.
+struct Insertion {
+    key: Digest,
+    time_ms: i64,
+    memory: OwnedSemaphorePermit,
+}
+
+/// The committed markers of one partition that have not expired. A full index rejects new markers,
+/// because forgetting an old marker would allow a duplicate.
 pub(super) struct MarkerIndex {
     markers: BTreeMap<Digest, Marker>,
-    /// The keys in the order of insertion, each with its marker's time and memory.
-    order: VecDeque<(Digest, i64, OwnedSemaphorePermit)>,
+    /// The insertions, oldest first.
+    order: VecDeque<Insertion>,
     bytes: usize,
     /// The memory for all indexes, in bytes.
     memory: Arc<Semaphore>,
@@ -93,86 +122,70 @@ impl MarkerIndex {
         self.markers.get(key)
     }
 
+    /// Decides what to do with a request. [`Decision::Write`] is only right if the index is complete.
+    pub(super) fn decide(&self, key: &Digest, fingerprint: &Digest) -> Decision<'_> {
+        match self.get(key) {
+            None => Decision::Write,
+            Some(marker) if marker.fingerprint == *fingerprint => Decision::Replay(&marker.written),
+            Some(_) => Decision::KeyReused,
+        }
+    }
+
     /// Reserves the memory for the marker of a request with this many records.
     pub(super) fn reserve(&self, records: usize) -> Result<OwnedSemaphorePermit, ApiError> {
+        let full = || ApiError::limit("idempotency keys in the last 15 minutes");
         let bytes = MARKER_BYTES + records * size_of::<Written>();
-        let permit = (self.bytes + bytes <= INDEX_BYTES_MAX)
-            .then(|| Arc::clone(&self.memory).try_acquire_many_owned(bytes as u32));
-        let permit = permit.and_then(Result::ok);
-        permit.ok_or_else(|| ApiError::limit("idempotency keys in the last 15 minutes"))
+        if self.bytes + bytes > INDEX_BYTES_MAX {
+            return Err(full());
+        }
+        Arc::clone(&self.memory)
+            .try_acquire_many_owned(bytes as u32)
+            .map_err(|_| full())
     }
 
     pub(super) fn insert(&mut self, key: Digest, marker: Marker, memory: OwnedSemaphorePermit) {
         self.bytes += memory.num_permits();
-        self.order.push_back((key, marker.time_ms, memory));
+        self.order.push_back(Insertion {
+            key,
+            time_ms: marker.time_ms,
+            memory,
+        });
         self.markers.insert(key, marker);
     }
 
+    /// Inserts a marker that has been read from the topic, unless the index has it already, as it
+    /// does for the writer's own commits. Fails if the index is full.
+    pub(super) fn insert_fetched(
+        &mut self,
+        key: Digest,
+        mut marker: Marker,
+        now_ms: i64,
+    ) -> Result<(), ApiError> {
+        if self.decide(&key, &marker.fingerprint) == Decision::Replay(&marker.written) {
+            return Ok(());
+        }
+
+        // A time in the future would keep all later markers from expiring.
+        marker.time_ms = marker.time_ms.min(now_ms);
+        let memory = self.reserve(marker.written.len())?;
+        self.insert(key, marker, memory);
+        Ok(())
+    }
+
+    /// Removes the markers that are older than [`RETENTION_MS`].
     pub(super) fn expire(&mut self, now_ms: i64) {
         let is_expired = |time_ms: i64| time_ms < now_ms - RETENTION_MS;
-        while let Some((key, _, memory)) = self.order.pop_front_if(|it| is_expired(it.1)) {
-            self.bytes -= memory.num_permits();
-            // Another instance may have expired the key earlier, and accepted it again.
-            if self.get(&key).is_some_and(|it| is_expired(it.time_ms)) {
-                self.markers.remove(&key);
+        while let Some(expired) = self.order.pop_front_if(|oldest| is_expired(oldest.time_ms)) {
+            self.bytes -= expired.memory.num_permits();
+
+            // Keep a newer marker of the same key. Another instance may have expired the key
+            // earlier, and accepted it again.
+            if self
+                .get(&expired.key)
+                .is_some_and(|marker| is_expired(marker.time_ms))
+            {
+                self.markers.remove(&expired.key);
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn marker(time_ms: i64) -> Marker {
-        let written = |offset| Written {
-            partition: 3,
-            offset,
-        };
-        Marker {
-            fingerprint: [7; 16],
-            written: [written(1 << 40), written(5)].into(),
-            time_ms,
-        }
-    }
-
-    fn insert(index: &mut MarkerIndex, key: u8, time_ms: i64) {
-        let memory = index.reserve(2).expect("the index has room");
-        index.insert([key; 16], marker(time_ms), memory);
-    }
-
-    #[test]
-    fn marker_round_trips_and_other_records_are_ignored() {
-        let mut record = marker(9).to_record(&[1; 16]);
-        assert_eq!(Marker::from_record(&record), Some(([1; 16], marker(9))));
-        let value = record.value.clone().expect("a marker has a value");
-        for length in [0, 1, 17, 28, 30] {
-            record.value = Some(value.slice(..length));
-            assert_eq!(Marker::from_record(&record), None);
-        }
-    }
-
-    #[test]
-    fn key_expires_with_its_latest_marker() {
-        let mut index = MarkerIndex::new(Arc::new(Semaphore::new(1 << 20)));
-        insert(&mut index, 1, 0);
-        insert(&mut index, 2, 0);
-        insert(&mut index, 1, 100);
-        index.expire(RETENTION_MS);
-        assert!(index.get(&[2; 16]).is_some());
-        index.expire(RETENTION_MS + 1);
-        assert_eq!(index.get(&[2; 16]), None);
-        assert_eq!(index.get(&[1; 16]), Some(&marker(100)));
-    }
-
-    #[test]
-    fn full_index_rejects_new_keys_until_old_ones_expire() {
-        let mut index = MarkerIndex::new(Arc::new(Semaphore::new(2 * MARKER_BYTES)));
-        insert(&mut index, 1, 0);
-        assert!(index.reserve(2).is_err());
-        index.expire(RETENTION_MS + 1);
-        insert(&mut index, 2, 0);
-        let index = MarkerIndex::new(Arc::new(Semaphore::new(1 << 30)));
-        assert!(index.reserve(INDEX_BYTES_MAX / 16).is_err());
     }
 }

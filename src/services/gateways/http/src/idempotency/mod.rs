@@ -1,13 +1,20 @@
-//! Idempotency keys, without any state or identity of the service's own.
+//! Idempotency keys, implemented without any state or Kafka identity of the service's own.
 //!
-//! Each user has a marker topic. A key's hash selects one of its partitions, and each partition has one transactional
-//! ID. A request's records and its marker are committed in one transaction. Before a [`Writer`] uses the ID, it fences
-//! the previous owner and reads the partition to the end. So if its commit succeeds, it has seen every earlier marker,
-//! and the key was new. If it is fenced, or the outcome is unknown, it takes the ID over again and looks once more.
+//! A *marker* is a record that says that the request with some key has been written. Each user has
+//! a marker topic. A key's hash selects one of its partitions, and each partition has one
+//! transactional ID. [`Idempotency::write`] queues a request for the [`Writer`] of that partition,
+//! which commits the request's records and its marker in one transaction.
+//!
+//! Before a writer uses the transactional ID, it *takes it over*: it fences the previous owner, and
+//! reads the partition to the end. If its commit then succeeds, no other instance can have
+//! committed in between, so the writer has seen every earlier marker and the key was new. If the
+//! writer is fenced, or the outcome of its commit is unknown, it takes the ID over again and looks
+//! for the marker once more.
 
 mod index;
 mod writer;
 
+use bytes::Bytes;
 use std::collections::HashMap;
 use std::fmt::Write;
 use std::sync::{Arc, Mutex};
@@ -34,6 +41,8 @@ const INDEXES_BYTES_MAX: usize = 256 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time after which an unused writer closes its connections and drops its index.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest escaped user name in the name of a marker topic. A longer one is hashed.
+const ESCAPED_USER_BYTES_MAX: usize = 200;
 
 /// A produce request with an idempotency key.
 pub(crate) struct KeyedRequest {
@@ -46,14 +55,17 @@ pub(crate) struct KeyedRequest {
 }
 
 impl KeyedRequest {
+    /// Returns the approximate memory of the request's records.
     fn bytes(&self) -> usize {
-        let fields = self.records.iter().flat_map(|Outgoing { record, .. }| {
-            let headers = record.headers.iter();
-            let headers = headers.flat_map(|it| [Some(&it.key), it.value.as_ref()]);
-            headers.chain([record.key.as_ref(), record.value.as_ref()])
-        });
-        let sizes = fields.map(|field| size_of::<bytes::Bytes>() + field.map_or(0, |it| it.len()));
-        sizes.sum()
+        let field_bytes = |field: Option<&Bytes>| size_of::<Bytes>() + field.map_or(0, Bytes::len);
+        let mut bytes = 0;
+        for Outgoing { record, .. } in &self.records {
+            bytes += field_bytes(record.key.as_ref()) + field_bytes(record.value.as_ref());
+            for header in &record.headers {
+                bytes += field_bytes(Some(&header.key)) + field_bytes(header.value.as_ref());
+            }
+        }
+        bytes
     }
 }
 
@@ -64,6 +76,7 @@ pub(crate) struct Outcome {
     pub(crate) is_replay: bool,
 }
 
+/// A request in a writer's queue.
 struct Job {
     caller: Caller,
     request: KeyedRequest,
@@ -72,11 +85,18 @@ struct Job {
     _memory: QuotaPermit<String>,
 }
 
-/// A user name and a marker partition. A user's logins share the transactional ID, and so the writer.
-type WriterKey = (String, u8);
+/// The identity of a writer. All logins of a user share the transactional ID, and so the writer.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct WriterKey {
+    user: String,
+    /// The partition of the user's marker topic.
+    partition: u8,
+}
+
 type Queues = Arc<Mutex<HashMap<WriterKey, mpsc::Sender<Job>>>>;
 
-/// The writers of an instance. Each is a task, so that a client that disconnects leaves no transaction open.
+/// The writers of an instance. Each writer is a task, so that a client that disconnects leaves no
+/// transaction open.
 pub(crate) struct Idempotency {
     queues: Queues,
     queue_memory: Quota<String>,
@@ -102,12 +122,13 @@ impl Idempotency {
     ) -> Result<Outcome, ApiError> {
         if caller
             .authorization()
-            .is_some_and(|it| is_token_without_subject(&it.0))
+            .is_some_and(|header| is_token_without_subject(&header.0))
         {
             let message =
                 "Idempotency-Key requires a user name, and the bearer token has no subject";
             return Err(ApiError::bad_request(message));
         }
+
         let user = caller.principal();
         let memory = self.queue_memory.try_acquire_many(user, request.bytes());
         let (reply, outcome) = oneshot::channel();
@@ -120,34 +141,43 @@ impl Idempotency {
             _memory: memory.ok_or_else(queue_full)?,
         };
         self.enqueue(caller, job)?;
+
         match timeout_at(deadline, outcome).await {
             Ok(Ok(outcome)) => outcome,
             _ => Err(timed_out()),
         }
     }
 
+    /// Queues a job for the writer of its key, and starts that writer if necessary.
     fn enqueue(&self, caller: &Caller, job: Job) -> Result<(), ApiError> {
         let partition = job.request.key[0] % PARTITIONS;
-        let key = (caller.name().to_owned(), partition);
+        let key = WriterKey {
+            user: caller.name().to_owned(),
+            partition,
+        };
         let mut queues = lock(&self.queues);
         if queues.get(&key).is_none_or(mpsc::Sender::is_closed) {
             queues.retain(|_, queue| !queue.is_closed());
             if queues.len() >= WRITERS_MAX {
                 return Err(ApiError::limit("users with idempotency keys"));
             }
+
             let (queue, jobs) = mpsc::channel(QUEUED_REQUESTS_MAX);
             let index = MarkerIndex::new(Arc::clone(&self.index_memory));
             let writer = Writer::new(caller.clone(), partition, index, self.metrics.clone());
             tokio::spawn(run(writer, jobs, Arc::clone(&self.queues), key.clone()));
             queues.insert(key.clone(), queue);
         }
+
         queues[&key].try_send(job).map_err(|_| queue_full())
     }
 }
 
+/// Runs a writer's jobs one at a time, until it has been idle for [`IDLE_TIMEOUT`].
 async fn run(mut writer: Writer, mut jobs: mpsc::Receiver<Job>, queues: Queues, key: WriterKey) {
     loop {
         match timeout(IDLE_TIMEOUT, jobs.recv()).await {
+            // The client has stopped waiting before its job began.
             Ok(Some(job)) if job.reply.is_closed() => {}
             Ok(Some(job)) => {
                 writer.set_caller(job.caller);
@@ -156,6 +186,8 @@ async fn run(mut writer: Writer, mut jobs: mpsc::Receiver<Job>, queues: Queues, 
                 _ = job.reply.send(outcome);
             }
             Ok(None) | Err(_) => {
+                // Check the queue under the lock that `enqueue` holds, so that no job is left
+                // behind.
                 let mut queues = lock(&queues);
                 if jobs.is_empty() {
                     queues.remove(&key);
@@ -166,7 +198,8 @@ async fn run(mut writer: Writer, mut jobs: mpsc::Receiver<Job>, queues: Queues, 
     }
 }
 
-/// Returns whether an `Authorization` value names no user. All such callers would share one set of keys.
+/// Returns whether an `Authorization` value is a token that names no user. All callers with such
+/// tokens would share one set of keys.
 fn is_token_without_subject(authorization: &str) -> bool {
     let (scheme, token) = authorization.split_once(' ').unwrap_or_default();
     scheme.eq_ignore_ascii_case("bearer") && token_subject(token.trim()).is_none()
@@ -192,7 +225,8 @@ pub(crate) fn digest<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> Digest {
     *hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes")
 }
 
-/// Returns the name of a user's marker topic. The user's part has no '.', so a prefix ACL can select one user.
+/// Returns the name of a user's marker topic. The part for the user contains no '.', so a prefix
+/// ACL can select one user.
 fn marker_topic(user: &str) -> String {
     let mut escaped = String::new();
     for byte in user.bytes() {
@@ -202,7 +236,9 @@ fn marker_topic(user: &str) -> String {
             _ = write!(escaped, "-{byte:02x}");
         }
     }
-    if escaped.len() > 200 {
+
+    // Use a hash if the name would be too long for a topic. No escaped name starts with `--`.
+    if escaped.len() > ESCAPED_USER_BYTES_MAX {
         "--".clone_into(&mut escaped);
         for byte in ring::digest::digest(&SHA256, user.as_bytes()).as_ref() {
             _ = write!(escaped, "{byte:02x}");

@@ -1,4 +1,9 @@
 //! The transactional producer of one partition of a user's marker topic.
+//!
+//! [`Writer::write`] retries [`Writer::attempt`] until the deadline. An attempt takes the
+//! transactional ID over if the writer has no producer, looks the key up in the index, and commits
+//! the records if the key is new. A failed attempt drops the producer, so the next one takes over
+//! again and learns whether the failed commit has taken effect after all.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +19,13 @@ use tailwater_feed::api::metadata::{describe, describe_new};
 use tailwater_service::Caller;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::index::{Marker, MarkerIndex, RETENTION_MS};
+use super::index::{Decision, Marker, MarkerIndex, RETENTION_MS};
 use super::{KeyedRequest, Outcome, PARTITIONS, marker_topic, timed_out};
 use crate::metrics::Metrics;
 use crate::produce::Written;
 
-/// The time for which a killed instance's transaction can hold back `read_committed` consumers, unless a retry ends it.
+/// The time for which the transaction of a killed instance can hold back `read_committed`
+/// consumers, unless a retry ends it sooner.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(20);
 const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(40);
@@ -28,15 +34,19 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The writer of all requests whose keys belong to one marker partition.
 pub(super) struct Writer {
     caller: Caller,
-    /// Whether the broker has let this login take the ID over. Until then it must not see another login's markers.
+    /// Whether the broker has let this login take the ID over. Until then, the login must not see
+    /// the markers that another login has put into the index.
     is_authorized: bool,
     topic: Arc<str>,
     partition: i32,
-    /// The producer. Between attempts it is present only if `index` has all markers that precede its epoch.
+    /// The producer that owns the transactional ID. Between attempts, it is present only if `index`
+    /// has all markers that precede its epoch.
     producer: Option<TransactionalProducer>,
     index: MarkerIndex,
-    /// The marker topic's ID, and the offset below which `index` is complete.
-    indexed: (u128, i64),
+    /// The ID of the marker topic to which `indexed_offset` refers.
+    indexed_topic_id: u128,
+    /// The offset below which `index` is complete.
+    indexed_offset: i64,
     metrics: Metrics,
 }
 
@@ -49,21 +59,28 @@ impl Writer {
             partition: partition.into(),
             producer: None,
             index,
-            indexed: (0, 0),
+            indexed_topic_id: 0,
+            indexed_offset: 0,
             metrics,
         }
     }
 
-    /// Sets the caller of the next request. It never uses the producer of another login, whose principal may differ.
+    /// Sets the caller of the next request. A caller never uses the producer of another login,
+    /// whose principal may differ.
     pub(super) fn set_caller(&mut self, caller: Caller) {
         if caller.login_id() != self.caller.login_id() {
             self.producer = None;
             self.is_authorized = false;
         }
+
+        // Replace the caller even if its credentials are the same, because the earlier login may
+        // have been revoked.
         // Also for equal credentials: the earlier login may have been revoked.
         self.caller = caller;
     }
 
+    /// Writes a request unless its key has been used. Retries until `deadline` while the brokers
+    /// are unavailable or another instance fences this one.
     pub(super) async fn write(
         &mut self,
         request: &KeyedRequest,
@@ -76,6 +93,7 @@ impl Writer {
                 Ok(Err(error)) => error,
                 Err(_) => timed_out(),
             };
+
             if let Some(mut producer) = self.producer.take() {
                 // If this fails, the next owner of the ID or the timeout ends the transaction.
                 _ = timeout(ABORT_TIMEOUT, producer.abort()).await;
@@ -83,41 +101,56 @@ impl Writer {
             if error.error_code != UNAVAILABLE || Instant::now() + backoff >= deadline {
                 return Err(error);
             }
+
+            // Wait a random part of the backoff, so that two instances do not keep fencing each
+            // other.
             // Random, so that two instances do not keep fencing each other.
-            let random = generate::<[u8; 4]>(&SystemRandom::new()).map_or(128, |it| it.expose()[0]);
+            let random =
+                generate::<[u8; 4]>(&SystemRandom::new()).map_or(128, |bytes| bytes.expose()[0]);
             sleep(backoff * u32::from(random) / 255).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
-    /// Makes one attempt. After an outer error, the producer must be dropped; an inner one leaves it usable.
+    /// Makes one attempt. After an outer error, the producer must be dropped. An inner error is the
+    /// request's final result, and leaves the producer usable.
     async fn attempt(
         &mut self,
         request: &KeyedRequest,
     ) -> Result<Result<Outcome, ApiError>, ApiError> {
         self.index.expire(now_ms());
+
+        // A known marker is final, so it needs no takeover. A missing marker proves nothing until
+        // this writer owns the ID and has read all earlier markers.
         let can_replay = self.is_authorized && self.index.get(&request.key).is_some();
         if self.producer.is_none() && !can_replay {
             Box::pin(self.take_over()).await?;
             self.is_authorized = true;
         }
-        if let Some(marker) = self.index.get(&request.key) {
-            if marker.fingerprint != request.fingerprint {
+
+        match self.index.decide(&request.key, &request.fingerprint) {
+            Decision::Write => {}
+            Decision::Replay(written) => {
+                self.metrics.idempotent_replays.inc();
+                return Ok(Ok(Outcome {
+                    written: written.to_vec(),
+                    is_replay: true,
+                }));
+            }
+            Decision::KeyReused => {
                 let message = "this Idempotency-Key was used for a different request";
                 return Ok(Err(ApiError::new(KEY_REUSED, message)));
             }
-            self.metrics.idempotent_replays.inc();
-            return Ok(Ok(Outcome {
-                written: marker.written.to_vec(),
-                is_replay: true,
-            }));
         }
+
+        // Reserve the marker's memory before the commit, so that a committed marker always fits.
         let memory = match self.index.reserve(request.records.len()) {
             Ok(memory) => memory,
             Err(error) => return Ok(Err(error)),
         };
         let marker = Box::pin(self.commit(request)).await;
         let marker = marker.map_err(transaction_error)?;
+
         let written = marker.written.to_vec();
         self.index.insert(request.key, marker, memory);
         self.metrics.produced_records.inc_by(written.len() as u64);
@@ -127,9 +160,13 @@ impl Writer {
         }))
     }
 
+    /// Commits the request's records and their marker in one transaction.
     async fn commit(&mut self, request: &KeyedRequest) -> Result<Marker, Error> {
         let producer = self.producer.as_mut().expect("the ID has been taken over");
         producer.begin()?;
+
+        // Send all records before waiting for any, so that they share batches. The marker needs
+        // their offsets.
         let mut deliveries = Vec::new();
         for Outgoing { partition, record } in &request.records {
             let sent = producer.send(&request.topic, *partition, record.clone());
@@ -139,6 +176,7 @@ impl Writer {
         for delivery in deliveries {
             written.push(Written::wait_for(delivery).await?);
         }
+
         let marker = Marker {
             fingerprint: request.fingerprint,
             written: written.into(),
@@ -155,19 +193,26 @@ impl Writer {
     async fn take_over(&mut self) -> Result<(), ApiError> {
         let mut client = self.caller.connect().await?;
         let topic = Box::pin(self.ensure_topic(&mut client)).await?;
-        if self.indexed.0 != topic.id.as_u128() {
-            self.indexed = (topic.id.as_u128(), 0);
+        if self.indexed_topic_id != topic.id.as_u128() {
+            // The topic is new or has been recreated.
+            self.indexed_topic_id = topic.id.as_u128();
+            self.indexed_offset = 0;
         }
+
+        // Read the markers that have not expired. Doing most of the reading before the fencing
+        // shortens the time in which another instance can interrupt.
         let mut consumer = Consumer::new(client);
         consumer.poll_bytes_max = 1 << 20;
-        // Most of the reading happens before the fencing, which keeps the time short in which a rival can interrupt.
         let query = |at| [(Arc::clone(&topic.name), self.partition, at)];
         let latest = query(OffsetQuery::Latest);
         let oldest = query(OffsetQuery::At(now_ms() - RETENTION_MS));
         let end = consumer.client().offsets_or_end(&latest).await?[0];
         let start = consumer.client().offsets(&oldest).await?[0].unwrap_or(end);
-        self.indexed.1 = self.indexed.1.max(start.min(end));
+        self.indexed_offset = self.indexed_offset.max(start.min(end));
         Box::pin(self.read_until(&mut consumer, end)).await?;
+
+        // Fence the previous owner, and read what it has committed in the meantime. If the broker
+        // has not reported the barrier's offset, the attempt must be repeated.
         let client = self.caller.connect().await?;
         let barrier = Box::pin(self.fence(client)).await;
         let barrier = barrier.map_err(transaction_error)?;
@@ -178,15 +223,18 @@ impl Writer {
         Box::pin(self.read_until(&mut consumer, barrier)).await
     }
 
-    /// Starts a producer epoch, and returns the offset of a record that follows all markers of earlier epochs.
+    /// Starts a producer epoch and commits a *barrier* record, which follows all markers of earlier
+    /// epochs. Returns the barrier's offset.
     ///
-    /// The end offset would not do: it can lag behind a commit, and another open transaction holds it back.
+    /// The partition's end offset could not serve as the barrier: it can lag behind a commit, and
+    /// another open transaction holds it back.
     async fn fence(&mut self, client: Client<Tokio>) -> Result<i64, Error> {
         let mut config = TransactionConfig::new(format!("{}.{}", self.topic, self.partition));
         config.timeout = TRANSACTION_TIMEOUT;
         config.pipeline.linger = Duration::ZERO;
         let producer = TransactionalProducer::init(client, config).await?;
         let producer = self.producer.insert(producer);
+
         producer.begin()?;
         let barrier = Record::new("").with_key("barrier");
         let delivery = producer.send(&self.topic, Some(self.partition), barrier);
@@ -195,31 +243,25 @@ impl Writer {
         Ok(written.offset)
     }
 
+    /// Adds the markers up to the offset `end` to the index.
     async fn read_until(
         &mut self,
         consumer: &mut Consumer<Tokio>,
         end: i64,
     ) -> Result<(), ApiError> {
-        consumer.assign(&self.topic, self.partition, self.indexed.1);
-        while self.indexed.1 < end {
+        consumer.assign(&self.topic, self.partition, self.indexed_offset);
+        while self.indexed_offset < end {
             for fetched in consumer.poll(Duration::from_millis(100)).await? {
-                for (key, mut marker) in fetched.records.iter().filter_map(Marker::from_record) {
-                    // A time in the future would keep all later markers from expiring.
-                    marker.time_ms = marker.time_ms.min(now_ms());
-                    let is_known = self.index.get(&key).is_some_and(|known| {
-                        known.fingerprint == marker.fingerprint && known.written == marker.written
-                    });
-                    if !is_known {
-                        let memory = self.index.reserve(marker.written.len())?;
-                        self.index.insert(key, marker, memory);
-                    }
+                for (key, marker) in fetched.records.iter().filter_map(Marker::from_record) {
+                    self.index.insert_fetched(key, marker, now_ms())?;
                 }
-                self.indexed.1 = fetched.next_offset;
+                self.indexed_offset = fetched.next_offset;
             }
         }
         Ok(())
     }
 
+    /// Returns the marker topic, and creates it if it is missing.
     async fn ensure_topic(&self, client: &mut Client<Tokio>) -> Result<Arc<Topic>, ApiError> {
         let topic = match describe(client, &self.topic).await {
             Err(error) if error.error_code == UNKNOWN_TOPIC => {
@@ -233,8 +275,12 @@ impl Writer {
                     name: self.topic.to_string(),
                     partitions: Some(PARTITIONS.into()),
                     replicas: None,
-                    configs: configs.map(|(a, b)| (a.to_owned(), b.to_owned())).into(),
+                    configs: configs
+                        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                        .into(),
                 };
+
+                // Another writer may be creating the topic at the same time.
                 match client.create_topic(&new, false).await {
                     Err(error) if error.error_code() == Some(ErrorCode::TopicAlreadyExists) => {}
                     created => created?,
@@ -244,6 +290,7 @@ impl Writer {
             }
             found => found?,
         };
+
         if topic.partitions.len() < PARTITIONS.into() {
             let message = format!("topic {} must have {PARTITIONS} partitions", self.topic);
             return Err(ApiError::new(REJECTED, message));
@@ -252,8 +299,9 @@ impl Writer {
     }
 }
 
-/// Classifies a transaction's failure. Unless the request itself is at fault, a new producer can succeed: this one may
-/// have been fenced, have expired, or not know of an added partition.
+/// Classifies a transaction's failure. Unless the request itself is at fault, the result is
+/// `UNAVAILABLE`, so that the request is retried with a new producer. The old producer may have
+/// been fenced, have expired, or not know of an added partition.
 fn transaction_error(error: Error) -> ApiError {
     let error = ApiError::from(error);
     match error.status().as_u16() {

@@ -1,4 +1,8 @@
-//! Conversion of produce requests to records.
+//! The conversion of produce requests to records.
+//!
+//! [`RecordParams::parse`] builds a single record from a request's query, headers and body, and
+//! [`parse_batch`] builds records from a JSON array. If the request names schemas,
+//! [`SchemaParams::encode`] then replaces the JSON in the keys and values with its binary encoding.
 
 use std::sync::Arc;
 
@@ -13,7 +17,7 @@ use tailwater_feed::Outgoing;
 use tailwater_feed::api::check::check_range;
 use tailwater_feed::api::error::{ApiError, SCHEMA_MISMATCH, TOO_LARGE};
 use tailwater_feed::api::write::{BATCH_RECORDS_MAX, RECORD_HEADERS_MAX, outgoing};
-use tailwater_schema::{EncodeOptions, RegistryClient, subject_name};
+use tailwater_schema::{EncodeOptions, RegisteredSchema, RegistryClient, subject_name};
 use tailwater_service::{Cancellation, WorkerPool};
 use utoipa::{IntoParams, ToSchema};
 
@@ -55,6 +59,7 @@ pub(crate) struct RecordParams {
 }
 
 impl RecordParams {
+    /// Returns the request's record, and the schemas with which it has yet to be encoded.
     pub(crate) fn parse(
         self,
         headers: &HeaderMap,
@@ -73,6 +78,7 @@ impl RecordParams {
             headers: headers.collect(),
             ..Record::new(body)
         };
+
         let schemas = SchemaParams {
             schema: self.schema,
             key_schema: self.key_schema,
@@ -117,51 +123,46 @@ impl SchemaParams {
         topic: Arc<str>,
         mut records: Vec<Outgoing>,
     ) -> Result<Vec<Outgoing>, ApiError> {
-        let key_id = self.key_schema.as_deref().map(schema_id).transpose()?;
-        let value_id = self.schema.as_deref().map(schema_id).transpose()?;
+        let key_choice = self
+            .key_schema
+            .as_deref()
+            .map(SchemaChoice::parse)
+            .transpose()?;
+        let value_choice = self
+            .schema
+            .as_deref()
+            .map(SchemaChoice::parse)
+            .transpose()?;
         let registry = registry
             .ok_or_else(|| ApiError::new(SCHEMA_MISMATCH, "no schema registry is configured"))?;
+
+        // The registry client blocks, so look the schemas up in the pool for calls.
         let look_up = move |_: &_| {
-            let schema = |is_key, id| match id {
+            let schema = |is_key, choice| match choice {
                 None => Ok(None),
-                Some(None) => registry.latest(&subject_name(&topic, is_key)).map(Some),
-                Some(Some(id)) => registry.schema(id).map(Some),
-            };
-            Ok::<_, ApiError>((schema(true, key_id)?, schema(false, value_id)?))
-        };
-        let (keys, values) = WorkerPool::Calls.run(&principal, look_up).await??;
-        let encode = move |cancellation: &Cancellation| {
-            let mut total_bytes = 0;
-            for (is_key, schema, message) in [(true, keys, None), (false, values, self.message)] {
-                let Some(schema) = schema else { continue };
-                let options = EncodeOptions {
-                    message,
-                    ..EncodeOptions::default()
-                };
-                for (index, Outgoing { record, .. }) in records.iter_mut().enumerate() {
-                    let (name, Some(bytes)) = (if is_key {
-                        ("key", &mut record.key)
-                    } else {
-                        ("value", &mut record.value)
-                    }) else {
-                        continue;
-                    };
-                    cancellation.check()?;
-                    let mismatch = |reason: String| {
-                        let id = schema.id;
-                        let what =
-                            format!("the {name} of record {index} does not match schema {id}");
-                        ApiError::new(SCHEMA_MISMATCH, format!("{what}: {reason}"))
-                    };
-                    let json = str::from_utf8(bytes).map_err(|it| mismatch(it.to_string()))?;
-                    let encoded = schema.encode(json, &options);
-                    *bytes = encoded.map_err(|it| mismatch(it.to_string()))?.into();
-                    // Defaults can make the encoding far larger than the JSON.
-                    total_bytes += bytes.len();
-                    if total_bytes > BODY_BYTES_MAX {
-                        return Err(ApiError::new(TOO_LARGE, "the encoded records exceed 8 MiB"));
-                    }
+                Some(SchemaChoice::Latest) => {
+                    registry.latest(&subject_name(&topic, is_key)).map(Some)
                 }
+                Some(SchemaChoice::Id(id)) => registry.schema(id).map(Some),
+            };
+            Ok::<_, ApiError>((schema(true, key_choice)?, schema(false, value_choice)?))
+        };
+        let (key_schema, value_schema) = WorkerPool::Calls.run(&principal, look_up).await??;
+
+        let encode = move |cancellation: &Cancellation| {
+            let mut encoder = FieldEncoder {
+                cancellation,
+                total_bytes: 0,
+            };
+            if let Some(schema) = key_schema {
+                let keys = records.iter_mut().map(|outgoing| &mut outgoing.record.key);
+                encoder.encode_all("key", keys, &schema, None)?;
+            }
+            if let Some(schema) = value_schema {
+                let values = records
+                    .iter_mut()
+                    .map(|outgoing| &mut outgoing.record.value);
+                encoder.encode_all("value", values, &schema, self.message)?;
             }
             Ok(records)
         };
@@ -169,12 +170,68 @@ impl SchemaParams {
     }
 }
 
-/// Parses a schema ID, or `latest` as `None`.
-fn schema_id(text: &str) -> Result<Option<i32>, ApiError> {
-    match text.parse() {
-        Ok(id) if text.len() <= 9 && text.bytes().all(|byte| byte.is_ascii_digit()) => Ok(Some(id)),
-        _ if text == "latest" => Ok(None),
-        _ => Err(ApiError::bad_request("a schema is 'latest' or an ID")),
+/// Encodes the keys and values of one request, within a limit on their total size.
+struct FieldEncoder<'a> {
+    cancellation: &'a Cancellation,
+    total_bytes: usize,
+}
+
+impl FieldEncoder<'_> {
+    /// Encodes one field of each record in place. `name` is the field's name for errors, and
+    /// `message` selects a Protobuf message.
+    fn encode_all<'a>(
+        &mut self,
+        name: &str,
+        fields: impl Iterator<Item = &'a mut Option<Bytes>>,
+        schema: &RegisteredSchema,
+        message: Option<String>,
+    ) -> Result<(), ApiError> {
+        let options = EncodeOptions {
+            message,
+            ..EncodeOptions::default()
+        };
+        for (index, field) in fields.enumerate() {
+            let Some(bytes) = field else { continue };
+            self.cancellation.check()?;
+
+            let mismatch = |reason: String| {
+                let id = schema.id;
+                let what = format!("the {name} of record {index} does not match schema {id}");
+                ApiError::new(SCHEMA_MISMATCH, format!("{what}: {reason}"))
+            };
+            let json = str::from_utf8(bytes).map_err(|error| mismatch(error.to_string()))?;
+            let encoded = schema.encode(json, &options);
+            *bytes = encoded.map_err(|error| mismatch(error.to_string()))?.into();
+
+            // A schema's defaults can make the encoding far larger than the JSON.
+            self.total_bytes += bytes.len();
+            if self.total_bytes > BODY_BYTES_MAX {
+                return Err(ApiError::new(TOO_LARGE, "the encoded records exceed 8 MiB"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The schema that a parameter names.
+#[derive(Clone, Copy)]
+enum SchemaChoice {
+    /// The latest version of the topic's subject.
+    Latest,
+    Id(i32),
+}
+
+impl SchemaChoice {
+    /// Parses `latest`, or an ID of up to nine digits.
+    fn parse(text: &str) -> Result<Self, ApiError> {
+        if text == "latest" {
+            return Ok(Self::Latest);
+        }
+        let is_plain_number = text.len() <= 9 && text.bytes().all(|byte| byte.is_ascii_digit());
+        match text.parse() {
+            Ok(id) if is_plain_number => Ok(Self::Id(id)),
+            _ => Err(ApiError::bad_request("a schema is 'latest' or an ID")),
+        }
     }
 }
 
@@ -217,13 +274,17 @@ struct BatchHeader {
     encoding: Option<InputEncoding>,
 }
 
+/// Converts the JSON array of a batch request to records.
 pub(crate) fn parse_batch(
     body: &RawBody,
     schemas: &SchemaParams,
 ) -> Result<Vec<Outgoing>, ApiError> {
-    // Counted first, without allocating: a parsed record is many times larger than its shortest JSON.
+    // Count the records first, without allocating. A parsed record is many times larger than its
+    // shortest JSON.
     let count = body.json_records::<serde::de::IgnoredAny>()?.len();
     check_range("the number of records", count, 1..=BATCH_RECORDS_MAX)?;
+
+    // A field that is going to be encoded with a schema must stay JSON, even if it is a string.
     let default_for = |schema: &Option<String>| schema.as_ref().map(|_| InputEncoding::Json);
     let convert = |input: BatchRecord| {
         let count = input.headers.len();
@@ -233,6 +294,7 @@ pub(crate) fn parse_batch(
             let key = header.key.into();
             Ok(Header { key, value })
         });
+
         let key_encoding = input.key_encoding.or(default_for(&schemas.key_schema));
         let value_encoding = input.value_encoding.or(default_for(&schemas.schema));
         let record = Record {
@@ -243,6 +305,7 @@ pub(crate) fn parse_batch(
         };
         outgoing(input.partition, input.timestamp, record)
     };
+
     let inputs = body.json::<Vec<BatchRecord>>()?.into_iter().enumerate();
     let records = inputs.map(|(index, input)| {
         convert(input).map_err(|error| ApiError::bad_request(format!("record {index}: {error}")))
@@ -250,6 +313,7 @@ pub(crate) fn parse_batch(
     records.collect()
 }
 
+/// Converts a key, a value or a header's value. Null stays null.
 fn to_bytes(
     json: Option<Box<RawValue>>,
     encoding: Option<InputEncoding>,

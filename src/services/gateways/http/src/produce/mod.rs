@@ -1,6 +1,12 @@
-//! Writing records.
+//! Writing records through `/v1`.
+//!
+//! The two handlers convert a request to records with `input`, and pass them to
+//! [`Submission::write`]. That encodes them with their schemas, and sends them either directly or,
+//! if the request has an `Idempotency-Key`, through `idempotency`.
 
 mod input;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 
@@ -92,7 +98,8 @@ impl<'a> IdempotencyHeader<'a> {
     }
 }
 
-/// A produce request as it was sent. Retries are compared in this form, because the latest schema can change.
+/// A produce request as it was sent. Retries are compared in this form, not as encoded records,
+/// because the latest schema can change between attempts.
 struct Submission {
     topic: Arc<str>,
     is_batch: bool,
@@ -101,30 +108,46 @@ struct Submission {
     body: Bytes,
 }
 
+/// The results of a [`Submission`].
+struct Submitted {
+    /// The result of each record.
+    results: Vec<Result<Written, ApiError>>,
+    /// Whether the results come from an earlier request with the same idempotency key.
+    is_replay: bool,
+}
+
 impl Submission {
+    /// Returns a digest that is equal for a request and its retries. Markers store it, so the way
+    /// it is computed must not change.
     fn fingerprint(&self) -> [u8; 16] {
+        // Ignore the order of the parameters and of the headers. The sort is stable, so headers of
+        // the same name keep their order.
         let query = self.query.as_deref().unwrap_or_default();
         let mut params: Vec<_> = form_urlencoded::parse(query.as_bytes()).collect();
         params.sort();
         let mut headers: Vec<_> = record_headers(&self.headers).collect();
         headers.sort_by_key(|(name, _)| *name);
+
+        // The number of parameters marks where the headers begin.
         let shape = format!("{} {}", self.is_batch, params.len());
         let params = params
             .iter()
-            .flat_map(|(a, b)| [a.as_bytes(), b.as_bytes()]);
-        let headers = headers.iter().flat_map(|(a, b)| [a.as_bytes(), *b]);
+            .flat_map(|(name, value)| [name.as_bytes(), value.as_bytes()]);
+        let headers = headers
+            .iter()
+            .flat_map(|(name, value)| [name.as_bytes(), *value]);
         let start = [shape.as_bytes(), &self.body[..]].into_iter();
         digest(start.chain(params).chain(headers))
     }
 
-    /// Writes the records. Returns the result of each, and whether they come from an earlier request.
+    /// Encodes the records with the requested schemas, and writes them.
     async fn write(
         &self,
         state: &HttpState,
         caller: &Caller,
         mut records: Vec<Outgoing>,
         schemas: SchemaParams,
-    ) -> Result<(Vec<Result<Written, ApiError>>, bool), ApiError> {
+    ) -> Result<Submitted, ApiError> {
         let topic = &self.topic;
         let key = IdempotencyHeader::parse(&self.headers)?.key;
         if !schemas.is_empty() {
@@ -137,13 +160,20 @@ impl Submission {
             records = Box::pin(encoded).await?;
         }
         write::prepare(caller, topic, &records).await?;
+
+        // Without a key, each record succeeds or fails on its own.
         let Some(key) = key else {
             let results = write::send(&state.readers, caller, topic, &records).await?;
-            let results = Vec::from_iter(results.into_iter().map(|it| it.map(Written::from)));
+            let results =
+                Vec::from_iter(results.into_iter().map(|result| result.map(Written::from)));
             let written = results.iter().flatten().count();
             state.metrics.produced_records.inc_by(written as u64);
-            return Ok((results, false));
+            return Ok(Submitted {
+                results,
+                is_replay: false,
+            });
         };
+
         let request = KeyedRequest {
             key: digest([topic.as_bytes(), key.as_bytes()]),
             fingerprint: self.fingerprint(),
@@ -152,7 +182,10 @@ impl Submission {
         };
         let outcome = state.idempotency.write(caller, request).await?;
         let results = outcome.written.into_iter().map(Ok).collect();
-        Ok((results, outcome.is_replay))
+        Ok(Submitted {
+            results,
+            is_replay: outcome.is_replay,
+        })
     }
 }
 
@@ -192,9 +225,12 @@ pub(crate) async fn produce_record(
         headers,
         body,
     };
+
     let outcome = Box::pin(submission.write(&state, &caller, vec![record], schemas)).await;
-    let (mut results, is_replay) =
-        Audit::topic(&caller, "Write", &submission.topic).access(outcome)?;
+    let Submitted {
+        mut results,
+        is_replay,
+    } = Audit::topic(&caller, "Write", &submission.topic).access(outcome)?;
     let written = results.pop().expect("each record has a result")?;
     Ok(respond(StatusCode::OK, written, is_replay))
 }
@@ -229,6 +265,7 @@ pub(crate) async fn produce_batch(
             .run(&caller.principal(), |_| parse())
             .await??
     };
+
     let submission = Submission {
         topic,
         is_batch: true,
@@ -237,42 +274,17 @@ pub(crate) async fn produce_batch(
         body: bytes,
     };
     let outcome = Box::pin(submission.write(&state, &caller, records, schemas)).await;
-    let (results, is_replay) = Audit::topic(&caller, "Write", &submission.topic).access(outcome)?;
+    let Submitted { results, is_replay } =
+        Audit::topic(&caller, "Write", &submission.topic).access(outcome)?;
+
     let status = if results.iter().all(Result::is_ok) {
         StatusCode::OK
     } else {
         StatusCode::MULTI_STATUS
     };
     let results = results.into_iter();
-    let results = results.map(|it| it.map_or_else(RecordResult::Failed, RecordResult::Written));
+    let results =
+        results.map(|result| result.map_or_else(RecordResult::Failed, RecordResult::Written));
     let results = results.collect();
     Ok(respond(status, BatchResults { results }, is_replay))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn fingerprint(query: &str, header: &'static str, body: &'static str) -> [u8; 16] {
-        let mut headers = HeaderMap::new();
-        headers.insert(header, HeaderValue::from_static("x"));
-        let submission = Submission {
-            topic: "t".into(),
-            is_batch: false,
-            query: Some(query.to_owned()),
-            headers,
-            body: body.into(),
-        };
-        submission.fingerprint()
-    }
-
-    #[test]
-    fn fingerprint_covers_only_what_decides_the_record() {
-        let original = fingerprint("key=a&partition=1", "date", "v");
-        assert_eq!(original, fingerprint("partition=1&key=%61", "via", "v"));
-        assert_ne!(original, fingerprint("key=b&partition=1", "date", "v"));
-        assert_ne!(original, fingerprint("key=a&partition=1", "date", "w"));
-        let with_header = fingerprint("key=a&partition=1", "kafka-header-h", "v");
-        assert_ne!(original, with_header);
-    }
 }

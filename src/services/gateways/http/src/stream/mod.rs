@@ -1,6 +1,7 @@
-//! Live streams.
+//! Live streams of a topic's records.
 //!
-//! `tailwater_feed` provides the events, and `sse` and `websocket` frame them.
+//! [`open`] subscribes to the topic through `tailwater_feed`, which provides the events. `sse` and
+//! `websocket` frame the events for their protocols.
 
 pub(crate) mod sse;
 pub(crate) mod websocket;
@@ -50,6 +51,7 @@ pub(crate) struct StreamParams {
 }
 
 impl StreamParams {
+    /// Returns the starting point, from the query or the `Last-Event-ID` header.
     fn start(&self, headers: &HeaderMap) -> Result<Start, ApiError> {
         let mut position = self.position.as_deref().map(str::parse).transpose()?;
         // `EventSource` reconnects with its original URL, so the header takes precedence.
@@ -84,9 +86,10 @@ async fn open(
     let admitted = state
         .streams
         .admit(caller, topic, renderer, params.start(headers)?)?;
+
     let streamed = state.metrics.streamed_records.clone();
     let events = admitted.open_or_wait().await?.inspect_ok(move |events| {
-        streamed.inc_by(events.iter().filter(|it| it.record.is_some()).count() as u64);
+        streamed.inc_by(events.iter().filter(|event| event.record.is_some()).count() as u64);
     });
     Ok(Box::pin(events))
 }

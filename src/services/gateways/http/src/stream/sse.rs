@@ -1,4 +1,5 @@
-//! Streams as Server-Sent Events.
+//! Streams as Server-Sent Events. Each event's ID is a position, so a browser that reconnects
+//! resumes where it left off.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -38,21 +39,28 @@ pub(crate) async fn stream_events(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let events = open(&state, caller, topic, &params, &headers).await?;
+
     let frames = stream::unfold(events, |mut events| async move {
         let frames = match timeout(KEEP_ALIVE_INTERVAL, events.next()).await {
             Ok(Some(Ok(events))) => encode(events),
+            // After an error, ask the browser to wait longer before it reconnects.
             Ok(Some(Err(error))) => {
                 let data = json!(error);
                 vec![format!("retry: 30000\nevent: error\ndata: {data}\n\n").into()]
             }
             Ok(None) => return None,
+            // A comment line keeps an idle connection open.
             Err(_) => vec![Bytes::from_static(b":\n")],
         };
         Some((stream::iter(frames), events))
     });
+
+    // Start with the delay for reconnecting. No blank line follows it, because that would dispatch
+    // an event without an ID, and some clients would forget their last ID.
     // No blank line follows: it would dispatch an event without an ID, and some clients would forget their last one.
     let start = stream::iter([Bytes::from_static(b"retry: 1000\n")]);
     let body = Body::from_stream(start.chain(frames.flatten()).map(Ok::<_, Infallible>));
+
     let headers = [
         ("content-type", "text/event-stream"),
         ("cache-control", "no-store"),

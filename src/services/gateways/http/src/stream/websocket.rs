@@ -1,4 +1,7 @@
 //! Streams over WebSocket.
+//!
+//! The client only receives. [`Session::run`] sends each event as a JSON message, pings the client
+//! to notice when it is gone, and ends with an error message if the stream fails.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +26,8 @@ use crate::state::HttpState;
 
 const SUBPROTOCOL: &str = "tailwater.v1";
 const INCOMING_BYTES_MAX: usize = 1024;
-/// The most messages that a client may send in a keep-alive interval. It needs to send none but pongs.
+/// The most messages that a client may send in one keep-alive interval. It needs to send only
+/// pongs.
 const INCOMING_MESSAGES_MAX: u32 = 100;
 /// The message size that every connection may use without a reservation.
 const UNRESERVED_BYTES: usize = 16 << 10;
@@ -48,6 +52,7 @@ pub(crate) async fn stream_websocket(
     let upgrade = upgrade.map_err(|rejection| ApiError::bad_request(rejection.body_text()))?;
     let user = caller.principal();
     let events = open(&state, caller, topic, &params, &headers).await?;
+
     let upgrade = upgrade
         .protocols([SUBPROTOCOL])
         .read_buffer_size(INCOMING_BYTES_MAX)
@@ -73,7 +78,8 @@ struct Session {
     socket: WebSocket,
     state: Arc<HttpState>,
     user: String,
-    /// The memory for the largest message so far: the socket's write buffer copies each message and never shrinks.
+    /// The reservation for the largest message so far. The socket's write buffer copies each
+    /// message, and never shrinks.
     reserved: Option<QuotaPermit<String>>,
 }
 
@@ -84,13 +90,15 @@ impl Session {
         pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_heard = Instant::now();
         let mut incoming = 0;
+
         let error = 'events: loop {
             tokio::select! {
                 biased;
                 message = self.socket.recv() => {
                     // After a close frame, the next read sends the reply and ends.
                     message?.ok()?;
-                    (last_heard, incoming) = (Instant::now(), incoming + 1);
+                    last_heard = Instant::now();
+                    incoming += 1;
                     if incoming > INCOMING_MESSAGES_MAX {
                         return Some(close_code::POLICY);
                     }
@@ -114,6 +122,8 @@ impl Session {
                 },
             }
         };
+
+        // Report the error, and say in the close code whether a retry can help.
         let text =
             json!({"type": "error", "error_code": error.error_code, "message": error.message});
         self.send(Message::text(text.to_string())).await?;
@@ -124,6 +134,7 @@ impl Session {
         })
     }
 
+    /// Grows the reservation if the event is the largest so far.
     fn reserve(&mut self, event: &Event) -> Result<(), ApiError> {
         let bytes = event.record.as_ref().map_or(0, Bytes::len);
         let reserved = self.reserved.as_ref().map_or(0, QuotaPermit::units);
@@ -137,6 +148,7 @@ impl Session {
         Ok(())
     }
 
+    /// Sends a message. Returns `None` if the connection has failed or the client is too slow.
     async fn send(&mut self, message: Message) -> Option<()> {
         let sent = timeout(PEER_TIMEOUT, self.socket.send(message)).await;
         sent.ok()?.ok()

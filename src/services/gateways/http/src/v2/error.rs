@@ -64,7 +64,7 @@ pub(super) enum ProxyError {
     Internal(&'static str),
     #[error(transparent)]
     Kafka(#[from] KafkaError),
-    /// An error of code that is shared with the stateless API, which has chosen its code.
+    /// An error from the code that is shared with the stateless API. It already has its error code.
     #[error("{}", .0.message)]
     Shared(ApiError),
 }

@@ -43,10 +43,12 @@ impl Format {
 
     /// Returns the format of a media type in lower case. The v2 type without a format means binary.
     pub(super) fn from_media_type(media_type: &str) -> Option<Self> {
-        let found = Self::ALL
+        if media_type == MEDIA_TYPE {
+            return Some(Self::Binary);
+        }
+        Self::ALL
             .into_iter()
-            .find(|it| it.media_type() == media_type);
-        found.or((media_type == MEDIA_TYPE).then_some(Self::Binary))
+            .find(|format| format.media_type() == media_type)
     }
 
     /// Returns whether the request's `Accept` headers allow records in this format.
@@ -56,9 +58,12 @@ impl Format {
         !headers.contains_key(header::ACCEPT) || ranges.any(|range| self.is_in_range(range))
     }
 
+    /// Returns whether one media range of an `Accept` header allows this format. A quality of 0
+    /// forbids it (RFC 9110, section 12.4.2).
     fn is_in_range(self, range: &str) -> bool {
         let mut parameters = range.split(';').skip(1);
-        let quality = parameters.find_map(|it| it.trim().strip_prefix("q=")?.parse::<f32>().ok());
+        let quality = parameters
+            .find_map(|parameter| parameter.trim().strip_prefix("q=")?.parse::<f32>().ok());
         let range = without_parameters(range);
         let is_generic = matches!(&*range, "*/*" | "application/*" | "application/json");
         quality != Some(0.0) && (is_generic || Self::from_media_type(&range) == Some(self))
@@ -68,7 +73,11 @@ impl Format {
 /// Returns the request's `Content-Type` in lower case and without parameters, or an empty string.
 pub(super) fn content_type(headers: &HeaderMap) -> String {
     let value = headers.get(header::CONTENT_TYPE);
-    without_parameters(value.and_then(|it| it.to_str().ok()).unwrap_or_default())
+    without_parameters(
+        value
+            .and_then(|value| value.to_str().ok())
+            .unwrap_or_default(),
+    )
 }
 
 fn without_parameters(media_type: &str) -> String {

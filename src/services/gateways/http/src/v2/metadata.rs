@@ -1,4 +1,4 @@
-//! Brokers, topics and partitions.
+//! The routes that describe brokers, topics and partitions, and the checks for their existence.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub(super) fn check_topic_name(name: &str) -> Result<(), ProxyError> {
 /// Returns a topic of a metadata response, or `None` if it does not exist.
 pub(super) fn topic_in(cluster: &Cluster, name: &str) -> Result<Option<Arc<Topic>>, ProxyError> {
     let topic = cluster.topics.get(name);
-    let topic = topic.filter(|it| it.error != ErrorCode::UnknownTopicOrPartition.code());
+    let topic = topic.filter(|topic| topic.error != ErrorCode::UnknownTopicOrPartition.code());
     let error = topic.map_or(0, |topic| topic.error);
     KafkaError::check(error, None, || format!("topic {name}"))?;
     Ok(topic.cloned())
@@ -52,13 +52,15 @@ pub(super) fn find_partition(topic: &Topic, index: i32) -> Result<&Partition, Pr
     topic.partition(index).ok_or_else(missing)
 }
 
-/// Checks that the partitions exist. A client would otherwise retry a missing one until its timeout.
+/// Checks that the partitions exist. A Kafka client would otherwise retry a missing partition until
+/// its timeout.
 pub(super) async fn check_partitions(
     client: &mut Client<Tokio>,
     partitions: &[Position],
 ) -> Result<(), ProxyError> {
     let names: BTreeSet<&str> = partitions.iter().map(|(topic, _)| &**topic).collect();
     names.iter().try_for_each(|name| check_topic_name(name))?;
+
     let cluster = client.describe(Some(&Vec::from_iter(names))).await?;
     for (name, index) in partitions {
         let missing = || ProxyError::TopicNotFound(name.to_string());
@@ -135,6 +137,7 @@ pub(super) async fn offsets(
     let mut client = caller.client().await?;
     let topic = find_topic(&mut client, &name).await?;
     find_partition(&topic, index)?;
+
     let query = |at| [(Arc::clone(&topic.name), index, at)];
     let beginning = client.offsets_or_end(&query(OffsetQuery::Earliest)).await?;
     let end = client

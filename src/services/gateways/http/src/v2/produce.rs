@@ -1,4 +1,7 @@
-//! Produce requests. All records are encoded before a schema is registered or a record is sent.
+//! The REST Proxy's produce requests.
+//!
+//! [`produce`] encodes all records first, then registers the schemas that the request contains, and
+//! only then sends the records. A request with an invalid record therefore changes nothing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,6 +35,8 @@ use crate::state::HttpState;
 
 /// The maximum size of a request's encoded records. A schema's defaults can make them far larger than the body.
 const ENCODED_BYTES_MAX: usize = 16 << 20;
+/// The first byte of a payload that starts with a schema id.
+const MAGIC_BYTE: u8 = 0;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -51,6 +56,13 @@ struct RequestRecord {
     partition: Option<i32>,
 }
 
+/// A pair of things, of which one is for a request's keys and the other for its values.
+#[derive(Default)]
+struct KeyAndValue<T> {
+    key: T,
+    value: T,
+}
+
 /// The encoding of a request's keys, or of its values.
 enum Encoder {
     Binary,
@@ -65,6 +77,7 @@ enum Encoder {
     },
 }
 
+/// The way in which a request gives a schema: as the id of a registered schema, or as text.
 enum SchemaOrigin {
     Id(i32),
     Request(SchemaSource),
@@ -107,15 +120,13 @@ impl Encoder {
     fn encode(&self, json: &str, place: impl Fn() -> String) -> Result<Vec<u8>, ProxyError> {
         match self {
             Self::Binary => {
-                let text = serde_json::from_str::<String>(json).ok();
-                let decode = |text| {
-                    STANDARD
-                        .decode(&text)
-                        .or_else(|_| STANDARD_NO_PAD.decode(&text))
-                };
-                let bytes = text.and_then(|text: String| decode(text).ok());
-                let invalid = || format!("{} is not a string in Base64", place());
-                bytes.ok_or_else(|| ProxyError::Invalid(invalid()))
+                let invalid =
+                    || ProxyError::Invalid(format!("{} is not a string in Base64", place()));
+                let text = serde_json::from_str::<String>(json).map_err(|_| invalid())?;
+                let decoded = STANDARD
+                    .decode(&text)
+                    .or_else(|_| STANDARD_NO_PAD.decode(&text));
+                decoded.map_err(|_| invalid())
             }
             Self::Json => Ok(compact(json).into_bytes()),
             Self::SchemaMissing { is_key: true } => Err(ProxyError::KeySchemaMissing),
@@ -160,18 +171,23 @@ fn registered_schema(
 ) -> Result<RegisteredSchema, ProxyError> {
     let registry = registry.ok_or(ProxyError::NoRegistry)?;
     let registered = registry.schema(id).map_err(ProxyError::Registry)?;
+    let invalid = |problem: String| ProxyError::InvalidSchema(format!("schema {id} {problem}"));
+
     let actual = registered.schema.schema_type();
-    let problem = if actual != expected {
-        format!("has the type {actual}, but the Content-Type asks for {expected}")
-    } else if !registry
+    if actual != expected {
+        return Err(invalid(format!(
+            "has the type {actual}, but the Content-Type asks for {expected}"
+        )));
+    }
+    if !registry
         .has_schema(subject, id)
         .map_err(ProxyError::Registry)?
     {
-        format!("is not registered under the subject {subject}")
-    } else {
-        return Ok(registered);
-    };
-    Err(ProxyError::InvalidSchema(format!("schema {id} {problem}")))
+        return Err(invalid(format!(
+            "is not registered under the subject {subject}"
+        )));
+    }
+    Ok(registered)
 }
 
 /// Removes the white space between the tokens of valid JSON, so that equal keys select the same partition.
@@ -180,7 +196,9 @@ fn compact(json: &str) -> String {
     let mut is_escaped = false;
     let mut compact = json.to_owned();
     compact.retain(|character| {
-        is_in_string ^= character == '"' && !is_escaped;
+        if character == '"' && !is_escaped {
+            is_in_string = !is_in_string;
+        }
         is_escaped = character == '\\' && !is_escaped;
         is_in_string || !character.is_ascii_whitespace()
     });
@@ -191,22 +209,23 @@ fn compact(json: &str) -> String {
 struct EncodedRequest {
     keys: Encoder,
     values: Encoder,
-    records: Vec<(Option<i32>, Record)>,
+    records: Vec<Outgoing>,
 }
 
 impl EncodedRequest {
-    /// Encodes a request's records, given the schemas of its keys and values that it names by id.
+    /// Encodes a request's records. `registered` has the schemas that the request names by id.
     fn new(
         request: ProduceRequest,
         format: Format,
-        [keys, values]: [Option<RegisteredSchema>; 2],
+        registered: KeyAndValue<Option<RegisteredSchema>>,
         cancellation: &Cancellation,
     ) -> Result<Self, ProxyError> {
         if request.records.0.is_empty() {
             return Err(ProxyError::Invalid("records must not be empty".to_owned()));
         }
-        let keys = Encoder::new(format, true, keys, request.key_schema)?;
-        let values = Encoder::new(format, false, values, request.value_schema)?;
+        let keys = Encoder::new(format, true, registered.key, request.key_schema)?;
+        let values = Encoder::new(format, false, registered.value, request.value_schema)?;
+
         let mut total_bytes = 0;
         let mut records = Vec::new();
         for (index, record) in request.records.0.into_iter().enumerate() {
@@ -223,12 +242,16 @@ impl EncodedRequest {
                     )))
                 }
             };
+
             let encoded = Record {
                 key: encode(&keys, record.key, "key")?,
                 value: encode(&values, record.value, "value")?,
                 ..Record::default()
             };
-            records.push((record.partition, encoded));
+            records.push(Outgoing {
+                partition: record.partition,
+                record: encoded,
+            });
         }
         Ok(Self {
             keys,
@@ -242,19 +265,29 @@ impl EncodedRequest {
         &mut self,
         topic: &str,
         registry: Option<&RegistryClient>,
-    ) -> Result<[Option<i32>; 2], ProxyError> {
+    ) -> Result<KeyAndValue<Option<i32>>, ProxyError> {
         let key_id = self.keys.schema_id(&subject_name(topic, true), registry)?;
         let value_id = self
             .values
             .schema_id(&subject_name(topic, false), registry)?;
-        for (_, record) in &mut self.records {
-            for (id, payload) in [(key_id, &mut record.key), (value_id, &mut record.value)] {
-                if let (Some(id), Some(payload)) = (id, payload) {
-                    *payload = [&[0][..], &id.to_be_bytes(), payload].concat().into();
-                }
+
+        let add_id = |id: Option<i32>, payload: &mut Option<Bytes>| {
+            if let Some(id) = id
+                && let Some(payload) = payload
+            {
+                *payload = [&[MAGIC_BYTE][..], &id.to_be_bytes(), payload]
+                    .concat()
+                    .into();
             }
+        };
+        for Outgoing { record, .. } in &mut self.records {
+            add_id(key_id, &mut record.key);
+            add_id(value_id, &mut record.value);
         }
-        Ok([key_id, value_id])
+        Ok(KeyAndValue {
+            key: key_id,
+            value: value_id,
+        })
     }
 }
 
@@ -273,11 +306,13 @@ pub(super) async fn to_partition(
     PathParams((topic, partition)): PathParams<(String, i32)>,
     body: RequestBody,
 ) -> Result<Response, ProxyError> {
-    // Unlike a request for a topic, this one never creates it.
+    // Unlike a request for a topic, a request for a partition never creates the topic.
     find_topic(&mut *caller.client().await?, &topic).await?;
     Box::pin(produce(&state, &caller, &topic, Some(partition), body)).await
 }
 
+/// Writes a request's records to the topic `name`. `partition` overrides the records' own
+/// partitions.
 async fn produce(
     state: &HttpState,
     caller: &Caller,
@@ -291,18 +326,24 @@ async fn produce(
     check_topic_name(name)?;
     let topic = Arc::from(name);
     let registry = state.registry(caller);
+
     if let Format::Schema(_) = format {
         check_write_permission(caller, name).await?;
     }
     let mut request = encode(caller, &topic, format, body.bytes, registry.clone()).await?;
-    for (requested, _) in &mut request.records {
-        *requested = partition.or(*requested);
+
+    // Check every partition that a record names. Partition 0 stands for the topic as a whole.
+    let mut partitions = BTreeSet::new();
+    for outgoing in &mut request.records {
+        outgoing.partition = partition.or(outgoing.partition);
+        partitions.insert(outgoing.partition.unwrap_or(0));
     }
-    let partitions: BTreeSet<_> = request.records.iter().map(|it| it.0.unwrap_or(0)).collect();
     for index in partitions {
         prepare_write(caller, &topic, index).await?;
     }
-    let mut schema_ids = [None; 2];
+
+    // The request is valid, so its schemas can be registered. That blocks on the registry.
+    let mut schema_ids = KeyAndValue::default();
     if let Format::Schema(_) = format {
         let name = Arc::clone(&topic);
         let register = move |_: &_| {
@@ -313,9 +354,8 @@ async fn produce(
             .run(&caller.principal(), register)
             .await??;
     }
-    let records = request.records.into_iter();
-    let records = Vec::from_iter(records.map(|(partition, record)| Outgoing { partition, record }));
-    let outcomes = send_records(&state.readers, caller, &topic, &records).await?;
+
+    let outcomes = send_records(&state.readers, caller, &topic, &request.records).await?;
     let response = response(schema_ids, &outcomes);
     if response.status() == StatusCode::FORBIDDEN {
         caller.audit_denial("Write", "Topic", name);
@@ -329,6 +369,8 @@ async fn check_write_permission(caller: &Caller, topic: &str) -> Result<(), Prox
     if operations.concat().contains(&Operation::Write) {
         return Ok(());
     }
+
+    // Fail with the error that the broker would return.
     caller.audit_denial("Write", "Topic", topic);
     let code = ErrorCode::TopicAuthorizationFailed.code();
     Ok(KafkaError::check(code, None, || {
@@ -347,28 +389,34 @@ async fn encode(
     let principal = caller.principal();
     let parsing = WorkerPool::Compute.run(&principal, move |_| parse(&body));
     let request: ProduceRequest = parsing.await??;
-    let registered = match (format, [request.key_schema_id, request.value_schema_id]) {
-        (Format::Binary | Format::Json, _) | (_, [None, None]) => [None, None],
-        (Format::Schema(expected), [key_id, value_id]) => {
-            let topic = Arc::clone(topic);
-            let look_up = move |_: &_| {
-                let schema = |id: Option<i32>, is_key| {
-                    let registry = registry.as_deref();
-                    let subject = subject_name(&topic, is_key);
-                    id.map(|id| registered_schema(registry, &subject, id, expected))
-                        .transpose()
-                };
-                Ok::<_, ProxyError>([schema(key_id, true)?, schema(value_id, false)?])
+
+    let names_ids = request.key_schema_id.is_some() || request.value_schema_id.is_some();
+    let mut registered = KeyAndValue::default();
+    if names_ids && let Format::Schema(expected) = format {
+        let key_id = request.key_schema_id;
+        let value_id = request.value_schema_id;
+        let topic = Arc::clone(topic);
+        let look_up = move |_: &_| {
+            let schema = |id: Option<i32>, is_key| {
+                let Some(id) = id else { return Ok(None) };
+                let subject = subject_name(&topic, is_key);
+                registered_schema(registry.as_deref(), &subject, id, expected).map(Some)
             };
-            WorkerPool::Calls.run(&principal, look_up).await??
-        }
-    };
-    let encode = move |it: &_| EncodedRequest::new(request, format, registered, it);
+            Ok::<_, ProxyError>(KeyAndValue {
+                key: schema(key_id, true)?,
+                value: schema(value_id, false)?,
+            })
+        };
+        registered = WorkerPool::Calls.run(&principal, look_up).await??;
+    }
+
+    let encode =
+        move |cancellation: &_| EncodedRequest::new(request, format, registered, cancellation);
     WorkerPool::Compute.run(&principal, encode).await?
 }
 
 /// Builds the response. Its status is 200 even if records have failed, unless that was for lack of permission.
-fn response([key_id, value_id]: [Option<i32>; 2], outcomes: &[Outcome]) -> Response {
+fn response(schema_ids: KeyAndValue<Option<i32>>, outcomes: &[Outcome]) -> Response {
     let offset = |outcome: &Outcome| {
         let written = outcome.as_ref().ok();
         let error = outcome.as_ref().err();
@@ -380,10 +428,11 @@ fn response([key_id, value_id]: [Option<i32>; 2], outcomes: &[Outcome]) -> Respo
         })
     };
     let mut response = json_response(&json!({
-        "key_schema_id": key_id,
-        "value_schema_id": value_id,
+        "key_schema_id": schema_ids.key,
+        "value_schema_id": schema_ids.value,
         "offsets": outcomes.iter().map(offset).collect::<Value>(),
     }));
+
     let errors = outcomes.iter().filter_map(|outcome| outcome.as_ref().err());
     let mut statuses = errors.map(|error| status_of(kafka_error_code(error)));
     if let Some(denied) = statuses.find(|status| status.is_client_error()) {
@@ -400,8 +449,17 @@ mod tests {
 
     fn encode(format: Format, body: Value) -> Result<Vec<Option<Bytes>>, ProxyError> {
         let request = parse(body.to_string().as_bytes())?;
-        let request = EncodedRequest::new(request, format, [None, None], &Cancellation::default())?;
-        Ok(request.records.into_iter().map(|it| it.1.value).collect())
+        let request = EncodedRequest::new(
+            request,
+            format,
+            KeyAndValue::default(),
+            &Cancellation::default(),
+        )?;
+        Ok(request
+            .records
+            .into_iter()
+            .map(|outgoing| outgoing.record.value)
+            .collect())
     }
 
     #[test]
@@ -438,7 +496,9 @@ mod tests {
     fn denied_record_changes_the_status() {
         let status = |code| {
             let error = KafkaError::check(code, None, String::new).unwrap_err();
-            response([None; 2], &[Err(error)]).status().as_u16()
+            response(KeyAndValue::default(), &[Err(error)])
+                .status()
+                .as_u16()
         };
         use tailwater_client::ErrorCode::{MessageTooLarge, TopicAuthorizationFailed};
         assert_eq!(status(MessageTooLarge.code()), 200);

@@ -90,8 +90,8 @@ pub(super) fn parse<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, ProxyE
     })
 }
 
-/// A JSON array of at most [`ELEMENTS_MAX`] elements. Parsing stops there, because an element takes far more memory
-/// than text.
+/// A JSON array of at most [`ELEMENTS_MAX`] elements. Parsing stops at that limit, because a parsed
+/// element takes far more memory than its text.
 #[derive(Debug)]
 pub(super) struct List<T>(pub(super) Vec<T>);
 

@@ -64,6 +64,7 @@ impl InstanceConfig {
         };
         let timeout_ms = scalar::<u32>(request.request_timeout_ms.as_deref())
             .map_err(|_| invalid("consumer.request.timeout.ms", "an integer from 0"))?;
+
         Ok(Self {
             group,
             format: format.ok_or_else(|| invalid("format", formats))?,
@@ -88,6 +89,7 @@ fn invalid(setting: &str, expected: &str) -> ProxyError {
     ProxyError::InvalidConsumerConfig(format!("{setting} must be {expected}"))
 }
 
+/// Parses a number or a boolean, with or without quotes.
 fn scalar<T: FromStr>(value: Option<&RawValue>) -> Result<Option<T>, T::Err> {
     let text = value.map(|value| value.get().trim_matches('"').to_ascii_lowercase());
     text.map(|text| text.parse()).transpose()

@@ -1,7 +1,9 @@
 //! A consumer instance.
 //!
-//! Between requests, each position is the offset after the last record that was returned, or where the client put it.
-//! Fetched records are never kept for a later request, so committing the positions is always safe.
+//! An [`Instance`] gets its partitions from a group subscription or from a manual assignment, never
+//! from both. Between requests, each position is the offset after the last record that was
+//! returned, or the offset to which the client has moved it. Fetched records are never kept for a
+//! later request, so committing the positions is always safe.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,9 +19,10 @@ use super::subscription::{Subscription, TopicSelector, ignore_rebalance};
 use crate::v2::error::ProxyError;
 use crate::v2::metadata::check_partitions;
 
-/// The time that even the shortest read gives to a heartbeat and a commit, so that it gets to fetch.
+/// The time that even the shortest read allows for a heartbeat and a commit, so that it reaches the
+/// fetch.
 const MEMBERSHIP_WAIT_MIN: Duration = Duration::from_millis(500);
-/// The interval at which a read without partitions checks for some.
+/// The interval at which a read without partitions checks whether it has been assigned any.
 const ASSIGNMENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const NOTHING_TO_READ: &str = "subscribe to topics or assign partitions before reading records";
 const MIXED_SOURCES: &str =
@@ -40,6 +43,7 @@ struct ManualAssignment {
 }
 
 impl ManualAssignment {
+    /// Commits the positions that have changed, if automatic commits are enabled.
     async fn auto_commit(&mut self, config: &InstanceConfig) -> Result<(), ProxyError> {
         let mut changed = self.consumer.positions().clone();
         changed.retain(|partition, offset| self.committed.get(partition) != Some(offset));
@@ -50,13 +54,15 @@ impl ManualAssignment {
         Ok(())
     }
 
-    /// Replaces the partitions. Those that stay keep their positions, and others start at the committed offsets.
+    /// Replaces the assigned partitions. A partition that stays keeps its position. A new partition
+    /// starts at its committed offset, or else at the configured start.
     async fn assign(
         &mut self,
         partitions: Vec<Position>,
         config: &InstanceConfig,
     ) -> Result<(), ProxyError> {
         self.auto_commit(config).await?;
+
         let mut known = self.consumer.client().committed(&config.group).await?;
         known.extend(self.consumer.positions().clone());
         let start = |partition| match known.get(&partition) {
@@ -65,6 +71,8 @@ impl ManualAssignment {
         };
         let targets = partitions.into_iter().map(start).collect();
         let offsets = resolve(&mut self.consumer, targets).await?;
+
+        // Change the consumer only after everything that can fail.
         self.consumer.clear();
         for ((topic, index), offset) in offsets {
             self.consumer.assign(&topic, index, offset);
@@ -73,6 +81,7 @@ impl ManualAssignment {
     }
 }
 
+/// Turns each target into an offset, with one request for all queries.
 async fn resolve(
     consumer: &mut Consumer<Tokio>,
     targets: BTreeMap<Position, SeekTarget>,
@@ -85,12 +94,14 @@ async fn resolve(
             SeekTarget::Query(query) => queries.push((topic, index, query)),
         }
     }
+
     let found = consumer.client().offsets_or_end(&queries).await?;
     let partitions = queries.into_iter().map(|(topic, index, _)| (topic, index));
     offsets.extend(partitions.zip(found));
     Ok(offsets)
 }
 
+/// The origin of an instance's partitions.
 #[derive(Default)]
 enum Source {
     #[default]
@@ -135,7 +146,8 @@ impl Instance {
         }
     }
 
-    /// Commits automatically, and gives up the subscription or the manual assignment even if that fails.
+    /// Makes the automatic commit, and gives up the subscription or the manual assignment even if
+    /// the commit fails.
     pub(super) async fn unsubscribe(&mut self) -> Result<(), ProxyError> {
         match std::mem::take(&mut self.source) {
             Source::None => Ok(()),
@@ -149,6 +161,7 @@ impl Instance {
             return self.unsubscribe().await;
         }
         check_partitions(&mut *self.caller.client().await?, &partitions).await?;
+
         match &mut self.source {
             Source::None => {
                 let mut manual = Box::new(ManualAssignment {
@@ -165,12 +178,14 @@ impl Instance {
         }
     }
 
+    /// Returns the consumer, or `None` if the instance has no assignment and has not joined its
+    /// group.
     async fn consumer(&mut self) -> Result<Option<&mut Consumer<Tokio>>, ProxyError> {
         Ok(match &mut self.source {
             Source::None => None,
             Source::Manual(manual) => Some(&mut manual.consumer),
             Source::Subscribed(subscription) => {
-                subscription.member().await?.map(|it| it.consumer())
+                subscription.member().await?.map(|member| member.consumer())
             }
         })
     }
@@ -191,12 +206,14 @@ impl Instance {
     ) -> Result<(), ProxyError> {
         let consumer = self.consumer().await?;
         let assigned = consumer.as_deref().map(Consumer::positions);
-        let is_assigned = |partition| assigned.is_some_and(|it| it.contains_key(partition));
-        if let Some((topic, index)) = targets.keys().find(|it| !is_assigned(*it)) {
+        let is_assigned =
+            |partition| assigned.is_some_and(|positions| positions.contains_key(partition));
+        if let Some((topic, index)) = targets.keys().find(|partition| !is_assigned(*partition)) {
             return Err(ProxyError::IllegalState(format!(
                 "{topic}-{index} is not assigned to this instance; a subscription gets its partitions during a read"
             )));
         }
+
         if let Some(consumer) = consumer {
             for ((topic, index), offset) in resolve(consumer, targets).await? {
                 consumer.assign(&topic, index, offset);
@@ -205,7 +222,8 @@ impl Instance {
         Ok(())
     }
 
-    /// Commits `offsets`, each of which is the next offset to read, or else the positions.
+    /// Commits `offsets`, each of which is the next offset to read. Without them, commits the
+    /// current positions.
     pub(super) async fn commit(&mut self, offsets: Option<Committed>) -> Result<(), ProxyError> {
         let offsets = match offsets {
             Some(offsets) => {
@@ -218,6 +236,7 @@ impl Instance {
                 None => Committed::new(),
             },
         };
+
         if let Source::Subscribed(subscription) = &mut self.source
             && let Some(member) = subscription.member().await?
         {
@@ -232,6 +251,8 @@ impl Instance {
     /// Waits for records, and returns them as a JSON array.
     pub(super) async fn read(&mut self, limits: ReadLimits) -> Result<String, ProxyError> {
         loop {
+            // Do what is due before a fetch. A new read means that the client has processed the
+            // previous records, so this is when they are committed automatically.
             let consumer = match &mut self.source {
                 Source::None => return Err(ProxyError::IllegalState(NOTHING_TO_READ.to_owned())),
                 Source::Manual(manual) => {
@@ -244,6 +265,7 @@ impl Instance {
                     member.await?.map(|member| member.consumer())
                 }
             };
+
             match consumer {
                 Some(consumer) => {
                     let reading =

@@ -1,4 +1,8 @@
 //! The routes under `/consumers`.
+//!
+//! A client creates a consumer *instance*, subscribes it to topics or assigns it partitions, and
+//! then polls its `/records`. The instances live in this process, in the `table`. Each handler
+//! parses its request, locks the [`Target`] instance, and calls one of the methods of [`Instance`].
 
 mod config;
 mod instance;
@@ -42,7 +46,7 @@ const USER_READS_MAX: usize = 160;
 struct ConsumerState {
     http: Arc<HttpState>,
     instances: InstanceTable,
-    /// The reads by user. Each counts until its response has been sent.
+    /// The quota of reads. A read counts until its response has been sent.
     reads: Quota<String>,
     is_tls: bool,
 }
@@ -103,6 +107,7 @@ impl FromRequestParts<SharedState> for Target {
     }
 }
 
+/// Creates an instance, and responds with its name and URL.
 async fn create(
     State(state): State<SharedState>,
     Extension(caller): Extension<Caller>,
@@ -117,8 +122,12 @@ async fn create(
     };
     let config = InstanceConfig::new(group.clone(), &request)?;
     let decoder = Decoder::new(config.format, state.http.registry(&caller))?;
-    let name = request.id.or(request.name).map_or_else(random_name, Ok)?;
+    let name = match request.id.or(request.name) {
+        Some(name) => name,
+        None => random_name()?,
+    };
     check_name("name", &name)?;
+
     let origin = origin(state.is_tls, &uri, &headers)?;
     let base_uri = format!(
         "{origin}/consumers/{}/instances/{}",
@@ -126,6 +135,7 @@ async fn create(
         escape(&name)
     );
     let response = json_response(&json!({ "instance_id": name, "base_uri": base_uri }));
+
     let login = caller.login_id();
     let instance = Instance::new(config, caller.clone(), decoder);
     let key = InstanceKey { login, group, name };
@@ -145,20 +155,22 @@ fn random_name() -> Result<String, ProxyError> {
 
 /// Returns the scheme and host by which the client has reached this service, possibly through a TLS proxy.
 fn origin(is_tls: bool, uri: &Uri, headers: &HeaderMap) -> Result<String, ProxyError> {
-    let is_tls = is_tls
-        || headers
-            .get("x-forwarded-proto")
-            .is_some_and(|it| it == "https");
+    let is_behind_tls = headers
+        .get("x-forwarded-proto")
+        .is_some_and(|scheme| scheme == "https");
+    let scheme = if is_tls || is_behind_tls {
+        "https"
+    } else {
+        "http"
+    };
+
     let host = headers
         .get(header::HOST)
         .and_then(|host| host.to_str().ok());
     let host = host.or(uri.authority().map(|authority| authority.as_str()));
     let host =
         host.ok_or_else(|| ProxyError::Malformed("the Host header is missing".to_owned()))?;
-    Ok(format!(
-        "{}://{host}",
-        if is_tls { "https" } else { "http" }
-    ))
+    Ok(format!("{scheme}://{host}"))
 }
 
 /// Percent-encodes a path segment.
@@ -206,6 +218,7 @@ async fn subscribe(
             return Err(ProxyError::Invalid(reason.to_owned()));
         }
     };
+
     Box::pin(target.lock().await?.subscribe(selector)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -236,7 +249,7 @@ fn partitions(body: &RequestBody) -> Result<Vec<Position>, ProxyError> {
     let listed = body.required::<PartitionsRequest>()?.partitions.0;
     let distinct: BTreeSet<_> = listed
         .into_iter()
-        .map(|it| (it.topic, it.partition))
+        .map(|listed| (listed.topic, listed.partition))
         .collect();
     Ok(distinct.into_iter().collect())
 }
@@ -298,6 +311,7 @@ struct RequestTimestamp {
     timestamp: String,
 }
 
+/// Moves the positions of partitions to offsets or to times.
 async fn seek(Target(target): Target, body: RequestBody) -> Result<StatusCode, ProxyError> {
     let request: SeekRequest = body.required()?;
     let mut targets = BTreeMap::new();
@@ -311,6 +325,7 @@ async fn seek(Target(target): Target, body: RequestBody) -> Result<StatusCode, P
         let query = SeekTarget::Query(OffsetQuery::At(time.as_millisecond()));
         targets.insert((requested.topic, requested.partition), query);
     }
+
     Box::pin(target.lock().await?.seek(targets)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -323,7 +338,7 @@ async fn seek_to_end(target: Target, body: RequestBody) -> Result<StatusCode, Pr
     seek_all(target, &body, OffsetQuery::Latest).await
 }
 
-/// Moves the listed partitions, or all assigned ones if the list is empty.
+/// Moves the listed partitions to `query`, or all assigned partitions if the list is empty.
 async fn seek_all(
     Target(target): Target,
     body: &RequestBody,
@@ -334,9 +349,10 @@ async fn seek_all(
     if partitions.is_empty() {
         partitions.extend(instance.positions().await?.into_keys());
     }
+
     let targets = partitions
         .into_iter()
-        .map(|it| (it, SeekTarget::Query(query)));
+        .map(|partition| (partition, SeekTarget::Query(query)));
     Box::pin(instance.seek(targets.collect())).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -349,15 +365,21 @@ struct CommitRequest {
 
 /// Commits offsets. The request names the last record that was processed, and Kafka stores the next offset.
 async fn commit(Target(target): Target, body: RequestBody) -> Result<Response, ProxyError> {
-    let offsets = body.optional::<CommitRequest>()?.and_then(|it| it.offsets);
+    let offsets = body
+        .optional::<CommitRequest>()?
+        .and_then(|request| request.offsets);
     let next = |List(offsets): List<RequestOffset>| -> Result<Committed, ProxyError> {
-        offsets.into_iter().map(|it| it.into_entry(1)).collect()
+        offsets
+            .into_iter()
+            .map(|offset| offset.into_entry(1))
+            .collect()
     };
     let offsets = offsets.map(next).transpose()?;
     Box::pin(target.lock().await?.commit(offsets)).await?;
     Ok(json_response(&json!([])))
 }
 
+/// Responds with the group's committed offsets for the listed partitions.
 async fn committed(
     _exists: Target,
     key: InstanceKey,
@@ -366,11 +388,13 @@ async fn committed(
 ) -> Result<Response, ProxyError> {
     let partitions = partitions(&body)?;
     let commits = caller.client().await?.commits(&key.group).await?;
+
     let offsets = partitions.iter().filter_map(|partition| {
         let commit = commits.get(partition)?;
+        let (topic, index) = partition;
         Some(json!({
-            "topic": partition.0,
-            "partition": partition.1,
+            "topic": topic,
+            "partition": index,
             "offset": commit.offset,
             "metadata": commit.metadata.as_deref().unwrap_or_default(),
         }))
@@ -389,11 +413,14 @@ fn read_params(query: &str, configured: Option<Duration>) -> Result<(Duration, u
             Err(_) => Err(ProxyError::Malformed(format!("{name} must be an integer"))),
         }
     };
-    let timeouts = positive("timeout")?.map(Duration::from_millis).into_iter();
-    let timeout = timeouts
-        .chain(configured)
-        .min()
-        .unwrap_or(READ_TIMEOUT_DEFAULT);
+
+    // The instance's configured timeout is both the default and the maximum.
+    let requested = positive("timeout")?.map(Duration::from_millis);
+    let timeout = match (requested, configured) {
+        (Some(requested), Some(configured)) => requested.min(configured),
+        (Some(timeout), None) | (None, Some(timeout)) => timeout,
+        (None, None) => READ_TIMEOUT_DEFAULT,
+    };
     let max_bytes = positive("max_bytes")?.and_then(|bytes| usize::try_from(bytes).ok());
     Ok((
         timeout.min(READ_TIMEOUT_MAX),
@@ -401,6 +428,7 @@ fn read_params(query: &str, configured: Option<Duration>) -> Result<(Duration, u
     ))
 }
 
+/// Waits for records, and responds with a JSON array of them.
 async fn read(
     State(state): State<SharedState>,
     Extension(caller): Extension<Caller>,
@@ -411,18 +439,22 @@ async fn read(
     let started = Instant::now();
     let permit = state.reads.try_acquire(caller.principal());
     let permit = permit.ok_or_else(|| ApiError::limit("reads in progress"))?;
+
     let mut instance = target.lock().await?;
     let config = &instance.config;
     let format = config.format;
     if !format.is_accepted(&headers) {
         return Err(ProxyError::FormatMismatch(format));
     }
+
     let (timeout, max_bytes) = read_params(&query.unwrap_or_default(), config.request_timeout)?;
     let limits = ReadLimits {
         deadline: started + timeout,
         min_bytes: config.min_bytes,
         max_bytes,
     };
+
+    // Deleting the instance ends the read, which would otherwise keep the instance locked.
     let json = tokio::select! {
         json = Box::pin(instance.read(limits)) => json?,
         () = target.closed() => return Err(ProxyError::InstanceNotFound),

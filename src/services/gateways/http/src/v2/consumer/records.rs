@@ -1,4 +1,8 @@
 //! Fetching records and converting them to a response.
+//!
+//! [`read_records`] fetches until it has enough data, and [`render`] converts as many records as
+//! the limits allow. Fetching moves the consumer's positions past all fetched records, so a
+//! [`Rewind`] guard moves them back to the first record that the client does not get.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +22,8 @@ use crate::v2::format::Format;
 
 /// The memory for the fetched records of one read, and the size at which a response ends. One record may exceed it.
 const READ_BYTES_MAX: usize = 8 << 20;
-/// The longest wait of one fetch. A fetch waits for every leader, so this is how long an idle one delays the others.
+/// The longest wait of one fetch. A fetch waits for every leader, so an idle leader delays the
+/// others by this much.
 const FETCH_WAIT_MAX: Duration = Duration::from_millis(500);
 /// The time after which decoding stops, and the rest is left to the next read. Each record may need a schema lookup.
 const DECODE_TIME_MAX: Duration = Duration::from_secs(2);
@@ -69,6 +74,7 @@ impl Decoder {
                 record.offset, from.topic, from.partition
             ))
         };
+
         match self {
             Self::Binary => Ok(format!("\"{}\"", STANDARD.encode(bytes))),
             Self::Json if bytes.is_empty() => Ok("null".to_owned()),
@@ -77,6 +83,7 @@ impl Decoder {
                 Err(error) => Err(undecodable(&format!("it is not JSON: {error}"))),
             },
             Self::Schema(registry) => {
+                // The schema id is either in a header or before the payload.
                 let name = schema_id_header(is_key).as_bytes();
                 let header = record.headers.iter().rfind(|header| header.key == name);
                 let header = header.and_then(|header| header.value.as_deref());
@@ -84,8 +91,12 @@ impl Decoder {
                     return Err(undecodable(&"it has no schema id"));
                 };
                 let found = registry.schema(id);
-                match found.and_then(|it| Ok(it.schema.decode_standard(&payload)?)) {
+                match found
+                    .and_then(|registered| Ok(registered.schema.decode_standard(&payload)?))
+                {
                     Ok(json) => Ok(json),
+                    // A bad payload or an unknown id is the record's fault, so the client can skip
+                    // it.
                     Err(
                         error @ (RegistryError::Schema(_)
                         | RegistryError::Rejected { status: 404, .. }),
@@ -108,6 +119,7 @@ impl Decoder {
     }
 }
 
+/// Returns the size of a record's key and value.
 fn stored_bytes(record: &Record) -> usize {
     let fields = record.key.iter().chain(&record.value);
     fields.map(|bytes| bytes.len()).sum()
@@ -121,8 +133,10 @@ struct Rendered {
     unreturned: Committed,
 }
 
-/// Converts records until a limit is reached, but at least one. A record that cannot be decoded holds back the rest of
-/// its partition, and is an error only if there is nothing else to return.
+/// Converts records until a limit is reached, but at least one.
+///
+/// A record that cannot be decoded holds back the rest of its partition. It is an error only if
+/// there is nothing else to return.
 fn render(
     fetched: &[Fetched],
     decoder: &Decoder,
@@ -133,32 +147,43 @@ fn render(
     let mut unreturned = Committed::new();
     let mut bytes = 0;
     let mut failure = None;
+
     for from in fetched {
         let partition = (Arc::clone(&from.topic), from.partition);
+        // The first record that the Kafka client itself could not decode.
         let undecodable = from.undecodable.first();
+
         for record in &from.records {
-            if unreturned.contains_key(&partition)
-                || undecodable.is_some_and(|it| it.offset < record.offset)
-            {
+            // Never return a record after one that was left out, even from an earlier fetch.
+            let follows_undecodable = undecodable.is_some_and(|first| first.offset < record.offset);
+            if follows_undecodable || unreturned.contains_key(&partition) {
                 break;
             }
-            let is_full = !json.is_empty()
+
+            // The limits apply only once there is a record or an error to respond with.
+            let has_records = !json.is_empty();
+            let is_full = has_records
                 && (bytes + stored_bytes(record) > max_bytes || json.len() >= READ_BYTES_MAX);
-            let is_late =
-                (!json.is_empty() || failure.is_some()) && started.elapsed() > DECODE_TIME_MAX;
-            if !is_full && !is_late {
-                match decoder.record(from, record) {
-                    Ok(rendered) => {
-                        json.push(if json.is_empty() { '[' } else { ',' });
-                        json.push_str(&rendered);
-                        bytes += stored_bytes(record);
-                        continue;
-                    }
-                    Err(error) => failure = failure.or(Some(error)),
+            let is_late = (has_records || failure.is_some()) && started.elapsed() > DECODE_TIME_MAX;
+            if is_full || is_late {
+                unreturned.insert(partition.clone(), record.offset);
+                break;
+            }
+
+            match decoder.record(from, record) {
+                Ok(rendered) => {
+                    json.push(if has_records { ',' } else { '[' });
+                    json.push_str(&rendered);
+                    bytes += stored_bytes(record);
+                }
+                Err(error) => {
+                    failure.get_or_insert(error);
+                    unreturned.insert(partition.clone(), record.offset);
+                    break;
                 }
             }
-            unreturned.insert(partition.clone(), record.offset);
         }
+
         if let Some(record) = undecodable {
             unreturned.entry(partition).or_insert(record.offset);
             failure.get_or_insert(ProxyError::Undecodable(format!(
@@ -167,6 +192,7 @@ fn render(
             )));
         }
     }
+
     match failure {
         Some(error) if json.is_empty() => Err(error),
         _ => Ok(Rendered {
@@ -176,8 +202,8 @@ fn render(
     }
 }
 
-/// Moves a consumer back to the records that were not returned. It acts on drop, which covers errors and a request that
-/// is cancelled.
+/// A guard that moves a consumer back to the records that were not returned. It acts when it is
+/// dropped, which also covers errors and a cancelled request.
 struct Rewind<'a> {
     consumer: &'a mut Consumer<Tokio>,
     unreturned: Committed,
@@ -192,8 +218,9 @@ impl Drop for Rewind<'_> {
     }
 }
 
-/// Fetches once, and if that yields records, again until `limits` are met. Returns a JSON array that is not empty, or
-/// `None`. The consumer's positions move past the returned records only.
+/// Fetches once, and if that yields records, keeps fetching until `limits` are met. Returns a JSON
+/// array with at least one record, or `None`. The consumer's positions move only past the returned
+/// records.
 pub(super) async fn read_records(
     caller: &Caller,
     consumer: &mut Consumer<Tokio>,
@@ -205,6 +232,7 @@ pub(super) async fn read_records(
         consumer,
         unreturned: Committed::new(),
     };
+
     let mut fetched = Vec::new();
     let mut bytes = 0;
     let mut memory = 0;
@@ -212,26 +240,32 @@ pub(super) async fn read_records(
         rewind.consumer.poll_bytes_max = READ_BYTES_MAX - memory;
         let wait = limits.time_left().min(FETCH_WAIT_MAX);
         for from in rewind.consumer.poll(wait).await? {
-            let decoded = from.records.first().map(|it| it.offset);
-            let undecodable = from.undecodable.first().map(|it| it.offset);
+            let decoded = from.records.first().map(|record| record.offset);
+            let undecodable = from.undecodable.first().map(|record| record.offset);
             let Some(first) = decoded.into_iter().chain(undecodable).min() else {
                 continue;
             };
+
+            // Until the response is ready, every fetched record counts as not returned.
             let partition = (Arc::clone(&from.topic), from.partition);
             rewind.unreturned.entry(partition).or_insert(first);
             bytes += from.records.iter().map(stored_bytes).sum::<usize>();
             memory += from.records.iter().map(memory_bytes).sum::<usize>();
             fetched.push(from);
         }
+
+        // Stop early at an undecodable record, because nothing after it can be returned.
         if fetched.is_empty() {
             return Ok(None);
         }
         let is_enough = bytes >= limits.min_bytes.min(limits.max_bytes)
-            || fetched.iter().any(|it| !it.undecodable.is_empty());
+            || fetched.iter().any(|from| !from.undecodable.is_empty());
         if is_enough || memory >= READ_BYTES_MAX || limits.time_left().is_zero() {
             break;
         }
     }
+
+    // Convert the records on a worker thread. With schemas, that may block on the registry.
     let decoder = decoder.clone();
     let pool = match decoder {
         Decoder::Schema(_) => WorkerPool::Calls,
@@ -243,9 +277,12 @@ pub(super) async fn read_records(
     Ok(Some(rendered.json))
 }
 
+/// Returns the approximate memory of a decoded record.
 fn memory_bytes(record: &Record) -> usize {
     let headers = record.headers.iter().map(|header| {
-        size_of_val(header) + header.key.len() + header.value.as_ref().map_or(0, |it| it.len())
+        size_of_val(header)
+            + header.key.len()
+            + header.value.as_ref().map_or(0, |value| value.len())
     });
     size_of_val(record) + stored_bytes(record) + headers.sum::<usize>()
 }

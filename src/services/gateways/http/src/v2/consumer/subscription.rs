@@ -1,7 +1,9 @@
 //! A subscription, and the group membership that follows it.
 //!
-//! A rebalance waits for the other members and can outlast a request, so it runs in a task that later requests wait
-//! for. It starts only during a read: until then the client may be processing records that it has yet to commit.
+//! Each read calls [`Subscription::prepare_fetch`], which joins the group, commits and rebalances
+//! as needed. A rebalance waits for the other members and can outlast a request, so it runs in a
+//! task that later requests wait for. It starts only during a read, because until then the client
+//! may be processing records that it has yet to commit.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -53,6 +55,9 @@ impl TopicSelector {
             let built = builder.size_limit(COMPILED_PATTERN_BYTES_MAX).build();
             built.map_err(|error| invalid(error.to_string()))
         };
+
+        // Compile the pattern alone first. `a)|(b` would be valid inside the anchors, and would
+        // escape them.
         // Compiled alone first, because `a)|(b` would be valid inside the anchors and escape them.
         compile(pattern)?;
         compile(&format!("^(?:{pattern})$")).map(Self::Pattern)
@@ -74,7 +79,7 @@ impl TopicSelector {
                 let matching = move |_: &_| -> Vec<_> {
                     let topics = cluster.topics.into_iter();
                     let topics =
-                        topics.filter(|(name, it)| !it.is_internal && pattern.is_match(name));
+                        topics.filter(|(name, topic)| !topic.is_internal && pattern.is_match(name));
                     topics.map(|(name, _)| name).collect()
                 };
                 let names = WorkerPool::Compute
@@ -114,12 +119,16 @@ impl Membership {
         config: GroupConfig,
         topics: Vec<Arc<str>>,
     ) -> Result<(), ProxyError> {
+        // A member cannot change its topics, so it leaves and a new member joins.
         if topics != self.topics {
             self.topics = topics;
             self.leave().await?;
         }
+
         match &mut self.member {
             Some(member) => match member.maintain_membership().await {
+                // The client has not read for too long. That is no error here, so try once more, to
+                // rejoin.
                 Err(KafkaError::MaxPollIntervalExceeded { .. }) => {
                     member.maintain_membership().await?;
                 }
@@ -142,7 +151,8 @@ impl Membership {
     }
 }
 
-/// Ignores that an automatic commit was rejected because of the group's state. Its records are then delivered again.
+/// Ignores the failure of an automatic commit if the group's state has caused it. The uncommitted
+/// records are then delivered again.
 pub(super) fn ignore_rebalance(committed: Result<(), KafkaError>) -> Result<(), ProxyError> {
     match committed {
         Err(error) if !error.requires_rejoin() => Err(error.into()),
@@ -156,7 +166,7 @@ pub(super) struct Subscription {
     /// The selected topics that existed at `resolved_at`.
     topics: Vec<Arc<str>>,
     resolved_at: Instant,
-    /// Empty while `task` has it.
+    /// The membership. It is empty while the task holds it.
     membership: Membership,
     /// At most one task, which is aborted when the subscription is dropped.
     task: JoinSet<(Membership, Result<(), ProxyError>)>,
@@ -193,8 +203,8 @@ impl Subscription {
         }
     }
 
-    /// Joins, commits automatically and rebalances as far as these are due. Returns the member, or `None` if no topic
-    /// exists or a rebalance is still in progress at `deadline`.
+    /// Joins the group, commits automatically and rebalances, as far as these are due. Returns the
+    /// member, or `None` if no topic exists or a rebalance is still in progress at `deadline`.
     pub(super) async fn prepare_fetch(
         &mut self,
         caller: &Caller,
@@ -204,16 +214,20 @@ impl Subscription {
         if !self.wait_for_task(deadline).await? {
             return Ok(None);
         }
+
         if self.resolved_at.elapsed() >= TOPIC_REFRESH_INTERVAL {
             self.topics = self.selector.resolve(caller).await?;
             self.resolved_at = Instant::now();
         }
+
         let mut group = GroupConfig::new(&config.group);
         group.start = config.start;
         group.reset = Some(config.start);
         group.session_timeout = SESSION_TIMEOUT;
         group.heartbeat_interval = HEARTBEAT_INTERVAL;
         group.auto_commit = config.auto_commit;
+
+        // Hand the membership to a task, which continues if this request ends first.
         let caller = caller.clone();
         let topics = self.topics.clone();
         let mut membership = std::mem::take(&mut self.membership);
@@ -243,7 +257,8 @@ impl Subscription {
         self.membership.leave().await
     }
 
-    /// Takes the membership back from the task. Returns `false` if that is still running at `deadline`.
+    /// Takes the membership back from the task. Returns `false` if the task is still running at
+    /// `deadline`.
     async fn wait_for_task(&mut self, deadline: Instant) -> Result<bool, ProxyError> {
         match timeout_at(deadline, self.task.join_next()).await {
             Ok(None) => Ok(true),

@@ -1,4 +1,8 @@
-//! The consumer instances of this process: ownership, limits and expiry.
+//! The consumer instances of this process: their ownership, limits and expiry.
+//!
+//! [`InstanceTable::insert`] starts a task for each instance. The task waits until the instance is
+//! deleted, expires or loses its credentials, and then closes it. An instance is therefore closed
+//! exactly once, and a client that disconnects cannot interrupt that.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -51,6 +55,7 @@ impl SharedInstance {
         let _ = self.is_closed.subscribe().wait_for(|closed| *closed).await;
     }
 
+    /// Ends the current read, makes the last automatic commit and leaves the group.
     async fn close(&self) -> Result<(), ProxyError> {
         self.is_closed.send_replace(true);
         let closing = async { self.instance.lock().await.unsubscribe().await };
@@ -78,7 +83,7 @@ struct TableEntry {
     delete: oneshot::Sender<DeleteReply>,
 }
 
-/// All instances. Each has a task that closes it, and counts against the limits until that has ended.
+/// All instances. Each counts against the limits until its task has closed it.
 pub(super) struct InstanceTable {
     entries: Arc<Mutex<HashMap<InstanceKey, TableEntry>>>,
     quota: Quota<String>,
@@ -92,6 +97,7 @@ impl InstanceTable {
         }
     }
 
+    /// Adds an instance, and starts the task that will close it.
     pub(super) fn insert(
         &self,
         key: InstanceKey,
@@ -104,6 +110,7 @@ impl InstanceTable {
         };
         let permit = self.quota.try_acquire(caller.principal());
         let permit = permit.ok_or(ProxyError::TooManyInstances)?;
+
         let instance = Arc::new(SharedInstance {
             instance: tokio::sync::Mutex::new(instance),
             last_used: Mutex::new(Instant::now()),
@@ -114,6 +121,9 @@ impl InstanceTable {
             instance: Arc::clone(&instance),
             delete,
         });
+
+        // The task holds the table weakly. When the service stops, the table is dropped, which
+        // closes every instance.
         // When the service stops, the entries are dropped, which closes every instance.
         let entries = Arc::downgrade(&self.entries);
         tokio::spawn(async move {
@@ -122,6 +132,9 @@ impl InstanceTable {
                 () = expired(&instance.last_used, IDLE_TIMEOUT) => None,
                 () = caller.revoked() => None,
             };
+
+            // Remove the entry, unless the instance was deleted and its name now belongs to a new
+            // instance.
             // After a deletion, the name may belong to a new instance already.
             if let Some(entries) = entries.upgrade()
                 && let Entry::Occupied(entry) = lock(&entries).entry(key)
@@ -129,6 +142,7 @@ impl InstanceTable {
             {
                 entry.remove();
             }
+
             let closed = instance.close().await;
             drop(permit);
             if let Err(error) = &closed {
