@@ -293,3 +293,6 @@ pub(crate) fn address_of(terminus: Value<'_>) -> Option<String> {
     let [address] = list.fields().ok()?;
     address.text().ok().map(str::to_owned)
 }
+
+#[cfg(test)]
+mod tests;

@@ -15,5 +15,7 @@ mod incoming;
 mod link;
 mod outgoing;
 mod session;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use connection::{CHANNEL_MAX, Connection};
