@@ -16,6 +16,9 @@ use crate::stream::{
 };
 use crate::write::{Destination, Write};
 
+#[cfg(test)]
+pub(crate) mod tests;
+
 /// The longest name of a channel or a client.
 const NAME_BYTES_MAX: usize = 1024;
 const READ_STREAMS_MAX: usize = 64;

@@ -24,6 +24,9 @@ use crate::resp::{REQUEST_BYTES_MAX, Reply};
 use crate::stream::{Query, Snapshot};
 use crate::write::{Destination, Target};
 
+#[cfg(test)]
+mod tests;
+
 const QUERIES_MAX: usize = 16;
 
 /// Creates a producer that sends nothing before it is flushed, as long as it is given at most

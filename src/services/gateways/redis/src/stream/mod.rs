@@ -7,6 +7,8 @@ mod name;
 mod range;
 mod read;
 mod snapshot;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use entry::{to_fields, to_record};
 pub(crate) use id::{ReadStart, id_of, offset_range};
