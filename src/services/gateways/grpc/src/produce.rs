@@ -307,3 +307,6 @@ async fn write_round(call: &Call, mut batches: Vec<Batch>) -> Vec<ProduceRespons
     });
     responses.collect()
 }
+
+#[cfg(test)]
+mod tests;

@@ -43,3 +43,6 @@ pub(crate) fn shutting_down() -> Status {
 pub(crate) fn reserve(principal: &str, bytes: usize) -> Result<MemoryReservation, Status> {
     reserve_memory(principal, bytes).map_err(|error| Status::resource_exhausted(error.to_string()))
 }
+
+#[cfg(test)]
+mod tests;
