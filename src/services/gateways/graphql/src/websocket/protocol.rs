@@ -138,3 +138,6 @@ impl Protocol {
         to_json(&message).into()
     }
 }
+
+#[cfg(test)]
+mod tests;
