@@ -24,6 +24,9 @@ use super::{KeyedRequest, Outcome, PARTITIONS, marker_topic, timed_out};
 use crate::metrics::Metrics;
 use crate::produce::Written;
 
+#[cfg(test)]
+mod tests;
+
 /// The time for which the transaction of a killed instance can hold back `read_committed`
 /// consumers, unless a retry ends it sooner.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(20);

@@ -51,3 +51,83 @@ fn full_index_rejects_new_keys_until_old_ones_expire() {
     let index = MarkerIndex::new(Arc::new(Semaphore::new(1 << 30)));
     assert!(index.reserve(INDEX_BYTES_MAX / 16).is_err());
 }
+
+const MINUTE_MS: i64 = 60_000;
+
+/// A key is remembered for at least the documented 15 minutes.
+#[test]
+fn request_is_written_replayed_or_rejected() {
+    let stored = marker(0);
+    let replay = || Decision::Replay(&stored.written);
+    // The request's key and fingerprint, the time since the stored request, and the decision.
+    let rows = [
+        (1, 7, 0, replay()),
+        (1, 8, 0, Decision::KeyReused),
+        (2, 7, 0, Decision::Write),
+        (2, 8, 0, Decision::Write),
+        (1, 7, 15 * MINUTE_MS, replay()),
+        (1, 8, 15 * MINUTE_MS, Decision::KeyReused),
+        (1, 7, RETENTION_MS + 1, Decision::Write),
+        (1, 8, RETENTION_MS + 1, Decision::Write),
+        // The clock has gone back.
+        (1, 7, -60 * MINUTE_MS, replay()),
+    ];
+    for (key, fingerprint, now_ms, expected) in rows {
+        let mut index = MarkerIndex::new(Arc::new(Semaphore::new(1 << 20)));
+        insert(&mut index, 1, 0);
+        index.expire(now_ms);
+        assert_eq!(
+            index.decide(&[key; 16], &[fingerprint; 16]),
+            expected,
+            "{key} {fingerprint} {now_ms}"
+        );
+    }
+}
+
+#[test]
+fn fetched_marker_replaces_a_known_one_only_if_it_differs() {
+    let other_request = Marker {
+        fingerprint: [8; 16],
+        ..marker(50)
+    };
+    let other_places = Marker {
+        written: [Written {
+            partition: 0,
+            offset: 0,
+        }]
+        .into(),
+        ..marker(50)
+    };
+    let from_the_future = Marker {
+        time_ms: i64::MAX,
+        ..other_request.clone()
+    };
+    let clamped = Marker {
+        time_ms: 100,
+        ..other_request.clone()
+    };
+    // The marker that is fetched at time 100, the resulting marker, and the number of insertions.
+    let rows = [
+        (marker(0), marker(0), 1),
+        (marker(50), marker(0), 1),
+        (other_request.clone(), other_request, 2),
+        (other_places.clone(), other_places, 2),
+        (from_the_future, clamped, 2),
+    ];
+    for (fetched, expected, insertions) in rows {
+        let mut index = MarkerIndex::new(Arc::new(Semaphore::new(1 << 20)));
+        insert(&mut index, 1, 0);
+        index.insert_fetched([1; 16], fetched, 100).unwrap();
+        assert_eq!(index.get(&[1; 16]), Some(&expected));
+        assert_eq!(index.order.len(), insertions, "{expected:?}");
+    }
+}
+
+/// Skipping a marker would allow a duplicate.
+#[test]
+fn fetched_marker_that_does_not_fit_is_an_error() {
+    let mut index = MarkerIndex::new(Arc::new(Semaphore::new(2 * MARKER_BYTES)));
+    insert(&mut index, 1, 0);
+    assert!(index.insert_fetched([1; 16], marker(0), 0).is_ok());
+    assert!(index.insert_fetched([2; 16], marker(0), 0).is_err());
+}
