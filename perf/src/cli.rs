@@ -208,19 +208,21 @@ pub(crate) fn run() -> Result<()> {
     let Some(command) = cli.command else {
         return run_group(cli.run);
     };
+
     match command {
         Command::Report { dir } => {
             print!("{}", report::write(&ResultStore::read(&dir)?)?);
             Ok(())
         }
-        Command::Load(args) => one_load(&args),
+        Command::Load(args) => run_custom_load(&args),
         Command::Librdkafka {
             against,
             topic,
             warm_up_ms,
             duration_ms,
         } => {
-            let [warm_up, duration] = [warm_up_ms, duration_ms].map(Duration::from_millis);
+            let warm_up = Duration::from_millis(warm_up_ms);
+            let duration = Duration::from_millis(duration_ms);
             clients::librdkafka(against, &topic, warm_up, duration)
         }
         Command::Bare { asked, duration_ns } => {
@@ -243,6 +245,7 @@ pub(crate) fn run() -> Result<()> {
     }
 }
 
+/// Resolves the defaults of `args`, then runs or lists the selected scenarios.
 fn run_group(mut args: RunArgs) -> Result<()> {
     let group = args.group.context("expected a group of scenarios")?;
     if args.quick {
@@ -250,13 +253,20 @@ fn run_group(mut args: RunArgs) -> Result<()> {
         args.size_percent = 10;
         args.warm_up_seconds = 0;
     }
+
+    // By default, the client gets the last CPU and the broker gets all other CPUs.
     let usable = machine::usable_cpus()?;
     let client_cpus = client_cpus(&args.client_cpus, &usable);
-    let mut others = usable.clone();
-    others.retain(|cpu| !client_cpus.contains(cpu));
-    let broker_cpus = [args.broker_cpus, others]
-        .into_iter()
-        .find(|it| !it.is_empty());
+    let mut broker_cpus = args.broker_cpus;
+    if broker_cpus.is_empty() {
+        broker_cpus.clone_from(&usable);
+        broker_cpus.retain(|cpu| !client_cpus.contains(cpu));
+    }
+    if broker_cpus.is_empty() {
+        // The client uses every CPU, so the broker has to share them.
+        broker_cpus = usable;
+    }
+
     let broker = args
         .broker
         .or(std::env::var_os("BROKER_BIN").map(PathBuf::from));
@@ -270,7 +280,7 @@ fn run_group(mut args: RunArgs) -> Result<()> {
         against: args.against,
         kind: args.kind,
         broker_flags: args.broker_flags,
-        broker_cpus: broker_cpus.unwrap_or(usable),
+        broker_cpus,
         client_cpus,
         rounds: args.rounds.map(usize::from),
         duration: duration.unwrap_or(group.defaults(is_full).1),
@@ -279,10 +289,15 @@ fn run_group(mut args: RunArgs) -> Result<()> {
         long_seconds: args.long_seconds,
         long_rate: args.long_rate,
     };
+
     let scenarios = args.selection.apply(&settings)?;
     if args.list {
         for scenario in scenarios {
-            let systems: Vec<_> = scenario.systems.iter().map(|it| it.label()).collect();
+            let systems: Vec<_> = scenario
+                .systems
+                .iter()
+                .map(|system| system.label())
+                .collect();
             match writeln!(io::stdout(), "{}: {}", scenario.id, systems.join(", ")) {
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
                 written => written?,
@@ -290,6 +305,7 @@ fn run_group(mut args: RunArgs) -> Result<()> {
         }
         return Ok(());
     }
+
     let out = args.out.unwrap_or_else(|| match group {
         Group::Run => "target/perf".into(),
         _ => format!("target/perf-{}", group.name()).into(),
@@ -297,6 +313,7 @@ fn run_group(mut args: RunArgs) -> Result<()> {
     runner::run(settings, &scenarios, &out)
 }
 
+/// Returns the `chosen` CPUs, or the last usable CPU if none were chosen.
 fn client_cpus(chosen: &[usize], usable: &[usize]) -> Vec<usize> {
     match chosen {
         [] => usable.last().copied().into_iter().collect(),
@@ -304,7 +321,8 @@ fn client_cpus(chosen: &[usize], usable: &[usize]) -> Vec<usize> {
     }
 }
 
-fn one_load(args: &LoadArgs) -> Result<()> {
+/// Runs the `load` subcommand on a temporary topic, and prints the result.
+fn run_custom_load(args: &LoadArgs) -> Result<()> {
     let topic = format!("perf-load-{}", std::process::id());
     let cpus = client_cpus(&args.client_cpus, &machine::usable_cpus()?);
     let reader = ReaderPlan {
@@ -336,6 +354,7 @@ fn one_load(args: &LoadArgs) -> Result<()> {
         warm_up_ns: SECOND_NS / 2,
         duration_ns: args.seconds * SECOND_NS,
     };
+
     let reads = args.tail_readers > 0;
     let configs = args.configs.iter().map(|config| {
         config
@@ -343,24 +362,29 @@ fn one_load(args: &LoadArgs) -> Result<()> {
             .ok_or_else(|| anyhow::anyhow!("invalid --config {config}: expected KEY=VALUE"))
     });
     let configs = configs.collect::<Result<Vec<_>>>()?;
+
     let mut control = ControlClient::open_with_security(args.against, &load.security)?;
     for warning in report::builds::warnings_for(&mut control)? {
         println!("{warning}");
     }
     control.check_versions(reads)?;
+
     control.create(&NewTopic {
         name: &topic,
         partitions: args.partitions,
         configs: &configs,
     })?;
-    let ran = load::run(&load);
+
+    // Delete the topic even if the load fails.
+    let result = load::run(&load);
     control.delete(&topic)?;
+
     println!("{}", Machine::describe(std::path::Path::new("."))?.line());
-    let outcome = ran?;
+    let outcome = result?;
     print_outcome(&outcome);
     if let Some(path) = &args.histograms {
-        let lines =
-            kinds(&outcome).map(|(name, times)| Ok(format!("{name} {}\n", times.encode()?)));
+        let lines = named_histograms(&outcome)
+            .map(|(name, times)| Ok(format!("{name} {}\n", times.encode()?)));
         std::fs::write(path, lines.into_iter().collect::<Result<String>>()?)?;
     }
     Ok(())
@@ -373,11 +397,12 @@ fn print_outcome(outcome: &LoadResult) {
         outcome.outstanding,
         outcome.unread
     );
-    for (name, times) in kinds(outcome) {
+    for (name, times) in named_histograms(outcome) {
         if times.len() > 0 {
             println!("{name:18} {}", line(times));
         }
     }
+
     if let Some(pauses) = &outcome.pauses {
         println!("{pauses}");
     }
@@ -388,7 +413,7 @@ fn print_outcome(outcome: &LoadResult) {
 }
 
 /// Returns the histograms of a load with their names. All latencies are measured from the scheduled send time.
-fn kinds(outcome: &LoadResult) -> [(&'static str, &LatencyHistogram); 3] {
+fn named_histograms(outcome: &LoadResult) -> [(&'static str, &LatencyHistogram); 3] {
     [
         ("latency", &outcome.latency),
         ("send-delay", &outcome.send_delay),
@@ -396,6 +421,7 @@ fn kinds(outcome: &LoadResult) -> [(&'static str, &LatencyHistogram); 3] {
     ]
 }
 
+/// Formats the percentiles and the maximum in microseconds, and the count.
 fn line(times: &LatencyHistogram) -> String {
     let cells = QUANTILES.map(|(name, part)| format!("{name} {:.1}", times.us(part)));
     format!(

@@ -146,7 +146,9 @@ mod tests {
 
     fn times(values: &[u64]) -> LatencyHistogram {
         let mut times = LatencyHistogram::default();
-        values.iter().for_each(|ns| times.record(*ns));
+        for ns in values.iter() {
+            times.record(*ns);
+        }
         times
     }
 

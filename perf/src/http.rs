@@ -24,6 +24,7 @@ pub(crate) fn send(method: &str, url: &str, headers: &[(&str, &str)], body: &[u8
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
+
     let response = match method {
         "POST" => AGENT.run(request.body(body)?),
         _ => AGENT.run(request.body(())?),
@@ -31,6 +32,7 @@ pub(crate) fn send(method: &str, url: &str, headers: &[(&str, &str)], body: &[u8
     let (head, mut body) = response
         .with_context(|| format!("{method} {url} failed"))?
         .into_parts();
+
     if !head.status.is_success() {
         bail!(
             "{method} {url} returned {}: {}",
@@ -61,8 +63,8 @@ pub(crate) fn post(url: &str, body: &Value) -> Result<Value> {
     Ok(serde_json::from_slice(&response.read_to_vec()?)?)
 }
 
-/// Sums the series on a `/metrics` page that have the name and leading labels `prefix`. Fails if there is none, which
-/// must not look like zero.
+/// Sums the series on a `/metrics` page that have the name and leading labels `prefix`. Fails if no
+/// series matches, so that a missing metric does not look like zero.
 pub(crate) fn metric_sum(page: &str, prefix: &str) -> Result<f64> {
     page.lines()
         .filter_map(|line| line.strip_prefix(prefix))

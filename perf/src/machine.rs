@@ -137,6 +137,7 @@ pub(crate) fn block_device(dir: &Path) -> Option<String> {
     Path::new("/sys/block").join(&name).exists().then_some(name)
 }
 
+/// Returns the write cache mode of the device that a line of `findmnt` output names.
 fn write_cache(device: &str) -> String {
     let name = device
         .split_whitespace()
@@ -152,6 +153,8 @@ pub(crate) fn disk_interrupt_cores() -> Vec<usize> {
     let queues = text
         .lines()
         .filter(|line| line.contains("-req.") || line.contains("nvme"));
+
+    // A line has the interrupt's number, followed by one count for each core.
     let busiest = |line: &str| {
         let counts = line
             .split_whitespace()
@@ -160,6 +163,7 @@ pub(crate) fn disk_interrupt_cores() -> Vec<usize> {
         let most = counts.enumerate().max_by_key(|(_, count)| *count);
         most.filter(|(_, count)| *count > 0).map(|(core, _)| core)
     };
+
     let mut cores: Vec<usize> = queues.filter_map(busiest).collect();
     cores.sort_unstable();
     cores.dedup();
@@ -173,11 +177,12 @@ const TICK_NS: u64 = SECOND_NS / 100;
 /// otherwise has a resolution of 10 ms.
 pub(crate) fn cpu_ns(pid: u32) -> u64 {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let with_the_ended = cpu_ticks(&text).unwrap_or(0) * TICK_NS;
-    with_the_ended.max(living_ns(pid).unwrap_or(0))
+    let including_exited_ns = cpu_ticks(&text).unwrap_or(0) * TICK_NS;
+    including_exited_ns.max(live_threads_cpu_ns(pid).unwrap_or(0))
 }
 
-fn living_ns(pid: u32) -> Option<u64> {
+/// Sums the exact CPU time of the threads that have not exited.
+fn live_threads_cpu_ns(pid: u32) -> Option<u64> {
     let mut sum = 0;
     for task in fs::read_dir(format!("/proc/{pid}/task")).ok()? {
         let text = fs::read_to_string(task.ok()?.path().join("schedstat")).ok()?;
@@ -239,6 +244,7 @@ pub(crate) fn field(path: &str, name: &str) -> String {
         .to_owned()
 }
 
+/// Returns the trimmed output of a command, or `unknown` if the command fails.
 fn command_output(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program)
         .args(arguments)

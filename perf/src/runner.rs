@@ -24,15 +24,19 @@ pub(crate) fn run(settings: Settings, scenarios: &[Scenario], out: &Path) -> Res
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit)?;
+
     let builds = fingerprints(&settings)?;
     let testbed = Arc::new(Testbed::open(settings.clone(), out)?);
     let warnings = builds::warnings(&testbed)?;
-    warnings.iter().for_each(|warning| eprintln!("{warning}"));
+    for warning in &warnings {
+        eprintln!("{warning}");
+    }
     let configuration = Configuration {
         settings,
         builds,
         warnings,
     };
+
     let mut runner = Runner {
         store: ResultStore::open(out, configuration, Machine::describe(out)?)?,
         testbed,
@@ -41,6 +45,8 @@ pub(crate) fn run(settings: Settings, scenarios: &[Scenario], out: &Path) -> Res
         began: Instant::now(),
         failures: 0,
     };
+
+    // A stage is a series of scenarios that share their rounds. Its deployments stop when it ends.
     for stage in scenarios.chunk_by(can_interleave) {
         for (round, scenario, system) in interleaved(stage) {
             if !runner.store.has(&scenario.id, system, round) {
@@ -49,6 +55,7 @@ pub(crate) fn run(settings: Settings, scenarios: &[Scenario], out: &Path) -> Res
         }
         runner.idle.clear();
     }
+
     print!("{}", report::write(&runner.store)?);
     let failures = runner.failures;
     ensure!(
@@ -58,26 +65,32 @@ pub(crate) fn run(settings: Settings, scenarios: &[Scenario], out: &Path) -> Res
     Ok(())
 }
 
-/// Returns whether two scenarios can share their rounds. Clusters cannot be suspended, so only those that are being
-/// compared may run.
+/// Returns whether two scenarios can share their rounds. A cluster cannot be suspended, so cluster
+/// scenarios share rounds only if they use the same deployments.
 fn can_interleave(a: &Scenario, b: &Scenario) -> bool {
     a.setup.nodes.max(b.setup.nodes) == 1 || (a.setup == b.setup && a.systems == b.systems)
 }
 
-/// Returns all measurements in order. Against ordering bias, each round begins with another section and system.
+/// Returns the round, scenario and system of every measurement, in order. Each round begins with a
+/// different section and system, to avoid ordering bias.
 fn interleaved(stage: &[Scenario]) -> Vec<(usize, &Scenario, System)> {
     let sections: Vec<_> = stage.chunk_by(|a, b| a.section() == b.section()).collect();
-    let rounds = stage.iter().map(|it| it.rounds).max().unwrap_or(0);
+    let rounds = stage
+        .iter()
+        .map(|scenario| scenario.rounds)
+        .max()
+        .unwrap_or(0);
     let mut order = Vec::new();
     for round in 0..rounds {
         let scenarios = rotated(&sections, round * sections.len() / rounds).flatten();
-        for scenario in scenarios.filter(|it| round < it.rounds) {
+        for scenario in scenarios.filter(|scenario| round < scenario.rounds) {
             order.extend(rotated(&scenario.systems, round).map(|system| (round, scenario, system)));
         }
     }
     order
 }
 
+/// Iterates over all `items`, starting at index `by` and wrapping around.
 fn rotated<T: Copy>(items: &[T], by: usize) -> impl Iterator<Item = T> {
     items.iter().copied().cycle().skip(by).take(items.len())
 }
@@ -105,12 +118,16 @@ impl Runner {
             scenario.rounds,
             system.label()
         );
+
         let load_before = machine::load();
         let outcome = self
             .measure(scenario, system)
             .map_err(|error| format!("{error:#}"));
         eprintln!("    {}", report::line(&outcome));
-        self.failures += usize::from(outcome.is_err());
+
+        if outcome.is_err() {
+            self.failures += 1;
+        }
         self.store.put(Measurement {
             id,
             system,
@@ -122,14 +139,16 @@ impl Runner {
 
     /// Runs a workload. A failure discards the deployment, so that the next measurement gets a new one.
     fn measure(&mut self, scenario: &Scenario, system: System) -> Result<Sample> {
-        let mut key = match system {
-            System::Repeat => (System::Tailwater, scenario.setup.clone()),
-            _ => (system, scenario.setup.clone()),
-        };
+        let mut setup = scenario.setup.clone();
         if system.is_kafka() {
             // Kafka ignores the other flags, so one warmed-up JVM serves them all.
-            key.1.flags.retain(|flag| flag.starts_with("--set="));
+            setup.flags.retain(|flag| flag.starts_with("--set="));
         }
+        let key = match system {
+            System::Repeat => (System::Tailwater, setup),
+            _ => (system, setup),
+        };
+
         let mut deployment = self.deploy(&key)?;
         self.testbed.sync()?;
         let outcome = match &scenario.workload {
@@ -141,8 +160,10 @@ impl Runner {
                 value.and_then(|value| measure(&mut deployment, value))
             }
         };
+
         if !scenario.setup.is_fresh {
-            // This also follows a failure, because a broker that the run did not start would keep the topics.
+            // Clean up even after a failure, because a broker that the run did not start would
+            // otherwise keep the topics.
             match deployment
                 .clean_up()
                 .and_then(|()| deployment.set_suspended(true))
@@ -164,6 +185,7 @@ impl Runner {
             deployment.set_suspended(false)?;
             return Ok(deployment);
         }
+
         let (system, setup) = key;
         let started = Deployment::start(&self.testbed, *system, setup).context("startup failed");
         let mut deployment = started.inspect_err(|error| {

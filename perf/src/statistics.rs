@@ -5,7 +5,8 @@ use crate::load::frames::SplitMix64;
 /// Number of bootstrap resamples.
 const RESAMPLES: usize = 4000;
 /// Quantiles that delimit the 95% confidence interval.
-const INTERVAL: (f64, f64) = (0.025, 0.975);
+const LOW_QUANTILE: f64 = 0.025;
+const HIGH_QUANTILE: f64 = 0.975;
 
 /// The ratio between two scenarios' medians, each taken over all rounds.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -30,26 +31,30 @@ pub(crate) fn ratio(a: &[f64], b: &[f64]) -> Option<Ratio> {
     if a.is_empty() {
         return None;
     }
-    let mut noise = SplitMix64::new(a.len() as u64);
-    let mut resampled: Vec<f64> = (0..RESAMPLES)
-        .map(|_| {
-            let rounds: Vec<usize> = (0..a.len())
-                .map(|_| (noise.next() % a.len() as u64) as usize)
-                .collect();
-            let of =
-                |side: &[f64]| median(&rounds.iter().map(|round| side[*round]).collect::<Vec<_>>());
-            of(a) / of(b)
-        })
-        .collect();
+
+    // Bootstrap: draw rounds with replacement many times, and compute the ratio for each draw.
+    let mut random = SplitMix64::new(a.len() as u64);
+    let mut resampled = Vec::with_capacity(RESAMPLES);
+    for _ in 0..RESAMPLES {
+        let mut drawn_a = Vec::with_capacity(a.len());
+        let mut drawn_b = Vec::with_capacity(a.len());
+        for _ in 0..a.len() {
+            let round = (random.next() % a.len() as u64) as usize;
+            drawn_a.push(a[round]);
+            drawn_b.push(b[round]);
+        }
+        resampled.push(median(&drawn_a) / median(&drawn_b));
+    }
     resampled.sort_by(f64::total_cmp);
-    let at = |part: f64| resampled[((RESAMPLES - 1) as f64 * part).round() as usize];
-    let single = || a.iter().zip(b).map(|(a, b)| a / b);
+
+    let quantile = |part: f64| resampled[((RESAMPLES - 1) as f64 * part).round() as usize];
+    let round_ratios = || a.iter().zip(b).map(|(a, b)| a / b);
     Some(Ratio {
         median: median(a) / median(b),
-        low: at(INTERVAL.0),
-        high: at(INTERVAL.1),
-        least: single().fold(f64::INFINITY, f64::min),
-        most: single().fold(f64::NEG_INFINITY, f64::max),
+        low: quantile(LOW_QUANTILE),
+        high: quantile(HIGH_QUANTILE),
+        least: round_ratios().fold(f64::INFINITY, f64::min),
+        most: round_ratios().fold(f64::NEG_INFINITY, f64::max),
         rounds: a.len(),
     })
 }
@@ -58,10 +63,13 @@ pub(crate) fn ratio(a: &[f64], b: &[f64]) -> Option<Ratio> {
 pub(crate) fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
-    match (sorted.len(), sorted.len() / 2) {
-        (0, _) => f64::NAN,
-        (count, half) if count % 2 == 1 => sorted[half],
-        (_, half) => f64::midpoint(sorted[half - 1], sorted[half]),
+    let middle = sorted.len() / 2;
+    if sorted.is_empty() {
+        f64::NAN
+    } else if sorted.len() % 2 == 1 {
+        sorted[middle]
+    } else {
+        f64::midpoint(sorted[middle - 1], sorted[middle])
     }
 }
 
@@ -76,7 +84,9 @@ pub(crate) fn range(values: &[f64]) -> (f64, f64) {
 /// Returns whether every value of `higher` is above every value of `lower`, and its median by at least a tenth. With
 /// too few rounds for a confidence interval, any smaller difference is treated as noise.
 pub(crate) fn is_clearly_above(higher: &[f64], lower: &[f64]) -> bool {
-    range(higher).0 > range(lower).1 && median(higher) >= 1.1 * median(lower)
+    let (least_of_higher, _) = range(higher);
+    let (_, most_of_lower) = range(lower);
+    least_of_higher > most_of_lower && median(higher) >= 1.1 * median(lower)
 }
 
 /// The limit that a ratio must meet.
@@ -97,14 +107,15 @@ impl Goal {
 
     /// Returns whether the goal is met, as text: `undecided` if the confidence interval contains the limit.
     pub(crate) fn verdict(self, ratio: &Ratio) -> &'static str {
-        let (surely, surely_not) = match self {
-            Goal::AtMost(most) => (ratio.high <= most, ratio.low > most),
-            Goal::AtLeast(least) => (ratio.low >= least, ratio.high < least),
-        };
-        match (surely, surely_not) {
-            _ if ratio.rounds < ROUNDS_MIN => "too few rounds",
-            (true, _) => "met",
-            (_, true) => "missed",
+        if ratio.rounds < ROUNDS_MIN {
+            return "too few rounds";
+        }
+
+        match self {
+            Goal::AtMost(most) if ratio.high <= most => "met",
+            Goal::AtMost(most) if ratio.low > most => "missed",
+            Goal::AtLeast(least) if ratio.low >= least => "met",
+            Goal::AtLeast(least) if ratio.high < least => "missed",
             _ => "undecided",
         }
     }

@@ -73,6 +73,7 @@ pub(crate) struct ResultStore {
     pub(crate) configuration: Configuration,
     /// The machine at the start of the run.
     pub(crate) machine: Machine,
+    /// The outcomes by scenario ID, system and round.
     outcomes: BTreeMap<(String, System, usize), Outcome>,
 }
 
@@ -87,6 +88,7 @@ impl ResultStore {
                 serde_json::to_string_pretty(&(&configuration, machine))?,
             )?;
         }
+
         let advice = format!(
             "{} holds the results of a different run: choose another --out or remove it",
             dir.display()
@@ -101,8 +103,8 @@ impl ResultStore {
         let (configuration, machine) = read_json(&dir.join("run.json"))?;
         let mut outcomes = BTreeMap::new();
         for entry in fs::read_dir(dir.join("rows"))? {
-            let it: Measurement = read_json(&entry?.path())?;
-            outcomes.insert((it.id, it.system, it.round), it.outcome);
+            let saved: Measurement = read_json(&entry?.path())?;
+            outcomes.insert((saved.id, saved.system, saved.round), saved.outcome);
         }
         Ok(Self {
             dir: dir.to_owned(),
@@ -116,6 +118,7 @@ impl ResultStore {
     pub(crate) fn put(&mut self, result: Measurement) -> Result<()> {
         let draft = self.dir.join("draft.json");
         fs::write(&draft, serde_json::to_string_pretty(&result)?)?;
+
         let id = result.id;
         let system = result.system;
         let round = result.round;
@@ -134,7 +137,7 @@ impl ResultStore {
 
     /// Returns whether a scenario has any outcome.
     pub(crate) fn has_any(&self, id: &str) -> bool {
-        self.outcomes.keys().any(|key| key.0 == id)
+        self.outcomes.keys().any(|(scenario, _, _)| scenario == id)
     }
 
     fn outcomes(
@@ -144,7 +147,7 @@ impl ResultStore {
     ) -> impl Iterator<Item = (usize, &Outcome)> + use<'_> {
         let key = |round| (id.to_owned(), system, round);
         let rounds = self.outcomes.range(key(0)..key(usize::MAX));
-        rounds.map(|(key, outcome)| (key.2, outcome))
+        rounds.map(|((_, _, round), outcome)| (*round, outcome))
     }
 
     pub(crate) fn samples(
@@ -164,7 +167,9 @@ impl ResultStore {
     /// Returns a metric's values by round.
     pub(crate) fn values(&self, key: &MetricKey) -> BTreeMap<usize, f64> {
         self.outcomes(&key.id, key.system)
-            .filter_map(|(round, it)| Some((round, *it.as_ref().ok()?.values.get(&key.metric)?)))
+            .filter_map(|(round, outcome)| {
+                Some((round, *outcome.as_ref().ok()?.values.get(&key.metric)?))
+            })
             .collect()
     }
 
@@ -194,7 +199,10 @@ impl ResultStore {
         system: System,
     ) -> Result<BTreeMap<String, LatencyHistogram>> {
         let mut merged = BTreeMap::<String, LatencyHistogram>::new();
-        for (name, text) in self.samples(id, system).flat_map(|it| &it.histograms) {
+        for (name, text) in self
+            .samples(id, system)
+            .flat_map(|sample| &sample.histograms)
+        {
             let times = LatencyHistogram::decode(text)?;
             merged.entry(name.clone()).or_default().merge(&times);
         }
@@ -225,6 +233,7 @@ impl Scratch {
         let operation = rustix::fs::FlockOperation::NonBlockingLockExclusive;
         rustix::fs::flock(&lock, operation)
             .with_context(|| format!("another run is using {}", out.display()))?;
+
         if path.exists() {
             let is_ours = path.join(MARK).exists();
             ensure!(
@@ -234,6 +243,7 @@ impl Scratch {
             );
             fs::remove_dir_all(&path)?;
         }
+
         fs::create_dir_all(&path)?;
         fs::write(path.join(MARK), "")?;
         Ok(Self { path, _lock: lock })

@@ -9,6 +9,7 @@ use tailwater_shards::{self as shards, BLOCK_BYTES, DmaBuf, File, IoClass, OpenO
 use crate::clock;
 use crate::histogram::LatencyHistogram;
 
+/// The number of initial writes that are not recorded.
 const WARM_UP: usize = 100;
 
 /// Writes repeatedly to the zero-filled file at `path` for `duration_ns` and returns the latencies.
@@ -46,6 +47,7 @@ async fn writes(path: &Path, duration_ns: u64) -> std::io::Result<LatencyHistogr
     let file = File::open(path, options).await?;
     let file_bytes = file.size().await?;
     let block = DmaBuf::zeroed(BLOCK_BYTES).freeze();
+
     let mut times = LatencyHistogram::default();
     let mut index = 0;
     let end_ns = clock::now_ns() + duration_ns;
@@ -58,6 +60,7 @@ async fn writes(path: &Path, duration_ns: u64) -> std::io::Result<LatencyHistogr
         }
         index += 1;
     }
+
     file.close().await;
     Ok(times)
 }

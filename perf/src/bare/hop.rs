@@ -13,6 +13,7 @@ use crate::histogram::LatencyHistogram;
 /// A payload about the size of a cross-shard produce or fetch message.
 type Request = [u64; 8];
 
+/// The number of initial calls that are not recorded.
 const WARM_UP: usize = 10_000;
 
 /// Measures the latency between two shards on `cpus` for `duration_ns`.
@@ -21,6 +22,8 @@ pub(super) fn measure(cpus: [usize; 2], duration_ns: u64) -> anyhow::Result<Late
         cpus[0] != cpus[1],
         "two busy-polling shards need two different cores"
     );
+
+    // Each shard takes its own end of the mesh when it starts.
     let ends = mesh::<Request, u64>(2, 1024).into_iter();
     let ends: Arc<Vec<_>> = Arc::new(ends.map(|end| Mutex::new(Some(end))).collect());
     let (sender, receiver) = channel();
@@ -33,19 +36,20 @@ pub(super) fn measure(cpus: [usize; 2], duration_ns: u64) -> anyhow::Result<Late
             let end = end.lock().unwrap_or_else(PoisonError::into_inner).take();
             let mesh = end.expect("each shard starts once").attach();
             if id == ShardId(0) {
-                send_request(&mesh, duration_ns, &sender).await;
+                time_calls(&mesh, duration_ns, &sender).await;
             } else {
                 serve(mesh).await;
             }
         }
     };
+
     shards::run(config, main)?.join()?;
     receiver
         .recv()
         .context("the shards exited without sending a result")
 }
 
-async fn send_request(
+async fn time_calls(
     mesh: &Mesh<Request, u64>,
     duration_ns: u64,
     sender: &Sender<LatencyHistogram>,
@@ -61,6 +65,7 @@ async fn send_request(
         }
         let responded = mesh.call(to, [1; 8]).await;
         responded.expect("the other shard serves until the stop request");
+
         calls += 1;
         if calls == WARM_UP {
             end_ns = clock::now_ns() + duration_ns;
@@ -68,9 +73,12 @@ async fn send_request(
             times.record((clock::now_ns() - began_ns) / 2);
         }
     }
+
     sender
         .send(times)
         .expect("the receiver outlives the shards");
+
+    // A request of all zeros stops the other shard.
     let ended = mesh.call(to, [0; 8]).await;
     ended.expect("the stop request gets a response");
 }

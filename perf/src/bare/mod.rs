@@ -35,10 +35,10 @@ impl RuntimeBenchmark {
         command.arg("bare").arg(serde_json::to_string(self)?);
         command.arg(duration_ns.to_string());
         let output = command.stderr(Stdio::piped()).output()?;
-        let said = String::from_utf8_lossy(&output.stdout);
+        let encoded = String::from_utf8_lossy(&output.stdout);
         let error_output = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "{}", error_output.trim());
-        LatencyHistogram::decode(said.trim())
+        LatencyHistogram::decode(encoded.trim())
     }
 
     /// Runs the JSON-encoded benchmark `requested` in this process. Called by the subprocess.

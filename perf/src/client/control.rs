@@ -82,14 +82,15 @@ impl ControlClient {
             configs: topic.configs.iter().map(own).collect(),
         };
         block_on(self.client.create_topic(&new, false))?;
+
         // The `discard` sink does not support ListOffsets, and accepts records immediately.
-        let tells = self.supports_api(LIST_OFFSETS)?;
+        let has_list_offsets = self.supports_api(LIST_OFFSETS)?;
         let name = topic.name;
         let partitions = topic.partitions;
         // Kafka advertises leaders before they are ready to serve.
         wait_until("the topic is available", || {
             Ok(self.leaders(name)? >= partitions
-                && (!tells || self.log_ends(name, partitions).is_ok()))
+                && (!has_list_offsets || self.log_ends(name, partitions).is_ok()))
         })
     }
 
@@ -98,7 +99,9 @@ impl ControlClient {
         let cluster = block_on(self.client.describe(Some(&[topic])))?;
         let partitions = cluster.topics.get(topic).map(|topic| &topic.partitions);
         let partitions = partitions.into_iter().flatten();
-        Ok(partitions.filter(|one| one.leader.is_some()).count())
+        Ok(partitions
+            .filter(|partition| partition.leader.is_some())
+            .count())
     }
 
     /// Returns the sum of the partitions' end offsets.

@@ -1,4 +1,9 @@
-//! The state of the failover client, without I/O: which partitions to write to, and when each was last acknowledged.
+//! The state of the failover client, without I/O: which partitions to write to, and when each was
+//! last acknowledged.
+//!
+//! A check marks every partition as pending until it acknowledges a new write. In continuous mode,
+//! all partitions are written to all the time, and the longest gap between two acknowledgements is
+//! recorded.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +46,8 @@ impl ProbeState {
         self.partitions.get_mut(usize::try_from(index).ok()?)
     }
 
-    /// Requires of every partition the acknowledgement of a request sent from now on.
+    /// Starts a check, which a partition passes by acknowledging a request that is sent from now
+    /// on.
     pub(super) fn begin_check(&mut self, now_ns: u64) {
         self.check_began_ns = now_ns;
         for partition in &mut self.partitions {
@@ -82,7 +88,8 @@ impl ProbeState {
         }
     }
 
-    /// Returns the partitions to send to `broker` now. A request in flight to a former leader does not hold one back.
+    /// Returns the partitions to send to `broker` now. A request in flight to a former leader does
+    /// not delay the request to the new leader.
     pub(super) fn poll_request(&mut self, broker: i32, now_ns: u64) -> Vec<i32> {
         let mut due = Vec::new();
         for (partition, index) in self.partitions.iter_mut().zip(0..) {
@@ -110,14 +117,17 @@ impl ProbeState {
         let Some(partition) = self.partition(index) else {
             return;
         };
+
         if partition.in_flight_at == Some(broker) {
             partition.in_flight_at = None;
             partition.next_request_ns = span_ns.end + RETRY_NS;
         }
+
         partition.error_code = (error_code != 0).then_some(error_code);
         if error_code != 0 {
             return;
         }
+
         let gap_ns = span_ns.end.saturating_sub(partition.acknowledged_ns);
         partition.acknowledged_ns += gap_ns;
         if is_for_check && std::mem::take(&mut partition.is_pending) {
@@ -129,7 +139,11 @@ impl ProbeState {
     /// Counts the pending partitions by leader and by their last error code, for a failure message.
     pub(super) fn pending(&self) -> BTreeMap<(i32, Option<i16>), usize> {
         let mut counts = BTreeMap::new();
-        for partition in self.partitions.iter().filter(|one| one.is_pending) {
+        for partition in self
+            .partitions
+            .iter()
+            .filter(|partition| partition.is_pending)
+        {
             let leader = partition.leader.map_or(-1, |(_, leader)| leader);
             *counts.entry((leader, partition.error_code)).or_default() += 1;
         }

@@ -1,4 +1,5 @@
-//! The failover client. It adds as little delay of its own as it can, so that a result describes the cluster.
+//! The failover client. It adds as little delay as possible, so that a result describes the cluster
+//! rather than the client.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,6 +23,7 @@ const RETRY: Duration = Duration::from_nanos(RETRY_NS);
 /// The longest time that a check may take. Kafka needs up to 45 s to remove a follower from the ISR.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The state that the prober shares with its threads.
 struct Shared {
     topic: String,
     state: Mutex<ProbeState>,
@@ -55,6 +57,7 @@ impl Prober {
             let shared = Arc::clone(&prober.0);
             std::thread::spawn(move || shared.refresh_metadata(addr));
         }
+
         prober.check()?;
         Ok(prober)
     }
@@ -65,12 +68,14 @@ impl Prober {
         let mut state = self.0.state();
         state.begin_check(now_ns());
         self.0.changed.notify_all();
+
         while began.elapsed() < CHECK_TIMEOUT {
             if let Some(confirmed_ns) = state.confirmed_ns() {
                 return Ok(confirmed_ns);
             }
             state = self.0.wait(state, METADATA_INTERVAL);
         }
+
         let pending = state.pending().into_iter().map(|((leader, code), count)| {
             let outcome = code.map_or("no response".to_owned(), code_name);
             format!("{count} partitions with leader {leader}: {outcome}")
@@ -116,6 +121,7 @@ impl Shared {
         waited.unwrap_or_else(PoisonError::into_inner).0
     }
 
+    /// Writes to the partitions that `broker` leads, until the prober is dropped.
     fn produce(&self, broker: i32, addr: SocketAddr) {
         let mut client = BrokerClient::new(addr);
         let record = NewRecord {
@@ -124,6 +130,7 @@ impl Shared {
             ..NewRecord::default()
         };
         let batch = Bytes::from(BatchBuilder::new().record(record).build().to_vec());
+
         while !self.is_stopped.load(Ordering::Relaxed) {
             let mut state = self.state();
             let sent_ns = now_ns();
@@ -133,12 +140,16 @@ impl Shared {
                 continue;
             }
             drop(state);
+
             let results = client.produce(&self.topic, &partitions, &batch);
             let span_ns = sent_ns..now_ns();
+
+            // A failed request counts as a network error of all its partitions.
             let results = results.unwrap_or_else(|_| {
                 let code = ResponseError::NetworkException.code();
                 partitions.iter().map(|index| (*index, code)).collect()
             });
+
             let mut state = self.state();
             for (index, error_code) in results {
                 state.handle_response(broker, index, error_code, &span_ns);
@@ -146,14 +157,19 @@ impl Shared {
         }
     }
 
+    /// Polls one broker for the partitions' leaders, until the prober is dropped.
     fn refresh_metadata(&self, addr: SocketAddr) {
         let mut client = BrokerClient::new(addr);
         while !self.is_stopped.load(Ordering::Relaxed) {
             let is_active = self.state().is_active();
             if is_active && let Ok(partitions) = client.partitions(&self.topic) {
                 let mut state = self.state();
-                for one in partitions {
-                    state.handle_leader(one.partition_index, one.leader_epoch, one.leader_id.0);
+                for partition in partitions {
+                    state.handle_leader(
+                        partition.partition_index,
+                        partition.leader_epoch,
+                        partition.leader_id.0,
+                    );
                 }
                 self.changed.notify_all();
             }

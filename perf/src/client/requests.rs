@@ -50,6 +50,8 @@ impl BrokerClient {
         }
     }
 
+    /// Takes the connection, or opens one. Callers put it back only on success, so an error closes
+    /// it.
     fn take_connection(&mut self) -> Result<Connection> {
         self.connection
             .take()
@@ -62,6 +64,7 @@ impl BrokerClient {
         Ok(&self.connection.insert(connection).stream)
     }
 
+    /// Waits for `event` unless the client spins. Fails once the timeout has passed since `began`.
     fn wait(&self, connection: &Connection, event: PollFlags, began: Instant) -> Result<()> {
         let left = self.timeout.checked_sub(began.elapsed());
         let left = left.with_context(|| format!("timed out waiting for {}", self.addr))?;
@@ -155,6 +158,7 @@ impl BrokerClient {
             &DescribeQuorumRequest::default().with_topics(vec![topic]),
         )?;
         check(response.error_code, "DescribeQuorum")?;
+
         let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
         let quorum = partitions.next().context("empty DescribeQuorum response")?;
         check(quorum.error_code, "DescribeQuorum")?;
@@ -188,6 +192,7 @@ impl BrokerClient {
         let request = CreateTopicsRequest::default()
             .with_topics(vec![topic])
             .with_timeout_ms(REQUEST_TIMEOUT_MS);
+
         let results = self.call(5, &request)?.topics;
         let codes = results.iter().map(|result| result.error_code);
         codes
@@ -225,6 +230,7 @@ impl BrokerClient {
             .with_acks(-1)
             .with_timeout_ms(REQUEST_TIMEOUT_MS)
             .with_topic_data(vec![topic]);
+
         let topics = self.call(PRODUCE.1, &request)?.responses;
         let results = topics.iter().flat_map(|topic| &topic.partition_responses);
         Ok(results

@@ -21,6 +21,7 @@ const BYTES: usize = 8 << 30;
 const QUEUE_DEPTH: u16 = 1024;
 
 struct CloudVolume {
+    /// The volume's contents, and the model that computes its latencies.
     state: Mutex<(Vec<u8>, VolumeModel)>,
     responses: DelayQueue,
 }
@@ -54,9 +55,10 @@ impl Filesystem for CloudVolume {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
         let is_concurrent = config.add_capabilities(InitFlags::FUSE_ASYNC_DIO).is_ok()
             && config.set_max_background(QUEUE_DEPTH).is_ok();
-        is_concurrent
-            .then_some(())
-            .ok_or_else(|| io::Error::other("FUSE lacks asynchronous direct I/O"))
+        if !is_concurrent {
+            return Err(io::Error::other("FUSE lacks asynchronous direct I/O"));
+        }
+        Ok(())
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {

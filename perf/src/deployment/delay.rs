@@ -9,14 +9,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-/// The most actions that wait in a queue. `push` then blocks.
+/// The maximum number of actions in a queue. `push` blocks at the limit.
 const QUEUED_MAX: usize = 1024;
 const ONE_WAY: Duration = Duration::from_micros(500);
 
-/// A thread that runs actions in order, each after its delay. It ends with the queue.
+/// A thread that runs actions in order, each after its delay. The thread ends when the queue is
+/// dropped.
 pub(super) struct DelayQueue(SyncSender<(Instant, Box<dyn FnOnce() + Send>)>);
 
-/// Lets the calling thread, which stands in for hardware, run before brokers and clients if it has the privilege.
+/// Raises the priority of the calling thread, which emulates hardware, above that of brokers and
+/// clients. Does nothing without the privilege.
 pub(super) fn raise_priority() {
     _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), -20);
 }
@@ -48,15 +50,17 @@ pub(super) fn distant(target: SocketAddr) -> Result<SocketAddr> {
         raise_priority();
         for client in listener.incoming().flatten().map(Arc::new) {
             if let Ok(server) = TcpStream::connect(target).map(Arc::new) {
-                for (from, to) in [(Arc::clone(&client), Arc::clone(&server)), (server, client)] {
-                    thread::spawn(move || forward(&from, to));
-                }
+                let replies_from = Arc::clone(&server);
+                let replies_to = Arc::clone(&client);
+                thread::spawn(move || forward(&client, server));
+                thread::spawn(move || forward(&replies_from, replies_to));
             }
         }
     });
     Ok(addr)
 }
 
+/// Copies one direction of a connection until it closes, delaying all bytes by [`ONE_WAY`].
 fn forward(mut from: &TcpStream, to: Arc<TcpStream>) {
     let queue = DelayQueue::start();
     let mut buffer = vec![0; 64 << 10];

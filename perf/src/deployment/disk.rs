@@ -36,7 +36,7 @@ impl LoopDisk {
         Ok(disk)
     }
 
-    /// Does the same on an emulated cloud volume.
+    /// Mounts an empty file system on `dir`, backed by an emulated cloud volume.
     pub(super) fn mount_cloud_volume(dir: &Path) -> anyhow::Result<Self> {
         let volume = super::cloud_volume::mount(&dir.with_extension("img"))?;
         let mut disk = Self::mount(dir)?;
@@ -51,6 +51,7 @@ impl LoopDisk {
         self.wait_for_response().context("fsfreeze failed")
     }
 
+    /// Waits for a line from the helper. If the helper exits instead, fails with its error output.
     fn wait_for_response(&mut self) -> anyhow::Result<()> {
         let mut text = String::new();
         if self.responses.read_line(&mut text)? > 0 {
@@ -64,7 +65,7 @@ impl LoopDisk {
 
 impl Drop for LoopDisk {
     fn drop(&mut self) {
-        // This closes the helper's standard input first.
+        // `wait` first closes the helper's standard input, which makes the helper unmount and exit.
         let _ = self.helper.wait();
     }
 }

@@ -1,4 +1,4 @@
-//! The JIT compiler threads of running JVMs, which show whether those have warmed up.
+//! The JIT compiler threads of running JVMs, whose activity shows whether the JVMs have warmed up.
 
 use std::fs;
 use std::time::Duration;
@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::Result;
 use rustix::thread::{CpuSet, Pid, sched_getaffinity, sched_setaffinity};
 
-/// Compiler threads that may use all CPUs until this is dropped. On the one CPU of a saturated broker, they would need
-/// many minutes.
+/// Compiler threads that may use all CPUs until this value is dropped. On the single CPU of a
+/// saturated broker, compilation would take many minutes.
 pub(crate) struct JitCompilers {
     /// Each thread with its original CPUs.
     threads: Vec<(Pid, CpuSet)>,
@@ -34,7 +34,8 @@ impl JitCompilers {
         Ok(Self { threads })
     }
 
-    /// Returns the total time for which they have been running or waiting for a CPU.
+    /// Returns the total time for which the compiler threads have been running or waiting for a
+    /// CPU.
     pub(crate) fn busy_time(&self) -> Duration {
         let nanos = self.threads.iter().map(|(thread, _)| {
             let text = fs::read_to_string(format!("/proc/{}/schedstat", thread.as_raw_nonzero()))

@@ -1,4 +1,7 @@
 //! The running servers of one system, on one node or on three.
+//!
+//! [`Deployment::start`] starts the servers that a [`Setup`] describes. A workload then uses the
+//! deployment to create topics, to stop and restart nodes, and to read the servers' resource usage.
 
 mod cloud_volume;
 mod delay;
@@ -33,7 +36,8 @@ use crate::clock::{now_ns, retry, timed};
 use crate::load::ClientSecurity;
 use crate::{http, machine};
 
-/// The interval at which brokers are checked for work that is left from deleted topics, and the most checks.
+/// The interval between checks for disk space that deleted topics are still freeing, and the
+/// maximum number of checks.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(300);
 const SETTLE_CHECKS_MAX: usize = 100;
 /// Slightly more than the time for which Tailwater reuses a page of metrics.
@@ -93,6 +97,7 @@ impl Deployment {
             Placement::Swapped => (client, vec![broker[0]]),
             Placement::Shared => (all.clone(), all.into_iter().rev().collect()),
         };
+
         let mut deployment = Self {
             system,
             duration: settings.duration,
@@ -107,6 +112,7 @@ impl Deployment {
             dir: testbed.temp_dir()?,
             testbed: Arc::clone(testbed),
         };
+
         match settings.against {
             Some(addr) if system == System::Tailwater => deployment.addrs.push(addr),
             _ => deployment.spawn_nodes(setup, &cpus)?,
@@ -115,6 +121,8 @@ impl Deployment {
         Ok(deployment)
     }
 
+    /// Prepares the disks, the keystore and the addresses, and starts each node without waiting for
+    /// it.
     fn spawn_nodes(&mut self, setup: &Setup, cpus: &[usize]) -> Result<()> {
         let node_dir = |id: usize| self.dir.path().join(format!("node-{id}"));
         if setup.is_in_cloud {
@@ -125,20 +133,25 @@ impl Deployment {
         } else if setup.has_freezable_disk {
             self.disks.push(LoopDisk::mount(&node_dir(setup.nodes))?);
         }
+
         let keystore = setup.has_tls.then(|| self.dir.path().join("broker.pem"));
         if let Some(path) = &keystore {
             self.security = create_keystore(path)?;
         }
+
+        // Every node needs the quorum addresses of all nodes. In the emulated cloud, those
+        // addresses belong to proxies that add latency.
         let members = (1..=setup.nodes).map(|id| Ok((id, Listeners::pick()?)));
         let members = members.collect::<Result<Vec<_>>>()?;
-        let voters = members.iter().map(|(id, it)| {
+        let voters = members.iter().map(|(id, listeners)| {
             if setup.is_in_cloud && setup.nodes > 1 {
-                Ok(format!("{id}@{}", delay::distant(it.quorum)?))
+                Ok(format!("{id}@{}", delay::distant(listeners.quorum)?))
             } else {
-                Ok(format!("{id}@{}", it.quorum))
+                Ok(format!("{id}@{}", listeners.quorum))
             }
         });
         let voters = voters.collect::<Result<Vec<_>>>()?.join(",");
+
         for (id, listeners) in members {
             let plan = NodePlan {
                 testbed: &self.testbed,
@@ -162,8 +175,10 @@ impl Deployment {
         for node in &mut self.nodes {
             node.process.start()?;
         }
+
         for (node, addr) in self.nodes.iter_mut().zip(&self.addrs) {
             node.process.retry(|| {
+                // These systems do not speak Kafka's protocol, so an open port has to suffice.
                 if matches!(
                     self.system,
                     System::Redis | System::Mosquitto | System::RabbitMq
@@ -186,7 +201,8 @@ impl Deployment {
     /// Stops a standalone broker with `signal` and starts it. Returns the milliseconds from exec to its first response.
     pub(crate) fn restart(&mut self, signal: Signal) -> Result<f64> {
         self.process(1).stop(signal)?;
-        Ok(timed(|| self.start_nodes())?.0)
+        let (elapsed_ms, ()) = timed(|| self.start_nodes())?;
+        Ok(elapsed_ms)
     }
 
     /// Kills a standalone broker and removes its data. Returns the command that [`Deployment::start_nodes`] will run.
@@ -317,8 +333,9 @@ impl Deployment {
         Ok(topics)
     }
 
-    /// Creates a topic for the current measurement with a partition for each item of `replicas`, and returns its name.
-    /// Only a cluster uses the node IDs. It waits until each partition has a full ISR and its first replica as leader.
+    /// Creates a topic for the current measurement with a partition for each item of `replicas`,
+    /// and returns its name. A standalone broker ignores the node IDs. In a cluster, waits until
+    /// each partition has a full ISR and its first replica as leader.
     pub(crate) fn create_assigned(
         &mut self,
         replicas: &[[i32; 3]],
@@ -329,6 +346,7 @@ impl Deployment {
         if self.addrs.len() == 1 {
             return Ok(self.create_named(&name, replicas.len(), configs)?.name);
         }
+
         let configs = [&[("min.insync.replicas", "2")], configs].concat();
         retry(|| self.client().create_topic(&name, replicas, &configs))?;
         for addr in &self.addrs {
@@ -345,9 +363,9 @@ impl Deployment {
     pub(crate) fn clean_up(&mut self) -> Result<()> {
         if !self.topics.is_empty() {
             let mut control = self.control()?;
-            self.topics
-                .drain(..)
-                .try_for_each(|name| control.delete(&name))?;
+            for name in self.topics.drain(..) {
+                control.delete(&name)?;
+            }
             self.wait_for_deletions()?;
         }
         Ok(())
@@ -355,7 +373,7 @@ impl Deployment {
 
     /// Waits until no more disk space is being freed, which would disturb the next measurement.
     fn wait_for_deletions(&self) -> Result<()> {
-        let free_blocks = || rustix::fs::statvfs(self.dir()).map(|it| it.f_bfree);
+        let free_blocks = || rustix::fs::statvfs(self.dir()).map(|stats| stats.f_bfree);
         for _ in 0..SETTLE_CHECKS_MAX {
             let before = free_blocks()?;
             std::thread::sleep(SETTLE_INTERVAL);
@@ -392,6 +410,7 @@ impl Deployment {
         let before = counters.map(|counter| self.total(counter));
         let result = work()?;
         let used = |index: usize| self.total(counters[index]) - before[index];
+
         let usage = Usage {
             cpu_seconds: used(0) / 1e9,
             read_bytes: used(1),
@@ -414,17 +433,22 @@ pub(crate) fn balanced_replicas(partitions: usize) -> Vec<[i32; 3]> {
     orders.into_iter().cycle().take(partitions).collect()
 }
 
-/// Succeeds if all ISRs are full and all leaders are the preferred ones. Requests elections if only those are missing.
+/// Succeeds if all ISRs are full and all partitions have their preferred leader. If only the
+/// leaders are wrong, requests elections and fails, so that the caller retries.
 fn restore_leaders(addr: SocketAddr, topic: &str) -> Result<()> {
     let mut client = BrokerClient::new(addr);
     let mut partitions = client.partitions(topic)?;
-    let is_replicated = partitions.iter().all(|one| one.isr_nodes.len() == 3);
+    let is_replicated = partitions
+        .iter()
+        .all(|partition| partition.isr_nodes.len() == 3);
     ensure!(is_replicated, "{topic} is under-replicated");
-    partitions.retain(|one| one.replica_nodes.first() != Some(&one.leader_id));
+
+    partitions.retain(|partition| partition.replica_nodes.first() != Some(&partition.leader_id));
     if partitions.is_empty() {
         return Ok(());
     }
-    let moved = partitions.iter().map(|one| one.partition_index);
+
+    let moved = partitions.iter().map(|partition| partition.partition_index);
     client.elect_preferred(topic, moved.collect())?;
     anyhow::bail!("partitions of {topic} lack their preferred leader")
 }

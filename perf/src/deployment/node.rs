@@ -108,10 +108,12 @@ impl NodePlan<'_> {
     }
 
     fn tailwater(&self) -> Command {
+        // A node with one shard gets one CPU, chosen by its ID.
         let cpus = match self.setup.shards {
             1 => &[self.cpus[(self.id - 1) % self.cpus.len()]],
             _ => self.cpus,
         };
+
         let mut defaults = vec![
             format!("--listen={}", self.client_listeners()),
             format!("--data-dir={}", self.data_dir.display()),
@@ -131,25 +133,30 @@ impl NodePlan<'_> {
             defaults.push(format!("--cluster-listen={}", self.listeners.quorum));
             defaults.push(format!("--admin={}", self.listeners.admin));
         }
+
+        // The scenario's and the user's flags replace the defaults of the same name.
         let flags = [&self.setup.flags[..], &self.testbed.settings.broker_flags].concat();
         defaults.retain(|default| flags.iter().all(|flag| key(flag) != key(default)));
+
         let mut command = command(self.testbed.binary(self.system), &[]);
         command.arg("serve").args(defaults).args(flags);
         command
     }
 
+    /// Writes Kafka's properties file, and returns the command that starts Kafka with it.
     fn kafka(&self) -> Result<Command> {
         let clients = self.client_listeners();
         let quorum = self.listeners.quorum;
-        let mut own = vec![
+        let mut node_settings = vec![
             format!("node.id={}", self.id),
             format!("controller.quorum.voters={}", self.voters),
             format!("listeners={clients},CONTROLLER://{quorum}"),
             format!("log.dirs={}", self.data_dir.display()),
         ];
         let mut lines = [&SETTINGS[..], &KAFKA_SETTINGS].concat();
+
         if let Some(path) = self.keystore {
-            own.push(format!("ssl.keystore.location={}", path.display()));
+            node_settings.push(format!("ssl.keystore.location={}", path.display()));
             lines.push("ssl.keystore.type=PEM");
             lines.push(
                 "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SSL:SSL",
@@ -161,11 +168,13 @@ impl NodePlan<'_> {
         if self.system == System::KafkaFsync {
             lines.push("log.flush.interval.messages=1");
         }
-        lines.extend(own.iter().map(String::as_str));
+
+        lines.extend(node_settings.iter().map(String::as_str));
         let flags = self.setup.flags.iter();
         lines.extend(flags.filter_map(|flag| flag.strip_prefix("--set=")));
         let config = self.data_dir.with_extension("properties");
         fs::write(&config, lines.join("\n"))?;
+
         let mut command = self.pinned(&script("peers/kafka"));
         command.arg("node").arg(config).arg(&self.data_dir);
         Ok(command)

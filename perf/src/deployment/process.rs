@@ -49,11 +49,13 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// Returns a free loopback address. It is below the ephemeral range, where an outgoing connection could take the port
-/// of a stopped node.
+/// Returns a free loopback address. The port is below the ephemeral range, where an outgoing
+/// connection could take the port of a stopped node.
 pub(crate) fn free_addr() -> Result<SocketAddr> {
     const PORTS: u32 = 22_000;
     static TAKEN: AtomicU32 = AtomicU32::new(0);
+
+    // Concurrent runs start their search at different ports.
     let first = std::process::id() * 997 % PORTS;
     (0..PORTS)
         .map(|_| 10_000 + (first + TAKEN.fetch_add(1, Ordering::Relaxed)) % PORTS)
@@ -109,6 +111,7 @@ impl Process {
         self.signal(signal)?;
         let child = self.child.as_mut().expect("it received the signal");
         wait_until("the process exits", || Ok(child.try_wait()?.is_some()))?;
+
         let status = child.wait()?;
         let log = self.log.display();
         self.child = None;
@@ -122,6 +125,7 @@ impl Process {
 
     /// Repeats `attempt` until it succeeds. Fails at once if the process has exited.
     pub(crate) fn retry<T>(&mut self, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+        // Only the outer result is retried, so the exit is reported in the inner one.
         retry(|| match self.ensure_running() {
             Ok(()) => attempt().map(Ok),
             Err(exited) => Ok(Err(exited)),
@@ -133,6 +137,7 @@ impl Process {
         let Some(status) = child.try_wait()? else {
             return Ok(());
         };
+
         self.child = None;
         let output = self.log()?;
         let last = output.lines().last().unwrap_or_default();

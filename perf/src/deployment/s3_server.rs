@@ -41,6 +41,8 @@ impl S3Server {
             {"name": "anonymous", "actions": actions},
         ]});
         fs::write(dir.path().join("s3.json"), config.to_string())?;
+
+        // Give every component of SeaweedFS free ports.
         let addr = free_addr()?;
         let filer = free_addr()?;
         let catalog = free_addr()?;
@@ -59,6 +61,7 @@ impl S3Server {
             weed.arg(format!("-{part}.port.grpc={grpc}"));
             sockets.push(format!("/tmp/seaweedfs-{part}-grpc-{grpc}.sock"));
         }
+
         let mut server = Self {
             addr,
             catalog_url: format!("http://{catalog}"),
@@ -66,6 +69,8 @@ impl S3Server {
             process: testbed.spawn("seaweedfs", weed)?,
             _dir: dir,
         };
+
+        // Create the bucket, wait for the S3 and catalog APIs, and create the warehouse.
         let process = &mut server.process;
         process.retry(|| {
             http::send(

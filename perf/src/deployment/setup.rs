@@ -64,7 +64,8 @@ pub(crate) enum Placement {
     Shared,
 }
 
-/// The way a scenario's servers are started. Scenarios with equal setups use the same servers, unless those are fresh.
+/// The way a scenario's servers are started. Scenarios with equal setups share their servers,
+/// unless `is_fresh` is set.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Setup {
     /// 1 or 3.

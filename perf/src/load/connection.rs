@@ -18,6 +18,7 @@ const RESPONSE_BYTES_MAX: usize = 256 << 20;
 pub(crate) struct Connection {
     pub(crate) stream: TcpStream,
     tls: Option<Box<ClientConnection>>,
+    /// The receive buffer. The bytes in `begin..end` have been received but not yet taken.
     inbox: Vec<u8>,
     begin: usize,
     end: usize,
@@ -126,26 +127,31 @@ impl Connection {
         Some(&self.inbox[begin..begin + length])
     }
 
+    /// Returns the length prefix of the next frame, if it has been received.
     fn length(&self) -> Option<usize> {
         let prefix = self.inbox[self.begin..self.end].first_chunk::<4>()?;
         Some(u32::from_be_bytes(*prefix) as usize)
     }
 
+    /// Makes room for the rest of the next frame, and for at least one byte.
     fn reserve_buffer(&mut self) -> anyhow::Result<()> {
         if self.begin == self.end {
             self.begin = 0;
             self.end = 0;
         }
+
         let wanted = self.length().map_or(4096, |length| 4 + length);
         ensure!(
             wanted <= RESPONSE_BYTES_MAX,
             "frame of {wanted} bytes exceeds the size limit"
         );
+
         // Callers take complete frames before reading more, so free space can always be found: after `end`, by
         // compacting the buffer, or by growing it.
         if self.begin + wanted > self.inbox.len() || self.end == self.inbox.len() {
             self.inbox.copy_within(self.begin..self.end, 0);
-            (self.begin, self.end) = (0, self.end - self.begin);
+            self.end -= self.begin;
+            self.begin = 0;
             let least = wanted.max(self.end + 1).next_power_of_two();
             if least > self.inbox.len() {
                 self.inbox.resize(least, 0);
@@ -155,6 +161,7 @@ impl Connection {
     }
 }
 
+/// Reads plaintext into `into`, reading and decrypting more of the socket as needed.
 fn decrypted(
     stream: &mut TcpStream,
     tls: &mut ClientConnection,

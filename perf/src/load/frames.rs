@@ -47,10 +47,11 @@ fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
 /// A reusable encoded produce request.
 pub(crate) struct ProduceFrame {
     bytes: Vec<u8>,
-    batches: Vec<BatchAt>,
+    batches: Vec<BatchLayout>,
 }
 
-struct BatchAt {
+/// The byte offsets in a frame of one batch, of its partition index and of its records' stamps.
+struct BatchLayout {
     partition_at: usize,
     begin: usize,
     end: usize,
@@ -74,8 +75,11 @@ impl ProduceFrame {
             "a request needs at least one batch and one record"
         );
         let mut noise = SplitMix64::new(seed);
+
+        // The fields are a null transactional ID, acks, the timeout and one topic.
         let frame = request(PRODUCE).i16(-1).i16(acks).i32(30_000);
         let mut frame = frame.count(1).text(topic).count(shape.batches);
+
         let mut batches = Vec::new();
         for _ in 0..shape.batches {
             let batch = batch(shape, &mut noise);
@@ -88,13 +92,14 @@ impl ProduceFrame {
                 .collect();
             frame = frame.raw(&batch);
             let end = frame.at();
-            batches.push(BatchAt {
+            batches.push(BatchLayout {
                 partition_at,
                 begin,
                 end,
                 stamps,
             });
         }
+
         Ok(Self {
             bytes: frame.end(),
             batches,
@@ -192,6 +197,7 @@ pub(crate) fn next_offset(records: &[u8]) -> Option<i64> {
 /// A reusable encoded fetch request that uses no fetch session.
 pub(crate) struct FetchFrame {
     bytes: Vec<u8>,
+    /// The position in `bytes` of each partition's fetch offset.
     offsets: Vec<usize>,
     isolation_at: usize,
 }
@@ -200,16 +206,22 @@ impl FetchFrame {
     /// Encodes a fetch of `partitions` that waits up to `wait_ms` for one byte. `bytes_max` limits both the
     /// response and each partition.
     pub(crate) fn new(topic: &str, partitions: Range<usize>, wait_ms: i32, bytes_max: i32) -> Self {
+        // The fields are the replica ID, max_wait_ms, min_bytes and max_bytes.
         let frame = request(FETCH).i32(-1).i32(wait_ms).i32(1).i32(bytes_max);
         let isolation_at = frame.at();
+
+        // The isolation level, session ID and session epoch precede the only topic.
         let frame = frame.i8(0).i32(0).i32(-1).count(1);
         let mut frame = frame.text(topic).count(partitions.len());
         let mut offsets = Vec::new();
         for index in partitions {
+            // A partition has its index, leader epoch, fetch offset, log start offset and limit.
             frame = frame.count(index).i32(-1);
             offsets.push(frame.at());
             frame = frame.i64(0).i64(-1).i32(bytes_max);
         }
+
+        // There are no forgotten topics, and the rack ID is empty.
         let frame = frame.count(0).text("");
         Self {
             bytes: frame.end(),

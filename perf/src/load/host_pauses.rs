@@ -32,27 +32,16 @@ impl HostPauses {
         if cpus.len() < 2 {
             return Ok(None);
         }
-        std::thread::scope(|scope| {
-            let watch = |cpu| scope.spawn(move || late_wakes(cpu, window));
-            let watchers: Vec<_> = cpus.into_iter().map(watch).collect();
-            let late = watchers
-                .into_iter()
-                .map(|own| own.join().expect("a watcher only sleeps"));
-            Ok(Some(Self::common(late.collect::<anyhow::Result<_>>()?)))
-        })
+        let late_wakeups = machine::in_parallel(cpus, |cpu| late_wakes(cpu, window))?;
+        Ok(Some(Self::common(late_wakeups)))
     }
 
+    /// Returns the pauses that all cores observed, given the late wakeups of each core.
     fn common(of_cores: Vec<Vec<Range<u64>>>) -> Self {
-        let both = |ours: Vec<Range<u64>>, theirs: Vec<Range<u64>>| {
-            let cut = |own: &Range<u64>| {
-                let other = theirs
-                    .get(theirs.partition_point(|other| other.end + WAKEUP_SKEW_MAX_NS < own.end));
-                let other = other.filter(|other| other.end <= own.end + WAKEUP_SKEW_MAX_NS)?;
-                Some(own.start.max(other.start)..own.end.min(other.end))
-            };
-            ours.iter().filter_map(cut).collect()
-        };
-        Self(of_cores.into_iter().reduce(both).unwrap_or_default())
+        let common = of_cores
+            .into_iter()
+            .reduce(|ours, theirs| simultaneous(&ours, &theirs));
+        Self(common.unwrap_or_default())
     }
 
     /// Returns the total observed pause time in milliseconds.
@@ -63,18 +52,19 @@ impl HostPauses {
     /// Returns the median interval between the ends of consecutive pauses, if most intervals (and at least three) are
     /// within 5% of it.
     pub(crate) fn period_ms(&self) -> Option<f64> {
-        let mut apart: Vec<u64> = self
+        let mut intervals: Vec<u64> = self
             .0
             .windows(2)
             .map(|pair| pair[1].end - pair[0].end)
             .collect();
-        apart.sort_unstable();
-        let median = *apart.get(apart.len() / 2)?;
-        let near = apart
+        intervals.sort_unstable();
+
+        let median = *intervals.get(intervals.len() / 2)?;
+        let near = intervals
             .iter()
             .filter(|ns| ns.abs_diff(median) <= median / 20)
             .count();
-        (near >= 3 && 2 * near > apart.len()).then_some(median as f64 / 1e6)
+        (near >= 3 && 2 * near > intervals.len()).then_some(median as f64 / 1e6)
     }
 
     /// Returns the latencies of the requests that overlap no host pause. Requests delayed only by the backlog that a
@@ -106,12 +96,28 @@ impl fmt::Display for HostPauses {
     }
 }
 
+/// Returns the intersections of those late wakeups of two cores that ended at about the same time.
+fn simultaneous(ours: &[Range<u64>], theirs: &[Range<u64>]) -> Vec<Range<u64>> {
+    let mut common = Vec::new();
+    for own in ours {
+        let first = theirs.partition_point(|other| other.end + WAKEUP_SKEW_MAX_NS < own.end);
+        if let Some(other) = theirs.get(first)
+            && other.end <= own.end + WAKEUP_SKEW_MAX_NS
+        {
+            common.push(own.start.max(other.start)..own.end.min(other.end));
+        }
+    }
+    common
+}
+
 /// Returns the first of the sorted `spans` that overlaps `own`.
 fn overlap<'a>(spans: &'a [Range<u64>], own: &Range<u64>) -> Option<&'a Range<u64>> {
     let first = spans.partition_point(|span| span.end <= own.start);
     spans.get(first).filter(|span| span.start < own.end)
 }
 
+/// Sleeps in ticks on `cpu` until the window ends. Returns the due and the actual time of each late
+/// wakeup.
 fn late_wakes(cpu: usize, window: Window) -> anyhow::Result<Vec<Range<u64>>> {
     machine::pin(cpu)?;
     let mut late = Vec::new();

@@ -1,5 +1,14 @@
-//! The load generator: open- or closed-loop producer connections and consumer connections, driven by threads pinned to
-//! the client's cores.
+//! The load generator: open- or closed-loop producer connections and consumer connections, driven
+//! by threads pinned to the client's cores.
+//!
+//! [`run`] divides the connections among one `Worker` per CPU. Each worker sends the requests that
+//! are due and polls its sockets, and records latencies from the *scheduled* send time, so that a
+//! stalled broker cannot hide its delay. The workers' results are merged at the end.
+//!
+//! ```text
+//!   start ---- warm-up ----|---- measurement window ----|---- drain ----
+//!   requests are sent      | requests are sent, counted | responses only
+//! ```
 
 mod connection;
 pub(crate) mod frames;
@@ -82,44 +91,42 @@ pub(crate) fn run(load: &Load) -> anyhow::Result<LoadResult> {
         !matches!(load.mode, LoadMode::Open { rate: 0 }),
         "the rate must be greater than 0"
     );
+
+    // Open all connections before the clock starts.
     let threads = load.cpus.len().min(load.connections.max(1));
     let shared = Arc::new(Shared::default());
     let mut workers = Vec::new();
     for thread in 0..threads {
         workers.push(Worker::open(load, thread, threads, Arc::clone(&shared))?);
     }
+
     let start_ns = clock::now_ns() + LEAD_NS;
+    let window = Window::of(start_ns, load.warm_up_ns, load.duration_ns);
+    let mut pauses = Ok(None);
+    let results: Vec<anyhow::Result<LoadResult>> = std::thread::scope(|scope| {
+        let mut running = Vec::new();
+        for (worker, cpu) in workers.into_iter().zip(&load.cpus) {
+            running.push(scope.spawn(move || {
+                machine::pin(*cpu)?;
+                worker.run(start_ns)
+            }));
+        }
+        if !closed {
+            pauses = HostPauses::watch(window);
+        }
+        running.into_iter().map(machine::join).collect()
+    });
+
     let mut outcome = LoadResult {
         duration_ns: load.duration_ns,
         ..LoadResult::default()
     };
-    let window = Window::of(start_ns, load.warm_up_ns, load.duration_ns);
-    let mut pauses = Ok(None);
-    let ended: Vec<anyhow::Result<LoadResult>> = std::thread::scope(|scope| {
-        let running: Vec<_> = workers
-            .into_iter()
-            .zip(&load.cpus)
-            .map(|(worker, cpu)| {
-                scope.spawn(move || {
-                    machine::pin(*cpu)?;
-                    worker.run(start_ns)
-                })
-            })
-            .collect();
-        if !closed {
-            pauses = HostPauses::watch(window);
-        }
-        let joined = running.into_iter().map(|thread| thread.join());
-        joined
-            .map(|ended| {
-                ended.unwrap_or_else(|_| Err(anyhow::anyhow!("a load generator thread panicked")))
-            })
-            .collect()
-    });
-    for ended in ended {
-        outcome.merge(&ended?);
+    for result in results {
+        outcome.merge(&result?);
     }
     outcome.pauses = pauses?;
+
+    // Records that never reached a tail consumer count with their current age.
     let tails = load
         .readers
         .iter()
@@ -156,6 +163,7 @@ impl Worker {
         let producers = own
             .map(|index| Producer::open(load, index))
             .collect::<anyhow::Result<Vec<_>>>()?;
+
         let plans = if thread == 0 {
             load.readers.as_slice()
         } else {
@@ -165,6 +173,8 @@ impl Worker {
             .iter()
             .map(|plan| Reader::open(load.addr, &load.security, plan))
             .collect::<anyhow::Result<Vec<_>>>()?;
+
+        // The poller numbers the producers first, and then the consumers.
         let poller = Poller::new(load.wait, producers.len() + readers.len())?;
         for (number, producer) in producers.iter().enumerate() {
             poller.add(&producer.connection.stream, number)?;
@@ -172,6 +182,7 @@ impl Worker {
         for (number, reader) in readers.iter().enumerate() {
             poller.add(&reader.connection.stream, producers.len() + number)?;
         }
+
         let warm_up_ns = load.warm_up_ns;
         let duration_ns = load.duration_ns;
         let is_tail = |plan: &ReaderPlan| plan.reads == ReadMode::Tail;
@@ -190,6 +201,7 @@ impl Worker {
         })
     }
 
+    /// Runs this thread's part of the load, from `start_ns` until the responses are drained.
     fn run(mut self, start_ns: u64) -> anyhow::Result<LoadResult> {
         let window = Window::of(start_ns, self.warm_up_ns, self.duration_ns);
         let shared = Arc::clone(&self.shared);
@@ -200,39 +212,47 @@ impl Worker {
         if matches!(self.mode, LoadMode::Open { .. }) {
             recorder.keep_spans();
         }
+
+        // Send the first fetches, then wait for the start time that all threads share.
         for reader in &mut self.readers {
             reader.send_request()?;
         }
         while clock::now_ns() < start_ns {
             std::hint::spin_loop();
         }
+
         let mut schedule = self.schedule(start_ns);
         self.begin_closed_loops(&mut recorder)?;
         let mut index = 0;
-        let mut silent = false;
+        let mut has_finished_sending = false;
         loop {
             let now_ns = clock::now_ns();
             let mut next_ns = window.end_ns;
             if let Some(schedule) = &mut schedule {
                 next_ns = self.send_due(schedule, &mut index, now_ns, &mut recorder)?;
             }
+
+            // After the window, wait for the remaining responses and records, up to `DRAIN_NS`.
             if now_ns >= window.end_ns {
                 let idle = self.producers.iter().all(Producer::is_idle);
-                if idle && !std::mem::replace(&mut silent, true) {
-                    self.shared.silent.fetch_add(1, Ordering::Release);
+                if idle && !has_finished_sending {
+                    has_finished_sending = true;
+                    self.shared.finished_threads.fetch_add(1, Ordering::Release);
                 }
                 if (idle && self.readers_are_done()) || now_ns >= window.end_ns + DRAIN_NS {
-                    self.producers
-                        .iter()
-                        .for_each(|producer| producer.give_up(&mut recorder));
+                    for producer in &self.producers {
+                        producer.give_up(&mut recorder);
+                    }
                     return Ok(recorder.outcome());
                 }
                 next_ns = window.end_ns + DRAIN_NS;
             }
+
             self.poll_sockets(next_ns, window, &mut recorder)?;
         }
     }
 
+    /// Returns this thread's share of an open loop's schedule, if the thread has producers.
     fn schedule(&self, start_ns: u64) -> Option<Schedule> {
         let first = self.thread as u64;
         let step = self.threads as u64;
@@ -247,10 +267,13 @@ impl Worker {
         }
     }
 
+    /// Sends the first `depth` requests of each connection of a closed loop.
     fn begin_closed_loops(&mut self, recorder: &mut LoadRecorder) -> anyhow::Result<()> {
         if let LoadMode::Closed { depth } = self.mode {
             for number in 0..self.producers.len() {
-                (0..depth).for_each(|_| self.producers[number].push(clock::now_ns()));
+                for _ in 0..depth {
+                    self.producers[number].push(clock::now_ns());
+                }
                 self.pump(number, recorder)?;
             }
         }
@@ -279,6 +302,7 @@ impl Worker {
         }
     }
 
+    /// Writes a producer's queued requests, and polls for writability while its socket is full.
     fn pump(&mut self, number: usize, recorder: &mut LoadRecorder) -> anyhow::Result<()> {
         let producer = &mut self.producers[number];
         let was_blocked = producer.blocked;
@@ -301,6 +325,7 @@ impl Worker {
         for at in 0..count {
             let number = self.poller.nth(at);
             let Some(reader) = number.checked_sub(self.producers.len()) else {
+                // The socket is a producer's. In a closed loop, each response schedules a request.
                 let closed = matches!(self.mode, LoadMode::Closed { .. });
                 self.producers[number].receive(recorder, |now_ns| {
                     (closed && now_ns < window.end_ns).then_some(now_ns)
@@ -308,6 +333,7 @@ impl Worker {
                 self.pump(number, recorder)?;
                 continue;
             };
+
             let reader = &mut self.readers[reader];
             let was_blocked = reader.blocked;
             if was_blocked {
@@ -324,9 +350,9 @@ impl Worker {
 
     /// Returns whether the tail consumers have received every record sent by any thread.
     fn readers_are_done(&self) -> bool {
-        let all_silent = self.shared.silent.load(Ordering::Acquire) == self.threads;
+        let all_sent = self.shared.finished_threads.load(Ordering::Acquire) == self.threads;
         let sent = self.shared.sent_records.load(Ordering::Relaxed);
         let mut tails = self.readers.iter().filter(|reader| reader.is_tail());
-        self.readers.is_empty() || (all_silent && tails.all(|reader| reader.records >= sent))
+        self.readers.is_empty() || (all_sent && tails.all(|reader| reader.records >= sent))
     }
 }

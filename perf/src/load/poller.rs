@@ -27,6 +27,7 @@ const SLEEP_NS_MAX: u64 = SECOND_NS / 10;
 
 /// The sockets of one thread, identified by number.
 pub(crate) struct Poller {
+    /// `None` if every socket is always reported as ready; see [`READ_ALL_MAX`].
     epoll: Option<OwnedFd>,
     wait: WaitMode,
     sockets: usize,
@@ -74,12 +75,12 @@ impl Poller {
             return Ok(());
         };
         let data = epoll::EventData::new_u64(number as u64);
-        let room = if blocked {
+        let writable = if blocked {
             epoll::EventFlags::OUT
         } else {
             epoll::EventFlags::empty()
         };
-        epoll::modify(epoll, socket, data, epoll::EventFlags::IN | room).map_err(epoll_failed)
+        epoll::modify(epoll, socket, data, epoll::EventFlags::IN | writable).map_err(epoll_failed)
     }
 
     /// Returns the sockets that may be ready. With `WaitMode::Park`, blocks until one is ready or until `until_ns`.
@@ -89,6 +90,7 @@ impl Poller {
             self.ready.extend(0..self.sockets);
             return Ok(&self.ready);
         };
+
         let sleep_ns = match self.wait {
             WaitMode::Spin => 0,
             WaitMode::Park => until_ns.saturating_sub(clock::now_ns()).min(SLEEP_NS_MAX),
@@ -97,6 +99,7 @@ impl Poller {
             tv_sec: 0,
             tv_nsec: i64::try_from(sleep_ns)?,
         };
+
         // epoll_wait rounds its timeout up to a millisecond, which would delay the requests of an open loop.
         if (1..SLEEP_NS_MAX).contains(&sleep_ns) {
             match poll(&mut [PollFd::new(epoll, PollFlags::IN)], Some(&timeout)) {
@@ -104,6 +107,7 @@ impl Poller {
                 Err(error) => return Err(epoll_failed(error)),
             }
         }
+
         let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS];
         match epoll::wait(epoll, events.as_mut_slice(), Some(&timeout)) {
             Ok((found, _)) => {

@@ -20,14 +20,20 @@ pub(crate) struct Producer {
     frame: ProduceFrame,
     /// Bytes of the frame written so far. Equals the frame length when no request is being sent.
     written: usize,
+    /// The scheduled times of the requests that have yet to be sent.
     due: VecDeque<u64>,
+    /// The scheduled times of the requests that await a response.
     outstanding: VecDeque<u64>,
+    /// The correlation ID of the latest request.
     sent: i32,
+    /// The correlation ID of the latest response.
     responded: i32,
+    /// The first partition of the next request.
     partition: usize,
     partitions: usize,
     shape: frames::RequestShape,
     expects_responses: bool,
+    /// Whether the last write found the socket full.
     pub(crate) blocked: bool,
 }
 
@@ -60,6 +66,7 @@ impl Producer {
     pub(crate) fn pump(&mut self, recorder: &mut LoadRecorder) -> anyhow::Result<()> {
         self.blocked = false;
         loop {
+            // Start the next request once the previous one is completely written.
             if self.written == self.frame.bytes().len() {
                 let Some(intended_ns) = self.due.pop_front() else {
                     self.blocked = !self.connection.flush()?;
@@ -67,6 +74,7 @@ impl Producer {
                 };
                 self.begin(intended_ns, recorder);
             }
+
             let count = self.connection.write(&self.frame.bytes()[self.written..])?;
             self.written += count;
             if count == 0 {
@@ -76,12 +84,14 @@ impl Producer {
         }
     }
 
+    /// Patches the frame for the request scheduled at `intended_ns`, and records it as sent.
     fn begin(&mut self, intended_ns: u64, recorder: &mut LoadRecorder) {
         self.sent = self.sent.wrapping_add(1);
         self.frame
             .stamp(self.sent, self.partition, self.partitions, intended_ns);
         self.partition = (self.partition + self.shape.batches) % self.partitions;
         self.written = 0;
+
         let records = (self.shape.records * self.shape.batches) as u64;
         recorder.sent(intended_ns, clock::now_ns(), records);
         if self.expects_responses {
@@ -108,6 +118,7 @@ impl Producer {
                     self.responded
                 );
                 responses::produced(response)?;
+
                 let records = (self.shape.records * self.shape.batches) as u64;
                 recorder.responded(
                     intended_ns.expect("every response has a matching request"),

@@ -39,13 +39,16 @@ const BULK_BYTES_MAX: i32 = 1 << 20;
 pub(crate) struct Reader {
     pub(crate) connection: Connection,
     frame: FetchFrame,
+    /// Bytes of the frame written so far.
     written: usize,
+    /// The correlation ID of the latest fetch.
     sent: i32,
     reads: ReadMode,
     /// Records received so far. Counted only with the `Tail` access pattern.
     pub(crate) records: u64,
     /// For each partition, whether a backlog consumer has reached the high watermark.
     seen_end: Vec<bool>,
+    /// Whether the last write found the socket full.
     pub(crate) blocked: bool,
 }
 
@@ -109,6 +112,7 @@ impl Reader {
                 "fetch response has correlation id {number}, expected {}",
                 self.sent
             );
+
             let frame = &mut self.frame;
             let reads = self.reads;
             let seen_end = &mut self.seen_end;
@@ -127,6 +131,8 @@ impl Reader {
                         frames::next_offset(part.records)
                     }
                 };
+
+                // Continue after the last batch. A repeating consumer starts over at the log end.
                 let at_end = next.is_some_and(|next| next >= part.high_watermark);
                 *end |= at_end;
                 match next {
@@ -138,6 +144,7 @@ impl Reader {
                 }
                 Ok(())
             })?;
+
             if reads == ReadMode::Backlog && self.seen_end.iter().all(|seen| *seen) {
                 recorder.caught_up(now_ns);
             }

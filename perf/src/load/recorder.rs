@@ -86,8 +86,8 @@ impl LoadResult {
             let read = read.get(at).copied().unwrap_or(0);
             let missing = (sent * readers).saturating_sub(read);
             if missing > 0 {
-                let meant_ns = window.begin_ns + at as u64 * BUCKET_NS;
-                let age_ns = now_ns.saturating_sub(meant_ns + BUCKET_NS);
+                let scheduled_ns = window.begin_ns + at as u64 * BUCKET_NS;
+                let age_ns = now_ns.saturating_sub(scheduled_ns + BUCKET_NS);
                 self.consume.record_many(age_ns, missing);
                 self.unread += missing;
             }
@@ -114,10 +114,12 @@ impl RecordCounts {
     }
 
     fn add(&mut self, window: Window, intended_ns: u64, records: u64) {
-        let at = intended_ns.saturating_sub(window.begin_ns) / BUCKET_NS;
-        let cell = usize::try_from(at).ok().and_then(|at| self.0.get_mut(at));
-        if let Some(cell) = cell.filter(|_| window.has(intended_ns)) {
-            *cell += records;
+        if !window.has(intended_ns) {
+            return;
+        }
+        let bucket = ((intended_ns - window.begin_ns) / BUCKET_NS) as usize;
+        if let Some(count) = self.0.get_mut(bucket) {
+            *count += records;
         }
     }
 
@@ -137,7 +139,7 @@ pub(crate) struct Shared {
     /// Records sent, inside or outside the measurement window.
     pub(crate) sent_records: AtomicU64,
     /// Number of threads that have finished sending.
-    pub(crate) silent: AtomicUsize,
+    pub(crate) finished_threads: AtomicUsize,
 }
 
 /// The recorder of one thread's results.
@@ -178,9 +180,11 @@ impl LoadRecorder {
         self.outcome.spans.reserve_exact(SPANS_MAX);
     }
 
-    fn took(&mut self, intended_ns: u64, now_ns: u64) {
+    fn record_latency(&mut self, intended_ns: u64, now_ns: u64) {
         let LoadResult { latency, spans, .. } = &mut self.outcome;
         latency.record(now_ns.saturating_sub(intended_ns));
+
+        // The capacity is zero unless `keep_spans` was called.
         if spans.len() < spans.capacity() {
             spans.push(intended_ns..now_ns);
         }
@@ -217,7 +221,7 @@ impl LoadRecorder {
         self.outcome.handled += records;
         self.outcome.last_response_ns = now_ns.saturating_sub(self.start_ns);
         if self.window.has(intended_ns) {
-            self.took(intended_ns, now_ns);
+            self.record_latency(intended_ns, now_ns);
         }
         if self.window.has(now_ns) {
             self.outcome.records += records;
@@ -228,7 +232,7 @@ impl LoadRecorder {
     pub(crate) fn outstanding(&mut self, intended_ns: u64, now_ns: u64) {
         if self.window.has(intended_ns) {
             self.outcome.outstanding += 1;
-            self.took(intended_ns, now_ns);
+            self.record_latency(intended_ns, now_ns);
         }
     }
 

@@ -47,9 +47,9 @@ pub(crate) fn correlation(frame: &[u8]) -> anyhow::Result<i32> {
 /// Checks that a Produce v7 response reports no error for any partition.
 pub(crate) fn produced(frame: &[u8]) -> anyhow::Result<()> {
     let mut response = ResponseReader(frame);
-    response.i32()?;
+    response.i32()?; // correlation ID
     for _ in 0..response.count()? {
-        response.text()?;
+        response.text()?; // topic name
         for _ in 0..response.count()? {
             let index = response.i32()?;
             let error = response.i16()?;
@@ -57,7 +57,7 @@ pub(crate) fn produced(frame: &[u8]) -> anyhow::Result<()> {
                 error == 0,
                 "produce to partition {index} failed with error code {error}"
             );
-            response.take(24)?;
+            response.take(24)?; // base offset, log append time, log start offset
         }
     }
     Ok(())
@@ -76,24 +76,27 @@ pub(crate) fn fetched<'a>(
     mut each: impl FnMut(Fetched<'a>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut response = ResponseReader(frame);
-    response.take(8)?;
+    response.take(8)?; // correlation ID, throttle time
     let error = response.i16()?;
     ensure!(error == 0, "fetch failed with error code {error}");
-    response.i32()?;
+    response.i32()?; // session ID
+
     for _ in 0..response.count()? {
-        response.text()?;
+        response.text()?; // topic name
         for _ in 0..response.count()? {
             let index = response.i32()?;
             let error = response.i16()?;
             if error != 0 {
                 bail!("fetch from partition {index} failed with error code {error}");
             }
+
             let high_watermark = response.i64()?;
-            response.take(16)?;
+            response.take(16)?; // last stable offset, log start offset
             let aborted = response.count()?;
-            response.take(16 * aborted + 4)?;
+            response.take(16 * aborted + 4)?; // aborted transactions, preferred read replica
             let length = response.count()?;
             let records = response.take(length)?;
+
             let partition =
                 usize::try_from(index).context("negative partition index in fetch response")?;
             each(Fetched {

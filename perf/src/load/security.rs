@@ -73,10 +73,12 @@ impl SecurityArgs {
         let text = std::fs::read_to_string(path);
         let text = text.with_context(|| format!("cannot read {}", path.display()))?;
         let password = Secret(text.lines().next().unwrap_or_default().to_owned());
+
         let mechanism = self.mechanism.as_str();
         if mechanism == "OAUTHBEARER" {
             return Ok(SaslCredentials::OAuthBearer(password));
         }
+
         let user = self
             .user
             .clone()

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::{WARM_UP, with_spinning_client};
+use super::{WARM_UP, time_after_warm_up, with_spinning_client};
 use crate::clock;
 use crate::histogram::LatencyHistogram;
 use crate::load::Schedule;
@@ -63,20 +63,11 @@ impl RawDisk {
         let file = direct(&self.path, true)?;
         let buffer = vec![7; 2 * BLOCK];
         let buffer = aligned(&buffer, BLOCK);
-        let mut times = LatencyHistogram::default();
-        let mut index = 0_usize;
-        let end_ns = clock::now_ns() + duration_ns;
-        while index <= WARM_UP || clock::now_ns() < end_ns {
+        time_after_warm_up(duration_ns, |index| {
             let position = (index * BLOCK) as u64 % FILE_BYTES;
-            let began_ns = clock::now_ns();
             file.write_all_at(buffer, position)?;
-            file.sync_data()?;
-            if index >= WARM_UP {
-                times.record(clock::now_ns() - began_ns);
-            }
-            index += 1;
-        }
-        Ok(times)
+            Ok(file.sync_data()?)
+        })
     }
 }
 
@@ -105,10 +96,12 @@ impl RawDisk {
             step: 1,
         };
         let end_ns = schedule.due_ns(WARM_UP as u64) + duration_ns;
+
         let mut times = LatencyHistogram::default();
         let mut next = 0_u64;
         let mut position = 0_u64;
         while schedule.due_ns(next) < end_ns {
+            // Count the records that are due, up to the size of one write.
             let mut due = 0;
             while due * RECORD < WRITE_MAX && schedule.due_ns(next + due as u64) <= clock::now_ns()
             {
@@ -118,6 +111,8 @@ impl RawDisk {
                 std::hint::spin_loop();
                 continue;
             }
+
+            // Write and sync them together, wrapping around at the end of the file.
             let bytes = (due * RECORD).next_multiple_of(BLOCK);
             if position + bytes as u64 > FILE_BYTES {
                 position = 0;
@@ -125,6 +120,7 @@ impl RawDisk {
             file.write_all_at(aligned(&buffer, bytes), position)?;
             file.sync_data()?;
             position += bytes as u64;
+
             let now_ns = clock::now_ns();
             for index in next..next + due as u64 {
                 let due_ns = schedule.due_ns(index);
@@ -176,6 +172,7 @@ pub(crate) fn bulk_writes(dir: &Path, cpu: usize, duration_ns: u64) -> anyhow::R
         fallocate(&file, FallocateFlags::empty(), 0, BYTES_PER_WRITER)?;
         files.push(file);
     }
+
     let buffer = SplitMix64::new(0).bytes(STEP + BLOCK);
     let began_ns = clock::now_ns();
     let written = machine::in_parallel(&files, |file| {
@@ -191,6 +188,7 @@ pub(crate) fn bulk_writes(dir: &Path, cpu: usize, duration_ns: u64) -> anyhow::R
     Ok(written.iter().sum::<u64>() as f64 * 1e9 / (clock::now_ns() - began_ns) as f64)
 }
 
+/// Opens a file with O_DIRECT. With `write`, creates the file if it is missing.
 fn direct(path: &Path, write: bool) -> anyhow::Result<File> {
     let flags = i32::try_from(rustix::fs::OFlags::DIRECT.bits())?;
     let mut options = OpenOptions::new();

@@ -18,6 +18,26 @@ pub(crate) use disk::{RawDisk, bulk_writes};
 /// Number of warm-up operations before measuring.
 const WARM_UP: usize = 200;
 
+/// Repeats `operation`, which gets the number of its call, for `duration_ns`. Returns the latencies
+/// of the calls after the first [`WARM_UP`], of which there is at least one.
+fn time_after_warm_up(
+    duration_ns: u64,
+    mut operation: impl FnMut(usize) -> anyhow::Result<()>,
+) -> anyhow::Result<LatencyHistogram> {
+    let mut times = LatencyHistogram::default();
+    let mut index = 0;
+    let end_ns = clock::now_ns() + duration_ns;
+    while index <= WARM_UP || clock::now_ns() < end_ns {
+        let began_ns = clock::now_ns();
+        operation(index)?;
+        if index >= WARM_UP {
+            times.record(clock::now_ns() - began_ns);
+        }
+        index += 1;
+    }
+    Ok(times)
+}
+
 /// Runs `measure`, which uses core `cpu`, while `client_cpu` busy-polls like a benchmark client. If the client's core
 /// slept instead, it would be slower to handle interrupts.
 pub(crate) fn with_spinning_client(
@@ -72,9 +92,10 @@ pub(crate) fn round_trips(
 ) -> anyhow::Result<LatencyHistogram> {
     let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
     let addr = listener.local_addr()?;
+
     let server = move || -> anyhow::Result<()> {
         machine::pin(server_cpu)?;
-        let mut stream = prepared(listener.accept()?.0, trip.wait)?;
+        let mut stream = configure_socket(listener.accept()?.0, trip.wait)?;
         let mut request = vec![0; trip.request_bytes];
         let response = vec![7; trip.response_bytes];
         while receive(&mut stream, &mut request)? {
@@ -83,27 +104,21 @@ pub(crate) fn round_trips(
         Ok(())
     };
     let server = std::thread::spawn(server);
+
     let times = machine::on_cpu(client_cpu, || {
-        let mut stream = prepared(TcpStream::connect(addr)?, trip.wait)?;
+        let mut stream = configure_socket(TcpStream::connect(addr)?, trip.wait)?;
         let request = vec![7; trip.request_bytes];
         let mut response = vec![0; trip.response_bytes];
-        let mut times = LatencyHistogram::default();
-        let mut index = 0_usize;
-        let end_ns = clock::now_ns() + duration_ns;
-        while index <= WARM_UP || clock::now_ns() < end_ns {
-            let began_ns = clock::now_ns();
+        time_after_warm_up(duration_ns, |_| {
             send(&mut stream, &request)?;
             ensure!(
                 receive(&mut stream, &mut response)?,
                 "the peer closed the connection"
             );
-            if index >= WARM_UP {
-                times.record(clock::now_ns() - began_ns);
-            }
-            index += 1;
-        }
-        Ok(times)
+            Ok(())
+        })
     });
+
     let served = server
         .join()
         .unwrap_or_else(|_| Err(anyhow::anyhow!("the server thread panicked")));
@@ -121,9 +136,10 @@ pub(crate) fn stream(
     const STEP: usize = 1 << 20;
     let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
     let addr = listener.local_addr()?;
+
     let server = move || -> anyhow::Result<()> {
         machine::pin(server_cpu)?;
-        let mut stream = prepared(listener.accept()?.0, WaitMode::Spin)?;
+        let mut stream = configure_socket(listener.accept()?.0, WaitMode::Spin)?;
         let bytes = vec![7; STEP];
         loop {
             // The write fails once the reader finishes and closes the connection.
@@ -133,8 +149,9 @@ pub(crate) fn stream(
         }
     };
     let server = std::thread::spawn(server);
+
     let rate = machine::on_cpu(client_cpu, || {
-        let mut stream = prepared(TcpStream::connect(addr)?, WaitMode::Spin)?;
+        let mut stream = configure_socket(TcpStream::connect(addr)?, WaitMode::Spin)?;
         let mut into = vec![0; STEP];
         for _ in 0..WARM_UP {
             ensure!(
@@ -142,6 +159,7 @@ pub(crate) fn stream(
                 "the peer closed the connection"
             );
         }
+
         let mut total = 0_u64;
         let began_ns = clock::now_ns();
         while total == 0 || clock::now_ns() < began_ns + duration_ns {
@@ -153,6 +171,7 @@ pub(crate) fn stream(
         }
         Ok(total as f64 * 1e9 / (clock::now_ns() - began_ns) as f64)
     });
+
     let served = server
         .join()
         .unwrap_or_else(|_| Err(anyhow::anyhow!("the server thread panicked")));
@@ -161,7 +180,7 @@ pub(crate) fn stream(
     Ok(rate)
 }
 
-fn prepared(stream: TcpStream, wait: WaitMode) -> anyhow::Result<TcpStream> {
+fn configure_socket(stream: TcpStream, wait: WaitMode) -> anyhow::Result<TcpStream> {
     stream.set_nodelay(true)?;
     stream.set_nonblocking(wait == WaitMode::Spin)?;
     Ok(stream)
@@ -202,25 +221,18 @@ pub(crate) fn redis_sets(
     let mut request = format!("*3\r\n$3\r\nSET\r\n$4\r\nperf\r\n${bytes}\r\n").into_bytes();
     request.extend(vec![b'x'; bytes]);
     request.extend(b"\r\n");
+
     machine::on_cpu(client_cpu, || {
-        let mut stream = prepared(TcpStream::connect(addr)?, WaitMode::Spin)?;
-        let mut times = LatencyHistogram::default();
-        let mut index = 0_usize;
+        let mut stream = configure_socket(TcpStream::connect(addr)?, WaitMode::Spin)?;
         let mut response = [0; OK.len()];
-        let end_ns = clock::now_ns() + duration_ns;
-        while index <= WARM_UP || clock::now_ns() < end_ns {
-            let began_ns = clock::now_ns();
+        time_after_warm_up(duration_ns, |_| {
             send(&mut stream, &request)?;
             ensure!(
                 receive(&mut stream, &mut response)? && response == OK,
                 "Redis did not respond to SET with OK"
             );
-            if index >= WARM_UP {
-                times.record(clock::now_ns() - began_ns);
-            }
-            index += 1;
-        }
-        Ok(times)
+            Ok(())
+        })
     })
 }
 

@@ -58,6 +58,8 @@ impl BarChart {
             "font-size=\"16\" font-weight=\"bold\"",
             &self.title,
         );
+
+        // Draw the legend, the column headings and the rows.
         let systems = self.rows.iter().map(|row| row.systems).max();
         for (system, name) in self
             .legend
@@ -76,6 +78,7 @@ impl BarChart {
         for (index, row) in self.rows.iter().enumerate() {
             self.draw(&mut svg, row, ROWS_TOP + index as f64 * ROW_HEIGHT);
         }
+
         let note = "Medians of the rounds. Each column has its own scale, from zero.";
         text(&mut svg, (MARGIN, bottom + 16.0), "fill=\"#555\"", note);
         svg + "</svg>"
@@ -89,6 +92,7 @@ impl BarChart {
         MARGIN + NAMES_WIDTH + column as f64 * self.column_width()
     }
 
+    /// Draws one row: a rule, the workload's name, and a bar for each system in each column.
     fn draw(&self, svg: &mut String, row: &BarRow, top: f64) {
         let right = WIDTH - MARGIN;
         put(
@@ -100,6 +104,8 @@ impl BarChart {
             if *pair == [None; 2] {
                 continue;
             }
+
+            // Scale the bars to the largest value of the column.
             let values = self.rows.iter().flat_map(|row| row.cells[column]);
             let longest = values.flatten().fold(0.0, f64::max);
             for (system, value) in pair.iter().take(row.systems).enumerate() {

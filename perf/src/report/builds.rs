@@ -21,9 +21,14 @@ pub(crate) fn warnings(testbed: &Arc<Testbed>) -> Result<Vec<String>> {
 
 /// Returns the warnings for this program and a running broker.
 pub(crate) fn warnings_for(broker: &mut ControlClient) -> Result<Vec<String>> {
-    let own = cfg!(debug_assertions).then_some("tailwater-perf");
-    let broker = broker.is_unoptimized()?.then_some("the broker");
-    Ok(broker.into_iter().chain(own).map(warning).collect())
+    let mut warnings = Vec::new();
+    if broker.is_unoptimized()? {
+        warnings.push(warning("the broker"));
+    }
+    if cfg!(debug_assertions) {
+        warnings.push(warning("tailwater-perf"));
+    }
+    Ok(warnings)
 }
 
 fn warning(name: &str) -> String {

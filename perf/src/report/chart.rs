@@ -49,6 +49,8 @@ impl Chart {
             escape(&self.title),
             escape(&self.unit)
         );
+
+        // Draw the horizontal grid lines with their values.
         let (low, high) = self.decades();
         for value in grid_values(low, high) {
             let y = y_of(value, low, high);
@@ -64,6 +66,8 @@ impl Chart {
                 ),
             );
         }
+
+        // Label the horizontal axis.
         for (value, label) in self.ticks() {
             let x = self.x_of(value);
             put(
@@ -84,6 +88,7 @@ impl Chart {
                 escape(&self.x_title)
             ),
         );
+
         for (index, line) in self.lines.iter().enumerate() {
             self.draw(&mut svg, index, line, (low, high));
         }
@@ -91,9 +96,11 @@ impl Chart {
         svg
     }
 
+    /// Draws one series. `low` and `high` are the exponents that [`Chart::decades`] returned.
     fn draw(&self, svg: &mut String, index: usize, line: &Line, (low, high): (i32, i32)) {
         let colour = COLOURS[index % COLOURS.len()];
         let dashes = if index < COLOURS.len() { "none" } else { "6 3" };
+
         let place = |(x, y): &(f64, f64)| (self.x_of(*x), y_of(*y, low, high));
         let points: Vec<String> = line
             .points
@@ -108,6 +115,8 @@ impl Chart {
                 points.join(" ")
             ),
         );
+
+        // Mark each point, with its value as a tooltip.
         for (point, value) in line.points.iter().map(|point| (place(point), point.1)) {
             put(
                 svg,
@@ -121,6 +130,8 @@ impl Chart {
                 ),
             );
         }
+
+        // Add the series to the legend.
         let y = TOP + PLOT_HEIGHT + 56.0 + index as f64 * LEGEND_LINE;
         put(
             svg,
@@ -155,6 +166,7 @@ impl Chart {
         }
     }
 
+    /// Returns the values and labels of the horizontal axis.
     fn ticks(&self) -> Vec<(f64, String)> {
         match &self.x {
             Axis::Names(names) => names

@@ -22,7 +22,8 @@ use crate::store::{Outcome, ResultStore};
 pub(crate) fn write(store: &ResultStore) -> Result<String> {
     let settings = &store.configuration.settings;
     let table = scenarios::table(settings);
-    let rows: Vec<_> = table.iter().filter(|it| store.has_any(&it.id)).collect();
+    let rows: Vec<_> = table.iter().filter(|row| store.has_any(&row.id)).collect();
+
     let mut page = Page::new(&format!("tailwater-perf {}", settings.group.name()));
     for warning in &store.configuration.warnings {
         page.text(warning);
@@ -40,6 +41,7 @@ pub(crate) fn write(store: &ResultStore) -> Result<String> {
         "Values are medians of the rounds, with their range. A ratio is the first system's median over that in the \
          column before. Tailwater fsyncs before it acknowledges a record, unless a scenario says otherwise.",
     );
+
     for rows in rows.chunk_by(|a, b| a.section() == b.section()) {
         Section { rows, store }.write(&mut page)?;
     }
@@ -47,6 +49,7 @@ pub(crate) fn write(store: &ResultStore) -> Result<String> {
     for advice in recommendation::all(&rows, store) {
         page.text(&advice);
     }
+
     fs::write(store.dir.join("report.md"), &page.markdown)?;
     let path = store.dir.join("report.html");
     fs::write(&path, page.html)?;
@@ -57,8 +60,9 @@ pub(crate) fn write(store: &ResultStore) -> Result<String> {
     ))
 }
 
+/// Appends the table of all targets with their results and verdicts.
 fn write_targets(page: &mut Page, rows: &[&Scenario], table: &[Scenario], store: &ResultStore) {
-    let spread = |ratio: Ratio| {
+    let format_ratio = |ratio: Ratio| {
         let text = summary(&[ratio.least, ratio.median, ratio.most]);
         match ratio.rounds {
             ROUNDS_MIN.. => format!(
@@ -69,6 +73,7 @@ fn write_targets(page: &mut Page, rows: &[&Scenario], table: &[Scenario], store:
             _ => text,
         }
     };
+
     let mut lines = Vec::new();
     for row in rows {
         for target in &row.targets {
@@ -76,21 +81,24 @@ fn write_targets(page: &mut Page, rows: &[&Scenario], table: &[Scenario], store:
             let reference = target
                 .reference(row, table)
                 .map(|key| format!("{} ({})", key.id, label(store, key.system)));
-            let [again, own] =
-                [System::Repeat, row.systems[0]].map(|it| row.key(it, target.metric));
-            let (again, own) = store.paired(&again, Some(&own));
+            // The ratio between two measurements of the same broker shows the noise.
+            let repeat_key = row.key(System::Repeat, target.metric);
+            let own_key = row.key(row.systems[0], target.metric);
+            let (again, own) = store.paired(&repeat_key, Some(&own_key));
+
             lines.push(vec![
                 row.id.clone(),
                 target.metric.to_owned(),
                 reference.unwrap_or_default(),
-                result.map(spread).unwrap_or_default(),
-                result.map_or(0, |it| it.rounds).to_string(),
-                target.goal.map(|it| it.to_string()).unwrap_or_default(),
+                result.map(format_ratio).unwrap_or_default(),
+                result.map_or(0, |ratio| ratio.rounds).to_string(),
+                target.goal.map(|goal| goal.to_string()).unwrap_or_default(),
                 verdict,
-                ratio(&again, &own).map(spread).unwrap_or_default(),
+                ratio(&again, &own).map(format_ratio).unwrap_or_default(),
             ]);
         }
     }
+
     if !lines.is_empty() {
         page.heading("Targets");
         let head = [
@@ -129,11 +137,15 @@ pub(crate) fn line(outcome: &Outcome) -> String {
 
 /// Formats the median, followed by the range if the values differ.
 fn summary(values: &[f64]) -> String {
+    if values.is_empty() {
+        return String::new();
+    }
     let (least, most) = range(values);
-    match [median(values), least, most].map(number) {
-        _ if values.is_empty() => String::new(),
-        [middle, least, most] if least == most => middle,
-        [middle, least, most] => format!("{middle} ({least}–{most})"),
+    let [middle, least, most] = [median(values), least, most].map(number);
+    if least == most {
+        middle
+    } else {
+        format!("{middle} ({least}–{most})")
     }
 }
 
@@ -147,6 +159,7 @@ pub(crate) fn number(value: f64) -> String {
     }
 }
 
+/// Formats a number as an integer with thousands separators.
 fn thousands(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut out = String::new();

@@ -27,7 +27,8 @@ pub(super) struct Page {
 
 impl Page {
     pub(super) fn new(title: &str) -> Self {
-        let [head, heading] = ["title", "h1"].map(|tag| element(tag, title));
+        let head = element("title", title);
+        let heading = element("h1", title);
         Self {
             markdown: format!("# {title}\n"),
             html: format!(
@@ -51,15 +52,18 @@ impl Page {
         if rows.is_empty() {
             return;
         }
+
         let is_used = |column: &usize| rows.iter().any(|row| !row[*column].is_empty());
         let columns = (0..head.len()).filter(is_used);
         let head = columns.clone().map(|column| head[column]);
+
         let mut table = Table::new();
         table
             .load_style(presets::ASCII_MARKDOWN)
             .set_header(head.clone());
         self.html += "<table><tr>";
         self.html.extend(head.map(|cell| element("th", cell)));
+
         for row in rows {
             let cells = columns.clone().map(|column| &row[column]);
             table.add_row(cells.clone());

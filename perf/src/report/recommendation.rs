@@ -62,11 +62,13 @@ pub(super) fn all(rows: &[&Scenario], store: &ResultStore) -> Vec<String> {
         broker: settings.broker_cpus.iter().filter(is_dedicated).count(),
         client: settings.client_cpus.len(),
     };
+
     let rules = [
         ("shards", "unbatched", RECORD_RATE, shards as Rule),
         ("poll", "durable", P50, poll),
         ("poll", "cached", P50, poll),
     ];
+
     let mut lines = Vec::new();
     for (flag, load, metric, rule) in rules {
         let candidates = Vec::from_iter(rows.iter().filter_map(|row| {
@@ -82,12 +84,15 @@ pub(super) fn all(rows: &[&Scenario], store: &ResultStore) -> Vec<String> {
     lines
 }
 
+/// A function that chooses among the values of one flag.
 type Rule = for<'a> fn(&[Candidate<'a>], CpuCounts) -> Recommendation<'a>;
 
 /// Recommends a shard count. `candidates` are in ascending order and hold records per second.
 fn shards<'a>(candidates: &[Candidate<'a>], cpus: CpuCounts) -> Recommendation<'a> {
-    let fits = |one: &&Candidate| {
-        one.value
+    // Ignore the counts for which the broker lacked a dedicated CPU per shard.
+    let fits = |candidate: &&Candidate| {
+        candidate
+            .value
             .parse()
             .is_ok_and(|count: usize| count <= cpus.broker)
     };
@@ -99,6 +104,7 @@ fn shards<'a>(candidates: &[Candidate<'a>], cpus: CpuCounts) -> Recommendation<'
             cpus.broker
         ));
     }
+
     let mut advice = cheapest_unbeaten(candidates, "Records/s", is_clearly_above);
     if advice.value == candidates.last().map(|largest| largest.value) {
         advice.reason += " No larger count was measured with a CPU for each shard.";
@@ -119,6 +125,7 @@ fn poll<'a>(candidates: &[Candidate<'a>], cpus: CpuCounts) -> Recommendation<'a>
                 .to_owned(),
         );
     }
+
     let mut advice = cheapest_unbeaten(candidates, "p50 in µs", |ours, theirs| {
         is_clearly_above(theirs, ours)
     });
@@ -129,35 +136,42 @@ fn poll<'a>(candidates: &[Candidate<'a>], cpus: CpuCounts) -> Recommendation<'a>
     advice
 }
 
-/// Chooses the first candidate for which `beats` holds for no other.
+/// Chooses the first candidate that no other candidate `beats`.
 fn cheapest_unbeaten<'a>(
     candidates: &[Candidate<'a>],
     metric: &str,
     beats: fn(&[f64], &[f64]) -> bool,
 ) -> Recommendation<'a> {
-    if let Some(short) = candidates.iter().find(|one| one.rounds.len() < ROUNDS_MIN) {
+    if let Some(short) = candidates
+        .iter()
+        .find(|candidate| candidate.rounds.len() < ROUNDS_MIN)
+    {
         return Recommendation::keep_default(format!(
             "Telling a difference from noise needs {ROUNDS_MIN} rounds, and the value {} has results for {}.",
             short.value,
             short.rounds.len()
         ));
     }
-    let describe = |one: &Candidate| format!("{} with {}", summary(&one.rounds), one.value);
+
+    let describe =
+        |candidate: &Candidate| format!("{} with {}", summary(&candidate.rounds), candidate.value);
     let results: Vec<String> = candidates.iter().map(describe).collect();
     let results = format!("{metric}: {}.", results.join(", "));
-    let is_beaten = |one: &Candidate| {
+
+    let is_beaten = |candidate: &Candidate| {
         candidates
             .iter()
-            .any(|other| beats(&other.rounds, &one.rounds))
+            .any(|other| beats(&other.rounds, &candidate.rounds))
     };
     if !candidates.iter().any(is_beaten) {
         return Recommendation::keep_default(format!(
             "The differences are within noise. {results}"
         ));
     }
-    let chosen = candidates.iter().find(|one| !is_beaten(one));
+
+    let chosen = candidates.iter().find(|candidate| !is_beaten(candidate));
     Recommendation {
-        value: chosen.map(|one| one.value),
+        value: chosen.map(|candidate| candidate.value),
         reason: format!(
             "Of the values that no other clearly beats, it uses the least CPU. {results}"
         ),

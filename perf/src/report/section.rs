@@ -28,19 +28,23 @@ impl Section<'_> {
     pub(super) fn write(&self, page: &mut Page) -> Result<()> {
         let name = self.rows[0].section();
         page.heading(name);
+
         let svg = |chart: Chart| (!chart.lines.is_empty()).then(|| chart.svg());
         let main = match self.rows[0].chart {
             ChartKind::Percentiles => svg(self.percentiles()?),
             ChartKind::Curve(metrics) => svg(self.curve(metrics)),
             ChartKind::Bars => Some(self.bars().svg()),
         };
-        let main = main.map(|svg| (name.to_owned(), svg));
-        let series = self
-            .time_series()
-            .into_iter()
-            .map(|it| (it.title.clone(), it.svg()));
-        for (name, mut svg) in main.into_iter().chain(series) {
-            // A chart is often published without its report.
+        let mut charts = Vec::new();
+        if let Some(svg) = main {
+            charts.push((name.to_owned(), svg));
+        }
+        for chart in self.time_series() {
+            charts.push((chart.title.clone(), chart.svg()));
+        }
+
+        for (name, mut svg) in charts {
+            // Repeat the warning in the chart, which is often published without its report.
             if !self.store.configuration.warnings.is_empty() {
                 let mark = r##"<text x="99%" y="11" text-anchor="end" fill="#c00">unoptimized build</text></svg>"##;
                 svg = svg.replace("</svg>", mark);
@@ -48,6 +52,7 @@ impl Section<'_> {
             page.html += &svg;
             std::fs::write(self.store.dir.join(format!("{name}.svg")), svg + "\n")?;
         }
+
         self.write_values(page);
         self.write_histograms(page)?;
         for (row, system) in self.measurements() {
@@ -68,7 +73,7 @@ impl Section<'_> {
     }
 
     fn median(&self, row: &Scenario, system: System, metric: &str) -> Option<f64> {
-        Some(median(&self.store.rounds(&row.key(system, metric)))).filter(|it| it.is_finite())
+        Some(median(&self.store.rounds(&row.key(system, metric)))).filter(|value| value.is_finite())
     }
 
     /// Writes a line for each metric. Another system's cell also compares the scenario's first system with it.
@@ -78,21 +83,27 @@ impl Section<'_> {
         for system in &systems {
             head.extend([label(self.store, *system), "Ratio"]);
         }
+
         let mut lines = Vec::new();
         for row in self.rows {
             let samples = systems
                 .iter()
-                .flat_map(|it| self.store.samples(&row.id, *it));
-            let metrics: BTreeSet<_> = samples.flat_map(|it| it.values.keys()).collect();
+                .flat_map(|system| self.store.samples(&row.id, *system));
+            let metrics: BTreeSet<_> = samples.flat_map(|sample| sample.values.keys()).collect();
+
+            // Only the first line of a scenario shows its ID.
             let mut id = row.id.clone();
             for metric in metrics {
                 let mut cells = vec![std::mem::take(&mut id), metric.clone()];
                 let ours = self.store.rounds(&row.key(row.systems[0], metric));
                 for system in &systems {
                     let theirs = self.store.rounds(&row.key(*system, metric));
-                    let ratio =
-                        (*system != row.systems[0]).then(|| compare(metric, &ours, &theirs));
-                    cells.extend([summary(&theirs), ratio.unwrap_or_default()]);
+                    let ratio = if *system == row.systems[0] {
+                        String::new()
+                    } else {
+                        compare(metric, &ours, &theirs)
+                    };
+                    cells.extend([summary(&theirs), ratio]);
                 }
                 lines.push(cells);
             }
@@ -100,10 +111,12 @@ impl Section<'_> {
         page.table(&head, &lines);
     }
 
+    /// Writes a line with the percentiles of each histogram, merged over all rounds.
     fn write_histograms(&self, page: &mut Page) -> Result<()> {
         let mut head = vec!["Scenario", "All rounds, us"];
         head.extend(QUANTILES.map(|(name, _)| name));
         head.extend(["max", "count", "Acknowledged writes survive"]);
+
         let mut lines = Vec::new();
         let kind = self.store.configuration.settings.kind;
         for (row, system) in self.measurements() {
@@ -134,6 +147,7 @@ impl Section<'_> {
         }
     }
 
+    /// Returns the chart of each measurement's latency distribution.
     fn percentiles(&self) -> Result<Chart> {
         let (names, quantiles): (Vec<_>, Vec<_>) =
             QUANTILES.into_iter().chain([("max", 1.0)]).unzip();
@@ -151,6 +165,8 @@ impl Section<'_> {
         Ok(self.chart("us", &names, lines))
     }
 
+    /// Returns the chart of `metrics` over a swept value, which is the last part of each scenario's
+    /// ID.
     fn curve(&self, metrics: &[&str]) -> Chart {
         let mut values = Vec::new();
         let mut lines = BTreeMap::<String, Vec<_>>::new();
@@ -158,7 +174,7 @@ impl Section<'_> {
             let (load, value) = row.id.rsplit_once('/').unwrap_or_default();
             let x = values
                 .iter()
-                .position(|it| *it == value)
+                .position(|known| *known == value)
                 .unwrap_or_else(|| {
                     values.push(value);
                     values.len() - 1
@@ -181,16 +197,21 @@ impl Section<'_> {
         let row = |row: &&Scenario| {
             let value = |system, metric| self.median(row, system, metric);
             BarRow {
-                systems: 1 + usize::from(row.systems.contains(&System::Kafka)),
+                systems: if row.systems.contains(&System::Kafka) {
+                    2
+                } else {
+                    1
+                },
                 name: row.id.split_once('/').unwrap_or_default().1.to_owned(),
                 cells: vec![
-                    systems.map(|it| value(it, WRITE_RATE).or(value(it, READ_RATE))),
-                    systems.map(|it| value(it, P50).map(|us| us / 1e3)),
-                    systems.map(|it| value(it, P99).map(|us| us / 1e3)),
-                    systems.map(|it| value(it, GIGABYTE_CPU)),
+                    systems.map(|system| value(system, WRITE_RATE).or(value(system, READ_RATE))),
+                    systems.map(|system| value(system, P50).map(|us| us / 1e3)),
+                    systems.map(|system| value(system, P99).map(|us| us / 1e3)),
+                    systems.map(|system| value(system, GIGABYTE_CPU)),
                 ],
             }
         };
+
         BarChart {
             title: self.rows[0].section().to_owned(),
             legend: systems.map(System::label),
@@ -228,6 +249,7 @@ impl Section<'_> {
     }
 }
 
+/// Returns the unit at the end of a metric's name.
 fn unit(metric: &str) -> &str {
     metric.rsplit(", ").next().unwrap_or_default()
 }
@@ -238,6 +260,8 @@ fn compare(metric: &str, ours: &[f64], theirs: &[f64]) -> String {
     if !ratio.is_finite() || CONDITIONS.contains(&metric) {
         return String::new();
     }
+
+    // `ours` is better if `higher` is clearly above `lower`. Only rates are better when higher.
     let (higher, lower) = if metric.ends_with("/s") {
         (ours, theirs)
     } else {

@@ -59,10 +59,12 @@ impl<'a> Table<'a> {
         self.rows.last_mut().expect("a row was added")
     }
 
+    /// Adds a row that runs the load generator.
     pub(super) fn load(&mut self, id: impl Into<String>, traffic: Traffic) -> &mut Scenario {
         self.add(id, Workload::Traffic(traffic))
     }
 
+    /// Adds a row that calls `measure`.
     pub(super) fn row(
         &mut self,
         id: impl Into<String>,
@@ -89,11 +91,13 @@ impl<'a> Table<'a> {
 }
 
 impl Scenario {
+    /// Measures only `system`.
     pub(super) fn on(&mut self, system: System) -> &mut Self {
         self.systems = vec![system];
         self
     }
 
+    /// Also measures `system`, for comparison.
     pub(super) fn beside(&mut self, system: System) -> &mut Self {
         if !self.systems.contains(&system) {
             self.systems.push(system);

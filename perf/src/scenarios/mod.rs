@@ -136,7 +136,8 @@ impl Scenario {
             || matches!(&self.workload, Workload::Derived(input, _) if input.id == other.id)
     }
 
-    /// Returns whether `name` is a part of the ID, or `Kafka` and that is among the systems.
+    /// Returns whether `name` is a part of the ID. The name `Kafka` also matches every scenario
+    /// that measures Kafka.
     fn is_named(&self, name: &str) -> bool {
         format!("/{}/", self.id).contains(&format!("/{name}/"))
             || (name == "Kafka" && self.systems.iter().any(|system| system.is_kafka()))
@@ -144,8 +145,7 @@ impl Scenario {
 
     /// Returns whether a running broker of this kind can take Tailwater's place.
     fn suits_running_broker(&self, kind: BrokerKind) -> bool {
-        let is_cached =
-            matches!(self.workload, Workload::Traffic(it) if it.has_config("write.caching"));
+        let is_cached = matches!(self.workload, Workload::Traffic(traffic) if traffic.has_config("write.caching"));
         self.setup == Setup::default() && (kind == BrokerKind::Tailwater || !is_cached)
     }
 }
@@ -173,9 +173,9 @@ impl Selection {
         let mut chosen: Vec<&Scenario> = Vec::new();
         for name in self.names.iter().chain(&self.only) {
             // `kill` does not also select `kill-controller`, but `tiered` selects `tiered-read`.
-            let mut matching: Vec<_> = all.iter().filter(|it| it.is_named(name)).collect();
+            let mut matching: Vec<_> = all.iter().filter(|row| row.is_named(name)).collect();
             if matching.is_empty() {
-                matching.extend(all.iter().filter(|it| it.id.contains(name)));
+                matching.extend(all.iter().filter(|row| row.id.contains(name)));
             }
             ensure!(
                 !matching.is_empty(),
@@ -186,19 +186,22 @@ impl Selection {
         if chosen.is_empty() {
             chosen.extend(&all);
         }
-        chosen.retain(|it| self.nodes.is_empty() || self.nodes.contains(&it.setup.nodes));
+        chosen.retain(|row| self.nodes.is_empty() || self.nodes.contains(&row.setup.nodes));
+
+        // Add the references of the chosen scenarios, then remove what this run cannot measure.
         let mut scenarios = with_dependencies(&all, &chosen);
         let is_available = |system: &System| match system {
             System::Baseline => settings.baseline.is_some(),
             _ => !(self.no_kafka && system.is_kafka()),
         };
-        scenarios.retain_mut(|it| {
-            it.systems.retain(is_available);
+        scenarios.retain_mut(|row| {
+            row.systems.retain(is_available);
             let lacks_input =
-                matches!(&it.workload, Workload::Derived(input, _) if !is_available(&input.system));
-            let is_possible = settings.against.is_none() || it.suits_running_broker(settings.kind);
-            is_possible && !lacks_input && !it.systems.is_empty()
+                matches!(&row.workload, Workload::Derived(input, _) if !is_available(&input.system));
+            let is_possible = settings.against.is_none() || row.suits_running_broker(settings.kind);
+            is_possible && !lacks_input && !row.systems.is_empty()
         });
+
         ensure!(
             !scenarios.is_empty(),
             "these options exclude every scenario"
@@ -207,11 +210,12 @@ impl Selection {
     }
 }
 
+/// Returns the `chosen` scenarios and those whose results they use, in the order of `all`.
 fn with_dependencies(all: &[Scenario], chosen: &[&Scenario]) -> Vec<Scenario> {
-    let is_needed = |one: &&Scenario| {
+    let is_needed = |candidate: &&Scenario| {
         chosen
             .iter()
-            .any(|it| it.id == one.id || it.depends_on(one))
+            .any(|row| row.id == candidate.id || row.depends_on(candidate))
     };
     all.iter().filter(is_needed).cloned().collect()
 }

@@ -29,16 +29,19 @@ pub(super) fn metric(metric: &'static str) -> Target {
 }
 
 impl Target {
+    /// Divides by the result of another scenario.
     pub(super) fn over(mut self, scenario: &str) -> Self {
         self.scenario = Some(scenario.to_owned());
         self
     }
 
+    /// Divides by the result of another system.
     pub(super) fn over_system(mut self, system: System) -> Self {
         self.system = Some(system);
         self
     }
 
+    /// Divides by another metric.
     pub(super) fn over_metric(mut self, metric: &'static str) -> Self {
         self.reference_metric = Some(metric);
         self
@@ -57,7 +60,7 @@ impl Target {
     /// Returns the results by which those of `row` are divided, or `None` for a fixed limit.
     pub(crate) fn reference(&self, row: &Scenario, table: &[Scenario]) -> Option<MetricKey> {
         let id = self.scenario.as_ref().unwrap_or(&row.id);
-        let other = table.iter().find(|it| it.id == *id);
+        let other = table.iter().find(|candidate| candidate.id == *id);
         let other = other.expect("a target refers to a scenario of its group");
         let system = self.system.unwrap_or(other.systems[0]);
         let key = other.key(system, self.reference_metric.unwrap_or(self.metric));
@@ -77,6 +80,7 @@ impl Target {
         let Some(ratio) = ratio(&values, &references) else {
             return (None, "not measured".to_owned());
         };
+
         let has_failed = |key: &MetricKey| store.error(&key.id, key.system).is_some();
         let share = median(&store.rounds(&row.key(own.system, BACKGROUND_SHARE)));
         let verdict = match self.goal {
@@ -87,6 +91,8 @@ impl Target {
             }
             Some(goal) if ratio.rounds >= ROUNDS_MIN => goal.verdict(&ratio).to_owned(),
             Some(goal) => {
+                // There are too few rounds for a confidence interval. Judge a ratio by its median,
+                // and require a fixed limit in every round.
                 let is_met = match reference {
                     Some(_) => goal.is_met_by(ratio.median),
                     None => values.iter().all(|value| goal.is_met_by(*value)),

@@ -114,6 +114,7 @@ struct Client {
     outbox: Vec<u8>,
 }
 
+/// The event loop of a sink.
 struct Server {
     listener: TcpListener,
     poller: Poller,
@@ -196,11 +197,14 @@ impl Server {
         Ok(())
     }
 
+    /// Responds to the requests that have arrived, until none is left or the socket is full.
     fn handle_requests(&mut self, client: &mut Client) -> anyhow::Result<()> {
         flush(client)?;
         while client.outbox.is_empty() && client.connection.fill()? {
             while let Some(frame) = client.connection.take() {
                 let frame = Bytes::copy_from_slice(frame);
+
+                // Timestamps are logged only in tests, which inject a stall.
                 let log = self.stall.map(|_| &mut self.log.responded);
                 let produced = self.topics.respond(frame, &mut client.outbox, log)?;
                 if produced {
@@ -212,6 +216,7 @@ impl Server {
         Ok(())
     }
 
+    /// Blocks the sink's thread once, when the time for the injected stall has come.
     fn stall_when_due(&mut self) {
         let Some(stall) = self.stall else { return };
         let now_ns = clock::now_ns();
@@ -225,6 +230,7 @@ impl Server {
     }
 }
 
+/// Writes as much of a client's outbox as its socket accepts.
 fn flush(client: &mut Client) -> anyhow::Result<()> {
     let Client { connection, outbox } = client;
     let mut written = 0;

@@ -76,6 +76,7 @@ impl Topics {
         } = RequestFrame::decode(&frame)?;
         let body = frame.slice(body_offset..);
         let request = Request::decode(&header, body)?;
+
         let produces = matches!(request, Request::Produce(_));
         let response = match request {
             Request::Produce(request) => {
@@ -125,17 +126,19 @@ impl Topics {
             }
             _ => bail!("the sink does not support {}", header.api.name()),
         };
+
         put(outbox, &encode_response(&header, response)?.pieces);
         Ok(produces)
     }
 
+    /// Returns a topic, creating it with `partitions` partitions if it does not exist.
     fn topic(&mut self, name: &str, partitions: usize) -> &mut Topic {
         // Derive the id from the name, so that no randomness is needed.
         let made = || {
             let mut id = [7_u8; 16];
-            name.bytes()
-                .enumerate()
-                .for_each(|(at, byte)| id[at % 16] = id[at % 16].rotate_left(3) ^ byte);
+            for (at, byte) in name.bytes().enumerate() {
+                id[at % 16] = id[at % 16].rotate_left(3) ^ byte;
+            }
             Topic {
                 id: Uuid::from_bytes(id),
                 next_offsets: vec![0; partitions.max(1)],
@@ -144,6 +147,7 @@ impl Topics {
         self.records.entry(name.to_owned()).or_insert_with(made)
     }
 
+    /// Assigns offsets to the records of a request, without storing them.
     fn produce(&mut self, request: &ProduceRequest) -> anyhow::Result<ProduceResponse> {
         let mut response = ProduceResponse::default();
         for topic in &request.topics {
@@ -158,12 +162,15 @@ impl Topics {
                     .ok()
                     .and_then(|index| known.next_offsets.get_mut(index));
                 let next = next.context("unknown partition")?;
+
                 let records = partition.records.as_deref().unwrap_or_default();
                 partitions.push(ProducePartitionResponse {
                     base_offset: *next,
                     log_start_offset: 0,
                     ..ProducePartitionResponse::with_error(partition.index, 0)
                 });
+
+                // A producer's batch has the base offset 0, so its next offset is its record count.
                 *next += frames::next_offset(records).unwrap_or(0);
             }
             response.topics.push(ProduceTopicResponse {
@@ -182,6 +189,7 @@ impl Topics {
                 .filter_map(|topic| Some(topic.name.as_ref()?.to_string()))
                 .collect(),
         };
+
         let topics = names.into_iter().map(|name| {
             let topic = self.topic(&name, PARTITIONS);
             let partitions = (0..topic.next_offsets.len()).map(|index| {
@@ -198,6 +206,7 @@ impl Topics {
                 .with_name(Some(TopicName(StrBytes::from_string(name))))
         });
         let topics = topics.collect();
+
         let broker = MetadataResponseBroker::default()
             .with_node_id(NODE)
             .with_host(StrBytes::from_string(self.addr.ip().to_string()))
@@ -234,7 +243,7 @@ fn log_timestamps(request: &ProduceRequest, log: &mut Vec<(u64, u64)>) -> anyhow
 }
 
 fn put(outbox: &mut Vec<u8>, pieces: &[Bytes]) {
-    pieces
-        .iter()
-        .for_each(|piece| outbox.extend_from_slice(piece));
+    for piece in pieces {
+        outbox.extend_from_slice(piece);
+    }
 }

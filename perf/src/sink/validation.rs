@@ -79,9 +79,9 @@ fn open_loop_reports_injected_stall_at_correct_percentile() {
     );
     // Compare with the latencies that the sink observed for the same requests.
     let mut truth = LatencyHistogram::default();
-    log.responded
-        .iter()
-        .for_each(|(stamp, responded)| truth.record(responded - stamp));
+    for (stamp, responded) in &log.responded {
+        truth.record(responded - stamp);
+    }
     for part in [0.5, 0.9, 0.99, 0.999, 1.0] {
         assert!(
             outcome.latency.ns(part) >= truth.ns(part),

@@ -41,10 +41,12 @@ fn aggregate(source: &str) -> String {
     format!("SELECT item, count(*), avg(price) FROM {source} GROUP BY item ORDER BY item")
 }
 
+/// Returns the timestamp of order `number` out of `records`.
 fn timestamp_ms(number: usize, records: usize) -> i64 {
     END_MS - SPAN_MS + SPAN_MS * (number as i64 + 1) / records as i64
 }
 
+/// Generates an order as JSON.
 fn order(id: usize, noise: &mut SplitMix64) -> String {
     let [item, count, euros, cents, status, door] =
         [128, 8, 512, 64, 4, 1024].map(|limit| noise.next() % limit);
@@ -71,19 +73,22 @@ fn produce(
             headers: &[],
         });
     }
+
     let batch = batch.build().to_vec().into();
     let results = deployment
         .client()
         .produce(TOPIC, &[partition as i32], &batch)?;
-    results
-        .iter()
-        .try_for_each(|(_, code)| check(*code, "Produce"))
+    for (_, code) in results {
+        check(code, "Produce")?;
+    }
+    Ok(())
 }
 
 fn create_orders(deployment: &mut Deployment) -> Result<()> {
     const STEP: usize = 10_000;
     let configs = [("retention.ms", "-1"), ("segment.ms", "9000000000000")];
     deployment.create_named(TOPIC, PARTITIONS, &configs)?;
+
     let records = deployment.scaled(RECORDS);
     let mut noise = SplitMix64::new(1);
     for first in (0..records).step_by(STEP) {
@@ -124,6 +129,7 @@ impl Service {
         ));
         command.arg("--analytics-dir").arg(dir.join("analytics"));
         command.arg("--analytics-secrets-dir").arg(dir);
+
         let mut process = deployment.testbed.spawn("analytics", command)?;
         process.retry(|| http::get(&format!("http://{addr}/ready")))?;
         Ok(Self {
@@ -151,15 +157,18 @@ impl Service {
 
     /// Creates a job in `sinks` or `indexes`, and returns the records per second until it has committed all of them.
     fn run_job(&self, kind: &str, name: &str, mut spec: Value) -> Result<f64> {
-        (spec["name"], spec["topic"]) = (name.into(), TOPIC.into());
+        spec["name"] = name.into();
+        spec["topic"] = TOPIC.into();
         let began = Instant::now();
         self.post(kind, spec)?;
+
+        // Poll the job's status until its committed offsets cover the whole topic.
         loop {
             let job = retry(|| http::get(&format!("{}/{kind}/{name}", self.url)))?;
             let status = &serde_json::from_str::<Value>(&job)?["status"];
             let committed = items(&status["partitions"])
                 .iter()
-                .filter_map(|it| it["committed_offset"].as_u64());
+                .filter_map(|partition| partition["committed_offset"].as_u64());
             if committed.sum::<u64>() == self.records as u64 {
                 return Ok(self.records as f64 / began.elapsed().as_secs_f64());
             }
@@ -194,9 +203,11 @@ pub(crate) fn scan(deployment: &mut Deployment) -> Result<Sample> {
     Ok(Sample::of(ELAPSED, ms))
 }
 
-/// Measures the same with `tailwater consume` to a file and DuckDB. Fails unless the results agree.
+/// Measures the aggregation of [`scan`] with `tailwater consume` to a file and DuckDB. Fails unless
+/// the results agree.
 pub(crate) fn duckdb_scan(deployment: &mut Deployment) -> Result<Sample> {
     let ours = Service::start(deployment)?.query(&aggregate(TOPIC))?;
+
     let dir = deployment.testbed.temp_dir()?;
     let addr = deployment.addrs[0];
     let mut consume = deployment.tailwater(&format!("consume {TOPIC} --decode never -b {addr}"));
@@ -204,6 +215,8 @@ pub(crate) fn duckdb_scan(deployment: &mut Deployment) -> Result<Sample> {
     let (consume_ms, _) = timed(|| output(&mut consume))?;
     let sql = aggregate("read_ndjson('orders.jsonl')");
     let (query_ms, theirs) = run_driver(driver("duckdb").arg(sql).current_dir(&dir))?;
+
+    // A row has an item, a count and an average, which may differ by rounding.
     let agree = |(a, b): (&Value, &Value)| {
         let averages = a[2].as_f64().zip(b[2].as_f64());
         a[0] == b[0] && a[1] == b[1] && averages.is_some_and(|(a, b)| (a / b - 1.0).abs() < 1e-9)
@@ -220,9 +233,11 @@ pub(crate) fn duckdb_scan(deployment: &mut Deployment) -> Result<Sample> {
 /// Measures an aggregation of the last minute.
 pub(crate) fn recent(deployment: &mut Deployment) -> Result<Sample> {
     let service = Service::start(deployment)?;
+
     let since_ms = END_MS - 60_000;
     let source = format!("{TOPIC} WHERE _timestamp > to_timestamp_millis({since_ms})");
     let (ms, result) = timed(|| service.query(&aggregate(&source)))?;
+
     let is_recent = |id: &usize| timestamp_ms(*id, service.records) > since_ms;
     let expected = (0..service.records).filter(is_recent).count() as f64;
     let found: f64 = items(&result["rows"])
@@ -231,7 +246,7 @@ pub(crate) fn recent(deployment: &mut Deployment) -> Result<Sample> {
         .sum();
     ensure!(found == expected, "found {found} of {expected} records");
     let scanned = result["statistics"]["records_read"].as_f64();
-    Ok(Sample::of(ELAPSED, ms).with(READ_AMPLIFICATION, scanned.map(|it| it / expected)))
+    Ok(Sample::of(ELAPSED, ms).with(READ_AMPLIFICATION, scanned.map(|count| count / expected)))
 }
 
 /// Measures `SELECT 1`, and a query of the last minute.
@@ -244,7 +259,8 @@ fn time_short_queries(service: &Service) -> Result<Sample> {
         "{TOPIC} WHERE _timestamp > to_timestamp_millis({})",
         END_MS - 60_000
     );
-    let [mut trivial, mut recent]: [LatencyHistogram; 2] = Default::default();
+    let mut trivial = LatencyHistogram::default();
+    let mut recent = LatencyHistogram::default();
     for _ in 0..100 {
         trivial.time(|| service.query("SELECT 1"))?;
         recent.time(|| service.query(&aggregate(&source)))?;
@@ -252,7 +268,8 @@ fn time_short_queries(service: &Service) -> Result<Sample> {
     Ok(Sample::of_latency(&trivial).with_percentiles(END_TO_END, &recent))
 }
 
-/// Measures the same beside a user who keeps 16 endless queries open, of which half end and restart their workers.
+/// Measures [`short_queries`] beside a user who keeps 16 endless queries open. Half of those
+/// queries time out quickly, which restarts their workers.
 pub(crate) fn short_queries_beside_hostile(deployment: &mut Deployment) -> Result<Sample> {
     let service = Service::start(deployment)?;
     let is_done = AtomicBool::new(false);
@@ -273,12 +290,13 @@ pub(crate) fn short_queries_beside_hostile(deployment: &mut Deployment) -> Resul
         }
         Ok(())
     };
+
     std::thread::scope(|scope| {
         let attackers = Vec::from_iter(
             [150, 5000]
                 .repeat(8)
                 .into_iter()
-                .map(|it| scope.spawn(move || attack(it))),
+                .map(|timeout_ms| scope.spawn(move || attack(timeout_ms))),
         );
         let sample = time_short_queries(&service);
         is_done.store(true, Ordering::Relaxed);
@@ -295,13 +313,18 @@ pub(crate) fn sink(deployment: &mut Deployment) -> Result<Sample> {
         .each_ref()
         .map(|(key, value)| format!("{key}={value}\n"));
     fs::write(service.secrets_dir.join("storage"), secret.concat())?;
+
+    // Run the sink until it has written the whole topic.
     let name = format!("orders{}", now_ns());
     let table = format!("shop.{name}");
     let spec = json!({"sink": {
         "iceberg": lake.catalog_url, "table": table, "storage_secret": "storage", "commit_interval_ms": 1000,
     }});
+
     let rate = service.run_job("sinks", &name, spec)?;
     http::send("DELETE", &format!("{}/sinks/{name}", service.url), &[], &[])?;
+
+    // Run the Python baseline, which also reports the row count of the sink's table.
     let rows = service.records.min(PYTHON_SINK_ROWS);
     let addr = deployment.addrs[0];
     let words = format!("{addr} {TOPIC} {} {table} {rows}", lake.catalog_url);
@@ -332,13 +355,19 @@ pub(crate) fn produce_during_scans(deployment: &mut Deployment) -> Result<Sample
 pub(crate) fn search(deployment: &mut Deployment) -> Result<Sample> {
     let service = Service::start(deployment)?;
     let rate = service.run_job("indexes", TOPIC, json!({"index": {}}))?;
-    let [mut rare, mut common, mut visible]: [LatencyHistogram; 3] = Default::default();
+
+    let mut rare = LatencyHistogram::default();
+    let mut common = LatencyHistogram::default();
+    let mut visible = LatencyHistogram::default();
     for number in 0..30 {
         rare.time(|| service.search(&format!("customer:user{number}")))?;
         common.time(|| service.search("status:failed"))?;
     }
+
+    // Check one search result against SQL.
     let sql = "SELECT count(*) FROM orders WHERE customer = 'user100'";
     let (scan_ms, counted) = timed(|| service.query(sql))?;
+
     let found = service.search("customer:user100")?;
     ensure!(counted["rows"][0][0] == found, "SQL and search disagree");
     // Each record follows a commit of the index, which is the worst case.
@@ -351,6 +380,7 @@ pub(crate) fn search(deployment: &mut Deployment) -> Result<Sample> {
             })
         })?;
     }
+
     Ok(Sample::of_latency(&rare)
         .with_histogram("query for a quarter of the topic", &common)
         .with_percentiles(END_TO_END, &visible)

@@ -31,7 +31,7 @@ pub(crate) const LARGE_BATCHES: Traffic = Traffic::closed(8, 1)
     .parked()
     .partitions(8)
     .bytes(LARGE_BATCH_BYTES);
-/// The most that the rate-limited bulk producer writes.
+/// The maximum number of bytes that the rate-limited bulk producer writes.
 const BULK_BYTES_MAX: f64 = 4e9;
 pub(super) const SMALL_REQUESTS: Traffic = Traffic::open(4, 2000).parked();
 
@@ -48,13 +48,13 @@ pub(crate) fn at_retention(deployment: &mut Deployment, traffic: Traffic) -> Res
     traffic.saturate_topics(deployment, &topics, deployment.duration)
 }
 
-/// Makes later reads of all existing records go to the disk: displaces them from Tailwater's tail cache with newer
-/// ones, and evicts all segments from the page cache.
+/// Makes later reads of all existing records go to the disk. Newer records displace them from
+/// Tailwater's tail cache, and all segments are evicted from the page cache.
 fn evict_caches(deployment: &mut Deployment) -> Result<()> {
     fill(&deployment.create_topics(3, &[])?, TAIL_CACHE_MIB)?;
     deployment.testbed.sync()?;
     for (path, _) in files_below(deployment.dir()) {
-        if path.extension().is_some_and(|it| it == "log")
+        if path.extension().is_some_and(|extension| extension == "log")
             && let Ok(file) = File::open(path)
         {
             fadvise(&file, 0, None, Advice::DontNeed)?;
@@ -67,11 +67,14 @@ fn evict_caches(deployment: &mut Deployment) -> Result<()> {
 pub(crate) fn backlog(deployment: &mut Deployment) -> Result<Sample> {
     let topics = deployment.create_topics(PARTITIONS, &[])?;
     let duration = deployment.duration;
+
+    // Build a backlog of 128 MiB for each second of the measurement, up to 1.5 GiB.
     fill(
         &topics,
         (128.0 * duration.as_secs_f64()).min(1536.0) as usize,
     )?;
     evict_caches(deployment)?;
+
     let producers = Traffic::open(4, 1000).parked().records(5);
     let ((produced, consumed), usage) = deployment.usage_during(|| {
         alongside(
@@ -93,6 +96,8 @@ pub(crate) fn long_run(deployment: &mut Deployment) -> Result<Sample> {
     let producers = Traffic::open(4, settings.long_rate / 10)
         .parked()
         .records(10);
+
+    // Run the load, and read the memory at the end of each interval meanwhile.
     let began_ns = now_ns();
     let interval_ns = nanos(duration) / INTERVALS;
     let memory_after = |count: u64| {
@@ -104,10 +109,13 @@ pub(crate) fn long_run(deployment: &mut Deployment) -> Result<Sample> {
         || producers.run(&topics, duration),
         || Ok(Vec::from_iter((1..=INTERVALS).map(memory_after))),
     )?;
+
     ensure!(
         produced.spans.len() as u64 == produced.latency.len(),
         "too many requests to record each one; lower --long-rate or --long-seconds"
     );
+
+    // Divide the recorded requests among the intervals.
     let peak = memory.iter().map(|(_, mb)| *mb).reduce(f64::max);
     let mut sample = latencies(&produced).with("peak resident memory, MB", peak);
     for (end_ns, mb) in memory {
@@ -139,7 +147,7 @@ pub(super) fn history(deployment: &mut Deployment) -> Result<[Topic; 1]> {
     Ok(history)
 }
 
-/// Returns the MB/s at which `consumer` reads `history`. Fails unless they came from the disk.
+/// Returns the MB/s at which `consumer` reads `history`. Fails unless the data came from the disk.
 fn read_cold(deployment: &Deployment, history: &[Topic], consumer: Consumer) -> Result<f64> {
     let (consumed, usage) =
         deployment.usage_during(|| consumer.run(history, deployment.duration))?;
@@ -189,6 +197,7 @@ pub(crate) fn beside_bulk_producer(deployment: &mut Deployment, disk_rate: f64) 
     let bulk = producers.create_topics(deployment)?;
     let duration =
         Duration::from_secs_f64(BULK_BYTES_MAX / bytes_per_second).min(deployment.duration);
+
     let (result, produced) = alongside(
         || SMALL_REQUESTS.run(&small, duration),
         || producers.run(&bulk, duration),

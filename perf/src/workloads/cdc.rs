@@ -15,6 +15,7 @@ const ROWS: usize = 1_000_000;
 const TRANSACTION_ROWS: usize = 5_000_000;
 const COMMITS: usize = 2000;
 
+/// Runs one workload of the driver on `size` rows or commits, and parses its JSON result.
 fn run<T: DeserializeOwned>(
     deployment: &mut Deployment,
     workload: &str,
@@ -26,6 +27,7 @@ fn run<T: DeserializeOwned>(
     }
     let service = Service::spawn(deployment)?;
     let dir = deployment.testbed.temp_dir()?;
+
     let (_, result) = run_driver(
         driver("cdc")
             .current_dir(&dir)
@@ -55,9 +57,9 @@ pub(crate) fn cpu_rate(
 /// Measures the time from an insert until a `read_committed` consumer has it, at 50 commits per second.
 pub(crate) fn latency(deployment: &mut Deployment, system: &str) -> Result<Sample> {
     let mut times = LatencyHistogram::default();
-    run::<Vec<u64>>(deployment, "latency", system, COMMITS)?
-        .into_iter()
-        .for_each(|it| times.record(it));
+    for ns in run::<Vec<u64>>(deployment, "latency", system, COMMITS)? {
+        times.record(ns);
+    }
     Ok(Sample::of_latency(&times))
 }
 

@@ -69,6 +69,8 @@ impl Client {
         };
         command.arg(topic.leader.to_string()).arg(&topic.name);
         command.args([warm_up, deployment.duration].map(|time| time.as_millis().to_string()));
+
+        // Read the broker's CPU time at the beginning and at the end of the client's measurement.
         let mut process = ClientProcess::spawn(&mut command)?;
         let mut spent_ns = Vec::new();
         let reached = process
@@ -96,21 +98,25 @@ impl ClientProcess {
         Ok(Self(command.spawn()?))
     }
 
-    /// Reads the client's two output lines: `begin`, then `end RECORDS NANOSECONDS`. Calls `at` after each.
-    fn listen(&mut self, mut at: impl FnMut()) -> anyhow::Result<ProducerThroughput> {
+    /// Reads the client's two output lines: `begin`, then `end RECORDS NANOSECONDS`. Calls `on_line` after each.
+    fn listen(&mut self, mut on_line: impl FnMut()) -> anyhow::Result<ProducerThroughput> {
         let output = self.0.stdout.take().context("stdout is piped")?;
         let mut lines = BufReader::new(output).lines();
         let mut next = || lines.next().transpose();
+
         let first = next()?.context("the client exited during warm-up")?;
         anyhow::ensure!(first == "begin", "unexpected client output {first:?}");
-        at();
+        on_line();
         let last = next()?.context("the client exited before reporting a result")?;
-        at();
+        on_line();
+
         let mut words = last.strip_prefix("end ").unwrap_or_default().split(' ');
-        let mut number = || words.next()?.parse::<u64>().ok();
-        let reached = number().zip(number());
-        let (records, nanos) =
-            reached.with_context(|| format!("unexpected client output {last:?}"))?;
+        let mut number = || {
+            let value = words.next().and_then(|word| word.parse::<u64>().ok());
+            value.with_context(|| format!("unexpected client output {last:?}"))
+        };
+        let records = number()?;
+        let nanos = number()?;
         Ok(ProducerThroughput { records, nanos })
     }
 
@@ -122,7 +128,11 @@ impl ClientProcess {
         }
         // Kill the client first: stderr does not reach EOF while it runs.
         let _ = self.0.kill();
-        let lines = self.0.stderr.take().map(|it| BufReader::new(it).lines());
+        let lines = self
+            .0
+            .stderr
+            .take()
+            .map(|stderr| BufReader::new(stderr).lines());
         let last = lines.and_then(|lines| lines.map_while(Result::ok).last());
         last.map_or(String::new(), |line| format!(" ({line})"))
     }
@@ -173,13 +183,17 @@ pub(crate) fn librdkafka(
         .create_with_context(deliveries.clone())?;
     let mut noise = crate::load::frames::SplitMix64::new(1);
     let value: Vec<u8> = (0..VALUE_BYTES).map(|_| noise.next() as u8).collect();
+
     let began = Instant::now();
+
+    // The time and the acknowledged count at the end of the warm-up.
     let mut counted: Option<(Instant, u64)> = None;
     loop {
         for _ in 0..STRIDE {
             send_blocking(&producer, topic, &value)?;
         }
         producer.poll(Duration::ZERO);
+
         let refused = deliveries.0.refused.load(Ordering::Relaxed);
         anyhow::ensure!(refused == 0, "delivery of {refused} records failed");
         let acknowledged = deliveries.0.acknowledged.load(Ordering::Relaxed);

@@ -38,16 +38,19 @@ pub(crate) fn saturation(deployment: &mut Deployment) -> Result<Sample> {
         let topics = traffic.create_topics(deployment)?;
         loads.extend(topics.into_iter().map(|topic| (traffic, topic)));
     }
+
     let before = role_changes(deployment, &loads)?;
     let duration = deployment.duration * 5;
     let outcomes = in_parallel(&loads, |(traffic, topic)| {
         Ok(follow_leader(deployment, traffic, topic, duration))
     })?;
-    let bytes: f64 = outcomes.iter().map(|(bytes, _)| bytes).sum();
-    let restarts: f64 = outcomes.iter().map(|(_, restarts)| restarts).sum();
+    let bytes: f64 = outcomes.iter().map(|outcome| outcome.bytes).sum();
+    let restarts: f64 = outcomes.iter().map(|outcome| outcome.restarts).sum();
     ensure!(bytes > 0.0, "no load ran to its end");
-    // This also lets the metadata reach a node, which only then logs that it was fenced.
+    // Wait for fresh metrics. Meanwhile the metadata also reaches a fenced node, which only then
+    // logs that it was fenced.
     std::thread::sleep(METRICS_REUSE);
+
     let mut sample = role_changes(deployment, &loads)?;
     for (metric, total) in &mut sample.values {
         *total -= before.values[metric];
@@ -57,29 +60,44 @@ pub(crate) fn saturation(deployment: &mut Deployment) -> Result<Sample> {
         .with("restarted loads", restarts))
 }
 
-/// Runs a load, and restarts it when it fails, as after a leader change. Returns the bytes of its last attempt, and
-/// the number of restarts.
+/// The result of [`follow_leader`].
+struct LoadOutcome {
+    /// The bytes that the last attempt produced.
+    bytes: f64,
+    restarts: f64,
+}
+
+/// Runs a load, and restarts it on the current leader when it fails, as after a leader change.
 fn follow_leader(
     deployment: &Deployment,
     traffic: &Traffic,
     topic: &Topic,
     duration: Duration,
-) -> (f64, f64) {
+) -> LoadOutcome {
     let attempt = |left| {
         let id = deployment.client().partitions(&topic.name)?[0].leader_id.0;
         let index = usize::try_from(id - 1).context("there is no leader")?;
         traffic.run(&[deployment.topic(&topic.name, 1, index)], left)
     };
+
     let began = Instant::now();
     let mut restarts = 0.0;
     while let Some(left) = duration.checked_sub(began.elapsed()) {
         match attempt(left) {
-            Ok(result) => return (traffic.produced_bytes(&result), restarts),
+            Ok(result) => {
+                return LoadOutcome {
+                    bytes: traffic.produced_bytes(&result),
+                    restarts,
+                };
+            }
             Err(_) => restarts += 1.0,
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    (0.0, restarts)
+    LoadOutcome {
+        bytes: 0.0,
+        restarts,
+    }
 }
 
 /// Returns running totals of leader changes and, for Tailwater, of fencings, controller activations and ISR shrinks.
@@ -92,6 +110,7 @@ fn role_changes(deployment: &Deployment, loads: &[(Traffic, Topic)]) -> Result<S
     if deployment.system.is_kafka() {
         return Ok(totals);
     }
+
     let logs = deployment.nodes.iter().map(|node| node.process.log());
     let logs = logs.collect::<Result<String>>()?;
     let metrics = deployment.metrics()?;
@@ -102,6 +121,7 @@ fn role_changes(deployment: &Deployment, loads: &[(Traffic, Topic)]) -> Result<S
         activations > 0.0 && logs.contains("this broker is unfenced"),
         "the logs do not record elections and fencings; check TAILWATER_LOG"
     );
+
     let shrinks = metric_sum(&metrics, "tailwater_isr_shrinks_total")?
         + metric_sum(&metrics, "tailwater_isr_fast_shrinks_total")?;
     Ok(totals

@@ -58,6 +58,7 @@ impl Consumer {
         })
     }
 
+    /// Reads one topic on the calling thread, and returns the bytes received within `window`.
     fn read(self, topic: &Topic, window: Window) -> Result<u64> {
         machine::pin(topic.client_cpus[0])?;
         let plan = super::traffic::reader(topic, self.reads);
@@ -65,12 +66,14 @@ impl Consumer {
         let mut poller = Poller::new(self.wait, 1)?;
         poller.add(&reader.connection.stream, 0)?;
         let mut recorder = LoadRecorder::new(window, window.begin_ns, Arc::default(), false, false);
+
         reader.send_request()?;
         while now_ns() < window.end_ns && recorder.progress().caught_up_ns.is_none() {
             // The reader sends its next fetch when it receives a response, so delaying that limits its rate.
             let due_ns = recorder.progress().read_bytes as f64 * 1e9 / self.bytes_per_second_max;
             let early_ns = (window.begin_ns + due_ns as u64).saturating_sub(now_ns());
             std::thread::sleep(Duration::from_nanos(early_ns));
+
             poller.ready(window.end_ns)?;
             reader.pump()?;
             reader.receive(&mut recorder)?;

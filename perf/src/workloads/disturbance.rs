@@ -55,13 +55,15 @@ impl Disturbance {
         let topics = steady.create_topics(deployment)?;
         let duration = deployment.duration;
         let background = self.prepare(deployment)?;
-        // The preparation, and the removal of the last measurement's topics, leave work behind.
+        // Let the work that the preparation and the last measurement's cleanup left behind finish.
         deployment.testbed.sync()?;
         steady.run(&topics, duration / 2)?;
+
         let (result, ()) = alongside(|| steady.run(&topics, duration), || background(duration))?;
         Ok(latencies(&result))
     }
 
+    /// Creates the topics and the data that the disturbance needs, and returns its function.
     fn prepare(self, deployment: &mut Deployment) -> Result<Background> {
         Ok(match self {
             Self::None => Box::new(|_| Ok(())),
@@ -151,10 +153,10 @@ fn repeat(topic: Topic, batches: Vec<Bytes>, per_second: u32) -> Background {
         on_cpu(topic.client_cpus[0], || {
             let mut client = BrokerClient::new(topic.leader);
             let began = Instant::now();
-            for (sent, batch) in (1..)
-                .zip(batches.iter().cycle())
-                .take_while(|_| began.elapsed() < duration)
-            {
+            for (sent, batch) in (1..).zip(batches.iter().cycle()) {
+                if began.elapsed() >= duration {
+                    break;
+                }
                 for (_, code) in client.produce(&topic.name, &[0], batch)? {
                     check(code, "Produce")?;
                 }

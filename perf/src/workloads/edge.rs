@@ -1,4 +1,4 @@
-//! Edge sites.
+//! The memory use of an idle edge site.
 
 use std::fs;
 use std::thread::sleep;
@@ -25,9 +25,12 @@ pub(crate) fn idle_memory(deployment: &mut Deployment) -> Result<Sample> {
             format!("serve --data-dir={name} --shards=1 --memory=64MiB --wal-size=32MiB {flags}");
         deployment.testbed.spawn(name, tailwater(&words))
     };
+
     let upstream = free_addr()?;
     let local = free_addr()?;
     let metrics = free_addr()?;
+
+    // Start a hub, enroll the site with it, and start the site.
     fs::write(dir.path().join("site.yaml"), FILE)?;
     let mut hub = serve("hub", format!("--secure --listen={upstream}"))?;
     hub.retry(|| {
@@ -41,6 +44,8 @@ pub(crate) fn idle_memory(deployment: &mut Deployment) -> Result<Sample> {
             "--listen={local} --services=edge --edge={metrics} --edge-upstream=site.properties"
         ),
     )?;
+
+    // Wait until the site has its configuration and has forwarded one record.
     let has_metric = |line: &str| {
         ensure!(
             http::get(&format!("http://{metrics}/metrics"))?.contains(line),
@@ -52,6 +57,8 @@ pub(crate) fn idle_memory(deployment: &mut Deployment) -> Result<Sample> {
     output(&mut tailwater(&format!("produce readings 21.5 -b {local}")))?;
     site.retry(|| has_metric("edge_forwarded_records_total 1"))?;
     sleep(deployment.duration);
+
+    // Find the services process, which is the only child of the site's broker.
     let mut pids = vec![site.pid()?];
     for task in fs::read_dir(format!("/proc/{}/task", pids[0]))? {
         let children = fs::read_to_string(task?.path().join("children"))?;
@@ -64,6 +71,7 @@ pub(crate) fn idle_memory(deployment: &mut Deployment) -> Result<Sample> {
             .sum::<u64>() as f64
             / 1e6
     };
+
     Ok(Sample::of(RESIDENT, total_mb("VmRSS"))
         .with("of which mapped files, MB", total_mb("RssFile")))
 }

@@ -37,11 +37,14 @@ impl NodeFault {
         let topic = deployment.create_assigned(&balanced_replicas(partitions), &[])?;
         let prober = Prober::start(&deployment.addrs, &topic, partitions)?;
         std::thread::sleep(SETTLE);
+
+        // Choose the controller, or the node after it.
         let controller = controller(deployment)?;
         let victim = deployment.process(match self {
             Self::KillController => controller,
             _ => controller % 3 + 1,
         });
+
         let began_ns = now_ns();
         let interruption_ns = match self {
             Self::ControlledShutdown => prober.longest_stall_ns(|_| victim.stop(Signal::TERM))?,
@@ -58,6 +61,7 @@ impl NodeFault {
                 recovered_ns - began_ns
             }
         };
+
         deployment.start_nodes()?;
         Ok(Sample::of(ELAPSED, interruption_ns as f64 / 1e6))
     }
@@ -72,6 +76,7 @@ fn controller(deployment: &Deployment) -> Result<i32> {
 
 /// Freezes the disk of a node that is only a follower, and measures the longest producer stall.
 pub(crate) fn disk_hang(deployment: &mut Deployment) -> Result<Sample> {
+    // Move the controller away from the node whose disk will be frozen.
     if controller(deployment)? == FREEZABLE_NODE {
         deployment.process(FREEZABLE_NODE).signal(Signal::STOP)?;
         wait_until("another node is the controller", || {
@@ -80,6 +85,7 @@ pub(crate) fn disk_hang(deployment: &mut Deployment) -> Result<Sample> {
         deployment.process(FREEZABLE_NODE).signal(Signal::CONT)?;
         deployment.start_nodes()?;
     }
+
     let replicas = [[1, 2, FREEZABLE_NODE], [2, 1, FREEZABLE_NODE]];
     let topic = deployment.create_assigned(&replicas, &[])?;
     std::thread::sleep(NEW_LEADER_GRACE + SETTLE);
@@ -88,12 +94,14 @@ pub(crate) fn disk_hang(deployment: &mut Deployment) -> Result<Sample> {
         in_sync_partitions(deployment, &topic)? == replicas.len(),
         "the follower left the ISR before its disk was frozen"
     );
+
     let stall_ns = prober.longest_stall_ns(|prober| {
         deployment.set_frozen(true)?;
         prober.check()?;
         std::thread::sleep(FROZEN_AFTER_RECOVERY);
         Ok(())
     })?;
+
     ensure!(
         in_sync_partitions(deployment, &topic)? == 0,
         "records were acknowledged while a follower with a frozen disk stayed in the ISR"
@@ -105,6 +113,6 @@ pub(crate) fn disk_hang(deployment: &mut Deployment) -> Result<Sample> {
 /// Returns the number of partitions that have [`FREEZABLE_NODE`] in their ISR.
 fn in_sync_partitions(deployment: &Deployment, topic: &str) -> Result<usize> {
     let partitions = retry(|| deployment.client().partitions(topic))?;
-    let members = partitions.iter().flat_map(|one| &one.isr_nodes);
+    let members = partitions.iter().flat_map(|partition| &partition.isr_nodes);
     Ok(members.filter(|id| id.0 == FREEZABLE_NODE).count())
 }

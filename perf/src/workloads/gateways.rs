@@ -23,7 +23,8 @@ const IDLE_CONNECTIONS: usize = 20_000;
 /// The file descriptors that a process needs besides those of the idle connections.
 const SPARE_FILES: usize = 500;
 
-/// The output of the load generator. A workload leaves the fields of the others at zero.
+/// The output of the load generator. Each workload sets only its own fields, and leaves the others
+/// at zero.
 #[derive(Deserialize)]
 struct DriverResult {
     acknowledged: i64,
@@ -55,6 +56,7 @@ fn enable(deployment: &mut Deployment, protocol: &str) -> Result<(SocketAddr, u3
 
 /// Runs the load generator. Fails if Tailwater has acknowledged more records than it has stored.
 fn drive(deployment: &mut Deployment, protocol: &str, flags: &str) -> Result<DriverResult> {
+    // Build the load generator.
     let dir = deployment.testbed.temp_dir()?;
     let program = dir.path().join("gateways");
     output(
@@ -63,6 +65,8 @@ fn drive(deployment: &mut Deployment, protocol: &str, flags: &str) -> Result<Dri
             .args(["build", "-buildvcs=false", "-o"])
             .arg(&program),
     )?;
+
+    // Find the server under test, and wait until it is ready.
     let (addr, pid) = if deployment.system.is_tailwater() {
         enable(deployment, protocol)?
     } else {
@@ -74,6 +78,7 @@ fn drive(deployment: &mut Deployment, protocol: &str, flags: &str) -> Result<Dri
             Ok(server.log()?.contains("declared /queues/"))
         })?;
     }
+
     let duration = deployment.duration;
     let flags = format!(
         "{flags} -target={TOPIC} -protocol={protocol} -address={addr} -pid={pid} -duration={duration:?}"
@@ -81,6 +86,7 @@ fn drive(deployment: &mut Deployment, protocol: &str, flags: &str) -> Result<Dri
     deployment.testbed.sync()?;
     let result: DriverResult =
         serde_json::from_str(&output(command(&program, &[]).args(flags.split(' ')))?)?;
+
     if deployment.system.is_tailwater() {
         let stored = deployment.control()?.log_ends(TOPIC, 1)?;
         let acknowledged = result.acknowledged;
@@ -128,7 +134,7 @@ pub(crate) fn throughput(
 pub(crate) fn idle_connections(deployment: &mut Deployment) -> Result<Sample> {
     let files_max = getrlimit(Resource::Nofile)
         .current
-        .map_or(usize::MAX, |it| it as usize);
+        .map_or(usize::MAX, |limit| limit as usize);
     let count = deployment
         .scaled(IDLE_CONNECTIONS)
         .min(files_max.saturating_sub(SPARE_FILES));

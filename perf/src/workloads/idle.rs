@@ -43,11 +43,14 @@ pub(crate) fn fetches(deployment: &mut Deployment, count: usize) -> Result<Sampl
     let mut consumers: Vec<_> = (0..count).map(open).collect();
     consumers.iter_mut().try_for_each(SyncConsumer::send)?;
     let sample = cpu_use(deployment)?;
+
+    // Check that the fetches were waiting all along: a new record must complete one.
     startup::touch(topic)?;
     ensure!(consumers[0].receive()?, "the fetches were not waiting");
     Ok(sample)
 }
 
+/// Measures CPU use and context switches for five standard durations, once the broker has settled.
 fn cpu_use(deployment: &Deployment) -> Result<Sample> {
     sleep(SETTLE);
     let duration = deployment.duration * 5;
@@ -78,16 +81,19 @@ pub(crate) fn memory(deployment: &mut Deployment) -> Result<Sample> {
     sleep(SETTLE);
     let mut sample = startup::memory(deployment);
     let idle_mb = sample.values[RESIDENT];
+
     let topics = startup::create_partitions(deployment)?;
     let partitions: usize = topics.iter().map(|topic| topic.partitions).sum();
     let kib_each = |deployment: &Deployment| {
         sleep(SETTLE);
         (deployment.memory_mb("VmRSS") - idle_mb) * 1e6 / 1024.0 / partitions as f64
     };
+
     let [empty, filled, restarted] = PARTITION_MEMORY;
     sample = sample.with(empty, kib_each(deployment));
     topics.iter().try_for_each(startup::touch)?;
     sample = sample.with(filled, kib_each(deployment));
+
     let files = fs::read_dir(format!("/proc/{}/fd", deployment.process(1).pid()?))?.count();
     deployment.restart(Signal::TERM)?;
     Ok(sample
@@ -103,6 +109,7 @@ pub(crate) fn handshakes(deployment: &mut Deployment) -> Result<Sample> {
     if let Some(config) = &mut tls {
         Arc::make_mut(config).resumption = Resumption::disabled();
     }
+
     let connect = |_| {
         let mut stream = TcpStream::connect(topic.leader)?;
         stream.set_nodelay(true)?;
@@ -113,12 +120,14 @@ pub(crate) fn handshakes(deployment: &mut Deployment) -> Result<Sample> {
         }
         Ok(())
     };
+
     let (ms, usage) = deployment.usage_during(|| {
         let (ms, ()) = deployment.as_client(|| timed(|| (0..CONNECTIONS).try_for_each(connect)))?;
-        // The broker has yet to close the last ones.
+        // Let the broker close the last connections, so that their cost is counted.
         sleep(Duration::from_millis(100));
         Ok(ms)
     })?;
+
     let count = f64::from(CONNECTIONS);
     Ok(Sample::of(CONNECTION_RATE, count * 1e3 / ms)
         .with(CONNECTION_CPU, usage.cpu_seconds * 1e6 / count))

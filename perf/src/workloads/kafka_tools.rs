@@ -61,6 +61,7 @@ fn run_tool(deployment: &Deployment, topic: &str, tool: &str) -> Result<(String,
     let mut tool = command("timeout", &deployment.client_cpus);
     tool.args(["--foreground", TIMEOUT_SECONDS]);
     tool.arg(script("peers/kafka")).args(words.split(' '));
+
     let (printed, usage) = deployment.usage_during(|| output(&mut tool))?;
     let cost = usage.cpu_seconds * 1e3 / megabytes(records as f64);
     Ok((printed, Sample::of(GIGABYTE_CPU, cost)))
@@ -76,6 +77,7 @@ fn parse_producer(output: &str, records: u64) -> Result<(f64, f64)> {
         let value = field.and_then(|field| field.split(' ').next()?.parse::<f64>().ok());
         value.with_context(|| format!("ProducerPerformance did not print {label:?}: {output}"))
     };
+
     let sent = field("records sent")?;
     ensure!(
         sent >= records as f64,
@@ -100,6 +102,7 @@ fn parse_consumer(output: &str, records: u64) -> Result<f64> {
         });
         value.with_context(|| format!("ConsumerPerformance did not print {name}: {output}"))
     };
+
     let consumed = column("data.consumed.in.nMsg")?;
     ensure!(
         consumed >= records as f64,

@@ -71,6 +71,7 @@ pub(crate) fn consumer(source: &mut Deployment) -> Result<Sample> {
     )
 }
 
+/// Measures a link, in a new Tailwater broker that mirrors the source.
 pub(crate) fn link(source: &mut Deployment) -> Result<Sample> {
     let tail = prepare(source)?;
     let dir = source.testbed.temp_dir()?;
@@ -79,12 +80,13 @@ pub(crate) fn link(source: &mut Deployment) -> Result<Sample> {
     serve.arg("--data-dir").arg(dir.path());
     let mut copier = source.testbed.spawn("mirror", serve)?;
     copier.retry(|| ControlClient::open(addr))?;
+
     let from = tail.leader;
     let name = &tail.name;
     output(&mut source.tailwater(&format!(
         "links create perf --from {from} --topics {BULK},{name} -b {addr}"
     )))?;
-    mirror(source, &tail, copier, (addr, None))
+    mirror(source, &tail, copier, addr, None)
 }
 
 /// Switches 1,000 partitions to a second deployment of the same size. Producers write to all of them every 50 ms.
@@ -92,6 +94,7 @@ pub(crate) fn link(source: &mut Deployment) -> Result<Sample> {
 pub(crate) fn switchover(source: &mut Deployment) -> Result<Sample> {
     let partitions = source.scaled(1000);
     let topics = source.create_topics(partitions, &[])?;
+
     let setup = Setup {
         nodes: source.addrs.len(),
         placement: Placement::Shared,
@@ -100,15 +103,18 @@ pub(crate) fn switchover(source: &mut Deployment) -> Result<Sample> {
     let target = Deployment::start(&source.testbed, source.system, &setup)?;
     let from = source.addrs[0];
     let to = target.addrs[0];
+
     let mut producers = topics
         .iter()
-        .map(|it| SyncProducer::new(it, 100))
+        .map(|topic| SyncProducer::new(topic, 100))
         .collect::<Result<Vec<_>>>()?;
     let mut produce = || producers.iter_mut().try_for_each(SyncProducer::produce);
     produce()?;
     output(&mut source.tailwater(&format!(
         "links create perf --from {from} --topics perf.* -b {to}"
     )))?;
+
+    // Run the switchover while the producers write until the source rejects them.
     let mut command = source.tailwater(&format!("links switchover perf -b {to}"));
     let produce_until_rejected = || {
         let began = Instant::now();
@@ -121,6 +127,7 @@ pub(crate) fn switchover(source: &mut Deployment) -> Result<Sample> {
     };
     let switch = || Ok((timed(|| output(&mut command))?.0, Instant::now()));
     let (acknowledged, (ms, finished)) = alongside(produce_until_rejected, switch)?;
+
     Ok(Sample::of(
         UNAVAILABLE,
         finished.duration_since(acknowledged).as_secs_f64() * 1e3,
@@ -138,6 +145,7 @@ pub(crate) fn mirror_maker(source: &mut Deployment) -> Result<Sample> {
         ..Setup::default()
     };
     let mut target = Deployment::start(&source.testbed, System::Kafka, &setup)?;
+
     let from = tail.leader;
     let to = target.addrs[0];
     let rest = free_addr()?;
@@ -153,6 +161,7 @@ pub(crate) fn mirror_maker(source: &mut Deployment) -> Result<Sample> {
          replication.policy.class=org.apache.kafka.connect.mirror.IdentityReplicationPolicy replication.factor=1 \
          offset-syncs.topic.replication.factor=1 offset-syncs.topic.location=target sync.topic.acls.enabled=false"
     );
+
     let mut connect = command(script("peers/kafka"), &[]);
     connect.args(["server", "org.apache.kafka.connect.cli.ConnectStandalone"]);
     for (file, text) in [
@@ -163,22 +172,26 @@ pub(crate) fn mirror_maker(source: &mut Deployment) -> Result<Sample> {
         connect.current_dir(target.dir()).arg(file);
     }
     let copier = source.testbed.spawn("mirror-maker", connect)?;
-    mirror(source, &tail, copier, (to, Some(target.process(1).pid()?)))
+    mirror(source, &tail, copier, to, Some(target.process(1).pid()?))
 }
 
-/// Measures a copier that has just started. The target has a process ID if it is not the copier itself.
+/// Measures a copier that has just started. `target_pid` is `None` if the copier is itself the
+/// target.
 fn mirror(
     source: &Deployment,
     tail: &Topic,
     mut copier: Process,
-    (target, target_pid): (SocketAddr, Option<u32>),
+    target: SocketAddr,
+    target_pid: Option<u32>,
 ) -> Result<Sample> {
+    // The measurement begins with the first mirrored record.
     let mut control = copier.retry(|| ControlClient::open(target))?;
     let mut copied = copier.retry(|| {
         let copied = control.log_ends(BULK, PARTITIONS)?;
         ensure!(copied > 0, "no record has arrived");
         Ok(copied)
     })?;
+
     let total = records(source) as i64;
     let bytes = (total - copied) as f64 * RECORD_BYTES as f64;
     ensure!(bytes > 0.0, "too little data to measure the catch-up");
@@ -188,24 +201,34 @@ fn mirror(
         ("target CPU per GB, s", target_pid),
     ];
     let before = processes.map(|(_, pid)| pid.map_or(0, cpu_ns));
+
+    // Wait for the catch-up, failing if it stops making progress.
     let began = Instant::now();
     while copied < total {
         wait_until("more records are mirrored", || {
             sleep(Duration::from_millis(20));
             let now = control.log_ends(BULK, PARTITIONS)?;
-            Ok(now > std::mem::replace(&mut copied, now))
+            let has_progressed = now > copied;
+            copied = now;
+            Ok(has_progressed)
         })?;
     }
+
     let mut sample = Sample::of(READ_RATE, bytes / 1e6 / began.elapsed().as_secs_f64());
-    // The CPU time includes background flushes.
+    // Wait for background flushes, so that the CPU time includes them.
     sleep(Duration::from_secs(3));
     let mut mirror_ns = 0;
     for ((metric, pid), before_ns) in processes.into_iter().zip(before) {
         let spent_ns = pid.map(|pid| cpu_ns(pid).saturating_sub(before_ns));
         sample = sample.with(metric, spent_ns.map(|ns| ns as f64 / bytes));
-        mirror_ns += spent_ns.filter(|_| metric != GIGABYTE_CPU).unwrap_or(0);
+        // `GIGABYTE_CPU` is the source's time, which is not part of the mirror's.
+        if metric != GIGABYTE_CPU {
+            mirror_ns += spent_ns.unwrap_or(0);
+        }
     }
     sample = sample.with(MIRROR_CPU, mirror_ns as f64 / bytes);
+
+    // Measure the latency of new records, once their topic exists at the target.
     source.testbed.sync()?;
     copier.retry(|| control.log_ends(&tail.name, 1))?;
     Ok(sample.with_percentiles(LATENCY, &lag(tail, target, source.duration)?))
@@ -215,6 +238,7 @@ fn mirror(
 fn lag(tail: &Topic, target: SocketAddr, duration: Duration) -> Result<LatencyHistogram> {
     let count = 2 * duration.div_duration_f64(TAIL_INTERVAL) as usize;
     let mut producer = SyncProducer::new(tail, RECORD_BYTES)?;
+
     let began = Instant::now();
     let produce = |sent| {
         sleep((TAIL_INTERVAL * sent).saturating_sub(began.elapsed()));
@@ -230,12 +254,16 @@ fn lag(tail: &Topic, target: SocketAddr, duration: Duration) -> Result<LatencyHi
             );
             consumer.send()?;
             consumer.receive()?;
+
+            // Every record that this response added arrived now.
             arrived.resize(count.min(usize::try_from(consumer.offset)?), now_ns());
         }
         Ok(arrived)
     };
+
     let (acknowledged, arrived): (Vec<u64>, _) =
         alongside(|| (0..count as u32).map(produce).collect(), consume)?;
+
     let mut times = LatencyHistogram::default();
     for (acknowledged_ns, arrived_ns) in acknowledged.into_iter().zip(arrived).skip(count / 2) {
         times.record(arrived_ns.saturating_sub(acknowledged_ns));

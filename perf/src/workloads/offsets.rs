@@ -34,25 +34,34 @@ pub(crate) fn load_time(
     let groups = Vec::from_iter((0..deployment.scaled(1000)).map(|index| format!("load-{index}")));
     deployment.client().wait_for_coordinator(&groups[0], 0)?;
     for offset in 1..=COMMITS {
-        in_parallel(groups.chunks(groups.len().div_ceil(CONNECTIONS)), |some| {
+        in_parallel(groups.chunks(groups.len().div_ceil(CONNECTIONS)), |chunk| {
             let mut client = deployment.client();
-            some.iter()
-                .try_for_each(|group| retry(|| commit(&mut client, group, topic, offset)))
+            for group in chunk {
+                retry(|| commit(&mut client, group, topic, offset))?;
+            }
+            Ok(())
         })?;
     }
     // Querying one group per coordinator shows when that coordinator has loaded.
-    let probes = BTreeMap::from_iter(groups.iter().map(|it| (coordinator(it, coordinators), it)));
+    let probes = BTreeMap::from_iter(
+        groups
+            .iter()
+            .map(|group| (coordinator(group, coordinators), group)),
+    );
     let listening_ms = deployment.restart(signal)?;
     let mut client = deployment.client();
     let wait = |group: &&String| retry(|| committed(&mut client, group, topic, 0)).map(drop);
     let (loading_ms, ()) = timed(|| probes.values().try_for_each(wait))?;
     let cpu_ms = deployment.total(machine::cpu_ns) / 1e6;
+
+    // Check that the restart lost no commit.
     for group in &groups {
         for partition in [0, PARTITIONS - 1] {
             let offset = committed(&mut client, group, topic, partition)?;
             ensure!(offset == COMMITS, "{group} has the stale offset {offset}");
         }
     }
+
     let mut snapshots = machine::files_below(deployment.dir());
     snapshots.retain(|(path, _)| path.ends_with("snapshot"));
     let snapshot_bytes: u64 = snapshots.iter().map(|(_, file)| file.len()).sum();
@@ -66,6 +75,8 @@ pub(crate) fn load_time(
 pub(crate) fn scrape(deployment: &mut Deployment) -> Result<Sample> {
     const GROUP: &str = "lagging";
     deployment.enable_admin()?;
+
+    // Create the lag: every partition has one record, and the committed offset 0.
     let mut client = deployment.client();
     client.wait_for_coordinator(GROUP, 0)?;
     for _ in 0..deployment.scaled(100) {
@@ -73,8 +84,12 @@ pub(crate) fn scrape(deployment: &mut Deployment) -> Result<Sample> {
         touch(topic)?;
         retry(|| commit(&mut client, GROUP, &topic.name, 0))?;
     }
+
+    // Alternate between producing alone, until the cached page expires, and during a scrape.
     let mut producer = SyncProducer::new(&deployment.create_topics(1, &[])?[0], 1024)?;
-    let [mut between, mut during, mut scrapes]: [LatencyHistogram; 3] = Default::default();
+    let mut between = LatencyHistogram::default();
+    let mut during = LatencyHistogram::default();
+    let mut scrapes = LatencyHistogram::default();
     let mut page = String::new();
     for _ in 0..deployment.scaled(30) {
         page = deployment.as_client(|| {
@@ -89,6 +104,7 @@ pub(crate) fn scrape(deployment: &mut Deployment) -> Result<Sample> {
         })?;
         ensure!(page.contains(GROUP), "the page has no consumer lag");
     }
+
     Ok(Sample::of_latency(&scrapes)
         .with_percentiles("produce between scrapes", &between)
         .with_percentiles("produce during a scrape", &during)
@@ -110,6 +126,7 @@ fn commit(client: &mut BrokerClient, group: &str, topic: &str, offset: i64) -> R
     results.try_for_each(|result| check(result.error_code, "OffsetCommit"))
 }
 
+/// Returns a group's committed offset for one partition.
 fn committed(client: &mut BrokerClient, group: &str, topic: &str, partition: i32) -> Result<i64> {
     let topic = OffsetFetchRequestTopic::default()
         .with_name(text(topic))

@@ -18,12 +18,12 @@ use crate::{http, machine};
 pub(crate) const CPU_RATE: &str = "records per CPU second";
 pub(crate) const FLINK_CPU_RATE: &str = "Flink, records per CPU second";
 pub(crate) const WINDOW: &str = "SELECT item, window_start, window_end, count(*) AS n, sum(price) AS total FROM tumble(orders, _timestamp, interval '1 minute') GROUP BY 1, 2, 3";
-/// It joins each order with one of the first 10,000, which have one customer each.
+/// Joins each order with one of the first 10,000 orders, which all have different customers.
 pub(crate) const JOIN: &str = "SELECT o.id, o.price, c.item FROM orders o JOIN orders c ON o.customer = c.customer WHERE c.id < 10000";
 const TWO_KEYS_PER_ORDER: &str = "SELECT id, count(*) FROM (SELECT id FROM orders UNION ALL SELECT -1 - id FROM orders) GROUP BY id";
 const PYTHON_RECORDS_MAX: usize = 500_000;
 
-/// A job that has processed all orders. Dropping it deletes it.
+/// A job that has processed all orders. The job is deleted on drop.
 struct Job<'a> {
     deployment: &'a Deployment,
     service: Service,
@@ -44,6 +44,7 @@ impl<'a> Job<'a> {
             name: name.clone(),
             records_per_second: 0.0,
         };
+
         let began = Instant::now();
         let topics = if kind == "views" {
             &[][..]
@@ -55,6 +56,7 @@ impl<'a> Job<'a> {
         Ok(job)
     }
 
+    /// Runs a `tailwater` subcommand on this job, and returns its output.
     fn command(&self, action: &str, flags: &[&str]) -> Result<String> {
         output(
             self.deployment
@@ -83,7 +85,8 @@ impl Drop for Job<'_> {
     }
 }
 
-/// Measures the CPU time of a view, and then that of its export on Flink, after one run to warm that up.
+/// Measures the CPU time of a view, and then that of the exported view on Flink, after one warm-up
+/// run.
 pub(crate) fn view(deployment: &mut Deployment, sql: &str) -> Result<Sample> {
     let job = Job::run(deployment, "views", &["--sql", sql])?;
     let cpu_ns = machine::cpu_ns(job.worker_pid()?) + machine::cpu_ns(job.service.process.pid()?);
@@ -91,11 +94,15 @@ pub(crate) fn view(deployment: &mut Deployment, sql: &str) -> Result<Sample> {
     let records = job.service.records as f64;
     // The input has no tombstones, so Flink is spared its second pass for them.
     let exported = job.command("export", &["--flink"])?;
-    let lines = exported
-        .trim_end()
-        .lines()
-        .map(|it| if it.starts_with("UNION ALL") { ";" } else { it });
+    let lines = exported.trim_end().lines().map(|line| {
+        if line.starts_with("UNION ALL") {
+            ";"
+        } else {
+            line
+        }
+    });
     fs::write(&file, Vec::from_iter(lines).join("\n") + "\n")?;
+
     let printed =
         output(command(script("../tests/system/analytics/flink/run"), &[]).args([&file, &file]))?;
     let flink_ms: f64 = printed
@@ -196,6 +203,7 @@ pub(crate) fn latency(deployment: &mut Deployment) -> Result<Sample> {
     let url = format!("http://{}/v1/transforms", service.addr);
     let copies = format!("{name}-copies");
     deployment.create_named(&name, 1, &[])?;
+
     http::post(
         &url,
         &json!({"name": name, "topic": name, "transform": {"jq": ".", "outputs": [copies]}}),
@@ -203,9 +211,10 @@ pub(crate) fn latency(deployment: &mut Deployment) -> Result<Sample> {
     let (_, delays_ns) =
         run_driver(driver("delays").args([&deployment.addrs[0].to_string(), &name, &copies]))?;
     http::send("DELETE", &format!("{url}/{name}"), &[], &[])?;
+
     let mut times = LatencyHistogram::default();
-    serde_json::from_value::<Vec<u64>>(delays_ns)?
-        .into_iter()
-        .for_each(|it| times.record(it));
+    for ns in serde_json::from_value::<Vec<u64>>(delays_ns)? {
+        times.record(ns);
+    }
     Ok(Sample::of_latency(&times))
 }

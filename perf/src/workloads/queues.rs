@@ -39,23 +39,26 @@ pub(super) fn create_group(
             partitions: partitions.collect(),
         }],
     });
+
     let mut client = deployment.client();
     client.wait_for_coordinator(group, 0)?;
     retry(|| {
         let mut response = client.call(0, &request)?.0;
         check(response.error_code, "AlterShareGroupOffsets")?;
         let topic = response.responses.pop().context("empty response")?;
-        topic
-            .partitions
-            .iter()
-            .try_for_each(|it| check(it.error_code, "AlterShareGroupOffsets"))?;
+        for partition in &topic.partitions {
+            check(partition.error_code, "AlterShareGroupOffsets")?;
+        }
         Ok(topic.topic_id)
     })
 }
 
+/// A member of a share group, with one share session.
 struct Member {
     client: BrokerClient,
+    /// The next request, which accepts the records of the last response.
     next: Flexible<m::ShareFetchRequest>,
+    /// The number of records that the member has acquired and not yet accepted.
     held: i64,
 }
 
@@ -100,8 +103,13 @@ impl Member {
         let response = self.client.receive::<Flexible<m::ShareFetchRequest>>(2)?.0;
         check(response.error_code, "ShareFetch")?;
         let accepted = std::mem::take(&mut self.held);
+
         let mut partitions = Vec::new();
-        for found in response.responses.iter().flat_map(|it| &it.partitions) {
+        for found in response
+            .responses
+            .iter()
+            .flat_map(|topic| &topic.partitions)
+        {
             check(found.error_code, "ShareFetch")?;
             check(found.acknowledge_error_code, "an acknowledgement")?;
             let mut acknowledgement_batches = Vec::new();
@@ -127,6 +135,8 @@ impl Member {
                 acknowledgement_batches,
             });
         }
+
+        // Prepare the next request, which accepts everything that was just acquired.
         self.next.0.share_session_epoch += 1;
         self.next.0.topics[0].partitions = partitions;
         Ok(accepted)
@@ -136,12 +146,14 @@ impl Member {
 /// Measures the rate at which `members` accept the first 80% of a backlog in ten partitions.
 pub(crate) fn throughput(deployment: &mut Deployment, members: i32) -> Result<Sample> {
     // The common warm-up has no share groups.
-    super::traffic::until_compiled(deployment, |it| accept_backlog(it, members))
+    super::traffic::until_compiled(deployment, |deployment| accept_backlog(deployment, members))
 }
 
 fn accept_backlog(deployment: &mut Deployment, members: i32) -> Result<Sample> {
     const PARTITIONS: i32 = 10;
     let topic = &deployment.create_topics(PARTITIONS as usize, &[])?[0].name;
+
+    // Build the backlog.
     let mut batch = BatchBuilder::new();
     for _ in 0..BATCH_RECORDS {
         batch.push(NewRecord {
@@ -156,10 +168,12 @@ fn accept_backlog(deployment: &mut Deployment, members: i32) -> Result<Sample> {
     let mut client = deployment.client();
     for _ in 0..batches {
         let results = client.produce(topic, &Vec::from_iter(0..PARTITIONS), &batch)?;
-        results
-            .into_iter()
-            .try_for_each(|(_, code)| check(code, "Produce"))?;
+        for (_, code) in results {
+            check(code, "Produce")?;
+        }
     }
+
+    // Divide the partitions among the members.
     let id = create_group(deployment, topic, topic, PARTITIONS)?;
     let count = (batches * BATCH_RECORDS) as i64 * i64::from(PARTITIONS) * 4 / 5;
     let all = Vec::from_iter((0..members).map(|index| {
@@ -170,6 +184,8 @@ fn accept_backlog(deployment: &mut Deployment, members: i32) -> Result<Sample> {
             (index % PARTITIONS..PARTITIONS).step_by(members as usize),
         )
     }));
+
+    // All members fetch until they have together accepted `count` records.
     let left = AtomicI64::new(count);
     let began = now_ns();
     let work = |mut member: Member| {
@@ -177,12 +193,16 @@ fn accept_backlog(deployment: &mut Deployment, members: i32) -> Result<Sample> {
             member.send()?;
             left.fetch_sub(member.receive()?, Relaxed);
         }
-        // A member that is dropped would release its records to the others.
+        // Return the member, because dropping it would release its records to the others.
         Ok((now_ns() - began, member))
     };
     let (ends, usage) =
         deployment.usage_during(|| deployment.as_client(|| in_parallel(all, work)))?;
-    let ns = ends.iter().map(|it| it.0).min().unwrap_or_default();
+    let ns = ends
+        .iter()
+        .map(|(elapsed_ns, _)| *elapsed_ns)
+        .min()
+        .unwrap_or_default();
     Ok(Sample::of(RECORD_RATE, count as f64 * 1e9 / ns as f64)
         .with(RECORD_CPU, usage.cpu_seconds * 1e6 / count as f64))
 }
@@ -197,13 +217,14 @@ pub(crate) fn latency(deployment: &mut Deployment) -> Result<Sample> {
     let count = deployment.scaled(500);
     member.next.0.max_wait_ms = 30_000;
     deployment.as_client(|| {
-        (0..count).try_for_each(|_| {
+        for _ in 0..count {
+            // Give the fetch time to start waiting before the record is produced.
             member.send()?;
             sleep(Duration::from_millis(10));
             times.time(|| producer.produce().and_then(|()| member.receive()))?;
             ensure!(member.held == 1, "the record was not delivered");
-            Ok(())
-        })
+        }
+        Ok(())
     })?;
     Ok(Sample::default().with_percentiles(END_TO_END, &times))
 }

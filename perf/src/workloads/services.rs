@@ -17,8 +17,14 @@ use crate::load::{Poller, WaitMode};
 use crate::sample::{ELAPSED, END_TO_END, REQUEST_RATE, RESIDENT, Sample};
 use crate::{http, machine};
 
-/// Replaces the broker with one that supervises the services. Returns the addresses of the registry and the HTTP API.
-fn enable(deployment: &mut Deployment) -> Result<[SocketAddr; 2]> {
+/// The addresses of the services.
+struct Endpoints {
+    registry: SocketAddr,
+    api: SocketAddr,
+}
+
+/// Replaces the broker with one that supervises the services, and waits until they are ready.
+fn enable(deployment: &mut Deployment) -> Result<Endpoints> {
     let console = free_addr()?;
     let registry = free_addr()?;
     let api = free_addr()?;
@@ -27,12 +33,13 @@ fn enable(deployment: &mut Deployment) -> Result<[SocketAddr; 2]> {
     );
     deployment.wipe()?.args(flags.split(' '));
     deployment.start_nodes()?;
+
     for addr in [registry, api] {
         deployment
             .process(1)
             .retry(|| http::get(&format!("http://{addr}/ready")))?;
     }
-    Ok([registry, api])
+    Ok(Endpoints { registry, api })
 }
 
 /// Sends the requests of a wrk script, or else lookups of schema 1, on 32 connections.
@@ -43,6 +50,7 @@ fn wrk(deployment: &Deployment, addr: SocketAddr, requests: Option<&str>) -> Res
     if let Some(name) = requests {
         wrk.arg("-s").arg(script(name));
     }
+
     let printed = output(wrk.arg(format!("http://{addr}/schemas/ids/1")))?;
     ensure!(!printed.contains("Non-2xx"), "requests failed: {printed}");
     let rate = printed
@@ -52,7 +60,7 @@ fn wrk(deployment: &Deployment, addr: SocketAddr, requests: Option<&str>) -> Res
 }
 
 pub(crate) fn registry(deployment: &mut Deployment, requests: Option<&str>) -> Result<Sample> {
-    let [addr, _] = enable(deployment)?;
+    let addr = enable(deployment)?.registry;
     let url = format!("http://{addr}/subjects/s/versions");
     http::post(&url, &json!({"schema": "\"int\""}))?;
     wrk(deployment, addr, requests)
@@ -81,8 +89,11 @@ pub(crate) fn registry_startup(deployment: &mut Deployment) -> Result<Sample> {
     let topic = deployment.create_named("_schemas", 1, &[("cleanup.policy", "compact")])?;
     let count = deployment.scaled(100_000);
     let mut client = deployment.client();
-    let fields =
-        Vec::from_iter((0..8).map(|it| json!({"name": format!("field{it}"), "type": "string"})));
+
+    // Write the schemas directly to the registry's topic, 1,000 in each batch.
+    let fields = Vec::from_iter(
+        (0..8).map(|index| json!({"name": format!("field{index}"), "type": "string"})),
+    );
     for ids in Vec::from_iter(1..=count).chunks(1000) {
         let mut batch = BatchBuilder::new();
         for id in ids {
@@ -102,6 +113,7 @@ pub(crate) fn registry_startup(deployment: &mut Deployment) -> Result<Sample> {
             check(code, "Produce")?;
         }
     }
+
     let start = || {
         let broker = topic.leader;
         let addr = free_addr()?;
@@ -148,18 +160,20 @@ fn post_record(api: SocketAddr, topic: &str, value: &[u8]) -> Result<()> {
 }
 
 pub(crate) fn http_produce(deployment: &mut Deployment) -> Result<Sample> {
-    let [_, api] = enable(deployment)?;
+    let api = enable(deployment)?.api;
     let topic = &deployment.create_topics(1, &[])?[0].name;
     closed_loop(deployment, || post_record(api, topic, &[b'x'; 1024]))
 }
 
 /// Measures the delivery of 50 records to each of 5,000 subscribers, and the memory of the services.
 pub(crate) fn subscribers(deployment: &mut Deployment) -> Result<Sample> {
-    let [_, api] = enable(deployment)?;
+    let api = enable(deployment)?.api;
     let topic = &deployment.create_topics(1, &[])?[0].name;
     let services = child_of(deployment.process(1).pid()?)?;
     let count = deployment.scaled(5000);
     let before_mb = resident_mb(services);
+
+    // Connect the subscribers, and wait until each has its starting position.
     let mut poller = Poller::new(WaitMode::Park, count)?;
     let mut streams = Vec::new();
     let request = format!("GET /v1/topics/{topic}/events HTTP/1.1\r\nHost: localhost\r\n\r\n");
@@ -170,6 +184,8 @@ pub(crate) fn subscribers(deployment: &mut Deployment) -> Result<Sample> {
         streams.push(stream);
     }
     receive_everywhere(&mut poller, &streams, "event: position")?;
+
+    // Post one record at a time, and wait until all subscribers have it.
     let mut times = LatencyHistogram::default();
     for number in 0..50 {
         let began_ns = now_ns();
@@ -179,6 +195,7 @@ pub(crate) fn subscribers(deployment: &mut Deployment) -> Result<Sample> {
             times.record(arrived_ns - began_ns);
         }
     }
+
     Ok(Sample::of(RESIDENT, resident_mb(services))
         .with("resident memory before, MB", before_mb)
         .with_percentiles(END_TO_END, &times))
@@ -194,6 +211,7 @@ fn receive_everywhere(
     let mut received = vec![String::new(); streams.len()];
     let deadline_ns = now_ns() + nanos(WAIT_MAX);
     let mut buffer = [0; 4096];
+
     while times.len() < streams.len() {
         ensure!(
             now_ns() < deadline_ns,
@@ -213,6 +231,7 @@ fn receive_everywhere(
     Ok(times)
 }
 
+/// Returns the ID of a child process of `parent`.
 pub(super) fn child_of(parent: u32) -> Result<u32> {
     fs::read_dir("/proc")?
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())

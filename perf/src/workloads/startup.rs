@@ -29,6 +29,7 @@ pub(crate) fn empty(deployment: &mut Deployment) -> Result<Sample> {
     let (first_ms, ()) = timed(|| deployment.start_nodes())?;
     std::thread::sleep(Duration::from_secs(1));
     let sample = memory(deployment).with(ELAPSED, first_ms);
+
     let (shutdown_ms, ()) = timed(|| deployment.process(1).stop(Signal::TERM))?;
     let (second_ms, ()) = timed(|| deployment.start_nodes())?;
     Ok(sample
@@ -39,6 +40,7 @@ pub(crate) fn empty(deployment: &mut Deployment) -> Result<Sample> {
 /// Kills a broker after 1.5 seconds of load, and measures its restart.
 pub(crate) fn after_kill_under_load(deployment: &mut Deployment) -> Result<Sample> {
     let topics = deployment.create_topics(100, &[])?;
+
     let kill = || {
         std::thread::sleep(Duration::from_millis(1500));
         deployment.process(1).signal(Signal::KILL)
@@ -65,10 +67,13 @@ pub(super) fn touch(topic: &Topic) -> Result<()> {
 pub(crate) fn with_partitions(deployment: &mut Deployment, signal: Signal) -> Result<Sample> {
     let topics = create_partitions(deployment)?;
     topics.iter().try_for_each(touch)?;
+
+    // Shut down cleanly once, so that only one record is new at the measured restart.
     let (shutdown_ms, ()) = timed(|| deployment.process(1).stop(Signal::TERM))?;
     deployment.start_nodes()?;
     let first = deployment.topic(&topics[0].name, 1, 0);
     touch(&first)?;
+
     let responded_ms = deployment.restart(signal)?;
     let (described_ms, _) = timed(|| deployment.client().partitions(&first.name))?;
     // A responding broker must also accept records.

@@ -36,9 +36,12 @@ pub(crate) fn flushes(deployment: &mut Deployment, partitions: usize) -> Result<
             .and_then(device_flushes)
             .unwrap_or(f64::NAN)
     };
+
+    // Count the device's flushes while the broker is idle, for comparison.
     let idle = flushes();
     std::thread::sleep(QUIET);
     let before = flushes();
+
     let requests = deployment.scaled(1200);
     let mut producer = SyncProducer::new(topic, 1024)?.spinning();
     let mut times = LatencyHistogram::default();
@@ -70,6 +73,7 @@ pub(crate) fn compaction(deployment: &mut Deployment) -> Result<Sample> {
         ("min.cleanable.dirty.ratio", "1.0"),
     ];
     deployment.create_named(COMPACTED, 1, &configs)?;
+
     let producer = SyncProducer::new(&deployment.create_topics(1, &[])?[0], 1024)?.spinning();
     let batches: Vec<Bytes> = (0..500).map(keyed_batch).collect();
     let mut client = deployment.client();
@@ -79,7 +83,7 @@ pub(crate) fn compaction(deployment: &mut Deployment) -> Result<Sample> {
             check(code, "Produce")?;
         }
     }
-    // Unflushed data reaches the segments.
+    // Wait until unflushed data has reached the segments.
     std::thread::sleep(QUIET);
     let megabytes = (count * batches[0].len()) as f64 / 1e6;
     deployment.as_client(|| watch_compaction(deployment, producer, megabytes))
@@ -101,18 +105,29 @@ pub(super) fn keyed_batch(seed: u64) -> Bytes {
     builder.build().to_vec().into()
 }
 
-/// Returns the size of the segments that compaction has written, and the bytes that the broker has read. The producer
-/// causes only writes, so nearly all reads are compaction's.
-fn progress(deployment: &Deployment) -> (u64, f64) {
+/// The signs by which the progress of compaction shows from outside the broker.
+#[derive(PartialEq)]
+struct Progress {
+    /// The size of the segments that compaction has written.
+    cleaned_bytes: u64,
+    /// The bytes that the broker has read from disk. The producer causes only writes, so nearly all
+    /// reads are compaction's.
+    read_bytes: f64,
+}
+
+fn progress(deployment: &Deployment) -> Progress {
     let mut files = machine::files_below(deployment.dir());
     files.retain(|(path, _)| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name.ends_with(".log") && name.split('.').count() == 3
     });
-    let cleaned = files.iter().map(|(_, file)| file.len()).sum();
-    (cleaned, deployment.total(machine::disk_read_bytes))
+    Progress {
+        cleaned_bytes: files.iter().map(|(_, file)| file.len()).sum(),
+        read_bytes: deployment.total(machine::disk_read_bytes),
+    }
 }
 
+/// Enables compaction of a log of `megabytes`, and measures `producer` before, during and after it.
 fn watch_compaction(
     deployment: &Deployment,
     mut producer: SyncProducer,
@@ -127,10 +142,18 @@ fn watch_compaction(
         ensure!(start.elapsed() < COMPACTION_TIMEOUT, "compaction timed out");
         times.repeat_for(duration, || producer.produce())
     };
-    let [mut before, mut during, mut after]: [LatencyHistogram; 3] = Default::default();
-    while matches!(progress(deployment), (0, read) if read < last.1 + BEGUN_READ_BYTES) {
+
+    // Produce until compaction begins.
+    let mut before = LatencyHistogram::default();
+    let has_not_begun = |now: Progress| {
+        now.cleaned_bytes == 0 && now.read_bytes < last.read_bytes + BEGUN_READ_BYTES
+    };
+    while has_not_begun(progress(deployment)) {
         produce(&mut before, POLL_INTERVAL)?;
     }
+
+    // Produce until compaction has made no progress for `QUIET`.
+    let mut during = LatencyHistogram::default();
     let began = Instant::now();
     let mut took = POLL_INTERVAL;
     let mut peak_mb = 0.0;
@@ -146,13 +169,15 @@ fn watch_compaction(
         }
         Ok(())
     })?;
+
+    let mut after = LatencyHistogram::default();
     produce(&mut after, deployment.duration)?;
     Ok(Sample::of_latency(&during)
         .with_histogram("latency before compaction", &before)
         .with_histogram("latency after compaction", &after)
         .with("compacted MB/s", megabytes / took.as_secs_f64())
         .with("size before, MB", megabytes)
-        .with("size after, MB", last.0 as f64 / 1e6)
+        .with("size after, MB", last.cleaned_bytes as f64 / 1e6)
         .with("broker CPU including the producer's, s", usage.cpu_seconds)
         .with("peak resident memory, MB", peak_mb))
 }

@@ -30,6 +30,8 @@ fn with_clients<T>(
     let mut clients = ClientProcess::spawn(command.stdin(Stdio::piped()))?;
     let mut requests = clients.0.stdin.take().context("stdin is piped")?;
     let mut lines = BufReader::new(clients.0.stdout.take().context("stdout is piped")?).lines();
+
+    // An empty line makes the clients print the latencies since the previous request.
     let mut take_latencies = || {
         writeln!(requests)?;
         let line = lines
@@ -41,9 +43,12 @@ fn with_clients<T>(
         }
         anyhow::Ok(times)
     };
+
+    // Discard the latencies of the startup and the warm-up.
     wait_until("records arrive", || Ok(take_latencies()?.len() > 0))?;
     sleep(deployment.testbed.settings.warm_up);
     take_latencies()?;
+
     let result = work(deployment)?;
     let times = take_latencies()?;
     ensure!(times.len() > 0, "no record was consumed");
@@ -74,6 +79,7 @@ pub(crate) fn counts(deployment: &mut Deployment) -> Result<Sample> {
         let words = format!("stat -x, --log-fd 1 -p {pid} -e {events} sleep {seconds}");
         output(Command::new("perf").args(words.split(' ')))
     };
+
     let (printed, _) = with_clients(deployment, |_| {
         // System calls are counted first, because probes slow the broker down.
         let calls = stat("raw_syscalls:sys_enter")?;
@@ -83,6 +89,8 @@ pub(crate) fn counts(deployment: &mut Deployment) -> Result<Sample> {
         let printed = format!("{calls}\n{}", allocations?);
         removed.map(|_| printed)
     })?;
+
+    // A line has a count, a unit, and the event as GROUP:NAME.
     let mut sample = Sample::default();
     for line in printed.lines() {
         if let [count, _, _, event, ..] = line.split([',', ':']).collect::<Vec<_>>()[..] {
@@ -94,9 +102,12 @@ pub(crate) fn counts(deployment: &mut Deployment) -> Result<Sample> {
     Ok(sample)
 }
 
+/// Adds `perf` probes, in the event group `group`, to the allocation functions of libc and of Rust.
 fn add_probes(pid: u32, group: &str) -> Result<()> {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
-    let libc = maps.split_whitespace().find(|it| it.contains("/libc.so"));
+    let libc = maps
+        .split_whitespace()
+        .find(|path| path.contains("/libc.so"));
     let libc = libc.context("the broker does not use libc.so")?;
     let program = fs::read_link(format!("/proc/{pid}/exe"))?
         .display()
@@ -110,6 +121,7 @@ fn add_probes(pid: u32, group: &str) -> Result<()> {
             probes.push((&program, name, symbol));
         }
     }
+
     for (file, name, symbol) in probes {
         let probe = format!("{group}:calls_of_{name}={symbol}");
         output(Command::new("perf").args(["probe", "-x", file, "--no-demangle", &probe]))?;

@@ -1,4 +1,8 @@
 //! Loads from the generator, on the topics of a deployment.
+//!
+//! A [`Traffic`] describes producers and consumers. [`Traffic::measure`] reports latency and cost
+//! per record, and [`Traffic::saturate`] reports throughput and cost per byte. [`warm_up`] prepares
+//! a new deployment for both.
 
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
@@ -194,9 +198,12 @@ impl Traffic {
         if let LoadMode::Open { rate } = &mut self.mode {
             *rate = rate.div_ceil(topics.len() as u64);
         }
+
         let mut results = in_parallel(topics, |topic| load::run(&self.load(topic, duration)))?;
         let mut merged = results.swap_remove(0);
-        results.iter().for_each(|result| merged.merge(result));
+        for result in &results {
+            merged.merge(result);
+        }
         ensure!(merged.handled > 0, "no record was acknowledged");
         Ok(merged)
     }
@@ -226,9 +233,12 @@ impl Traffic {
         deployment.control()?.check_versions(reads)?;
         let topics = self.create_topics(deployment)?;
         ensure!(topics.len() == 1, "this load needs a single leader");
+
         let duration = deployment.duration * self.duration_factor;
         let mut load = self.load(&topics[0], duration);
         load.warm_up_ns = nanos(RAMP_UP);
+
+        // Write the old data that a background consumer reads.
         match self.background {
             None => {}
             Some(Background::Backfill(mib) | Background::ColdBackfill(mib)) => {
@@ -243,6 +253,8 @@ impl Traffic {
                 load.warm_up_ns = 0;
             }
         }
+
+        // Run the load, and check that it measured what the scenario intends.
         let (result, usage) = deployment.usage_during(|| load::run(&load))?;
         ensure!(
             !self.has_config("retention.bytes")
@@ -253,9 +265,12 @@ impl Traffic {
         if let Some(Background::ColdBackfill(_)) = self.background {
             ensure_cold(usage.read_bytes, read_bytes)?;
         }
-        let backfill = self
-            .background
-            .filter(|it| !matches!(it, Background::Backlog(_)));
+
+        let is_backfill = matches!(
+            self.background,
+            Some(Background::Backfill(_) | Background::ColdBackfill(_))
+        );
+        let read_rate = is_backfill.then(|| read_bytes / 1e6 / duration.as_secs_f64());
         let is_acknowledged = self.acks != 0 && self.connections > 0;
         Ok(latencies(&result)
             .with(
@@ -266,10 +281,7 @@ impl Traffic {
                 sample::RECORD_CPU,
                 usage.cpu_seconds * 1e6 / result.handled as f64,
             )
-            .with(
-                sample::READ_RATE,
-                backfill.map(|_| read_bytes / 1e6 / duration.as_secs_f64()),
-            )
+            .with(sample::READ_RATE, read_rate)
             .with(
                 "drained after, s",
                 result.caught_up_ns.map(|ns| ns as f64 / 1e9),
@@ -282,7 +294,7 @@ impl Traffic {
         self.saturate_topics(deployment, &topics, deployment.duration)
     }
 
-    /// Does the same on existing topics, for `duration` or until [`STORED_BYTES_MAX`].
+    /// Runs [`Traffic::saturate`] on existing topics, for `duration` or until [`STORED_BYTES_MAX`].
     pub(super) fn saturate_topics(
         self,
         deployment: &Deployment,
@@ -290,6 +302,8 @@ impl Traffic {
         duration: Duration,
     ) -> Result<Sample> {
         self.run(topics, RAMP_UP)?;
+
+        // Run in steps, to stop before a fast broker fills the disk.
         let mut total = LoadResult::default();
         let mut elapsed = Duration::ZERO;
         let mut stored_bytes = 0;
@@ -309,6 +323,7 @@ impl Traffic {
             std::thread::sleep(DEFERRED_WORK);
             Ok(())
         })?;
+
         let bytes = self.produced_bytes(&total);
         let replicated = bytes * deployment.addrs.len() as f64;
         Ok(Sample::of_latency(&total.latency)
@@ -346,10 +361,10 @@ pub(super) fn latencies(result: &LoadResult) -> Sample {
             "latency excl. host pauses",
             &result.latency_excluding_pauses(),
         )
-        .with(sample::HOST_PAUSED, pauses.map(|it| it.total_ms()))
+        .with(sample::HOST_PAUSED, pauses.map(|pauses| pauses.total_ms()))
         .with(
             sample::HOST_PAUSE_PERIOD,
-            pauses.and_then(|it| it.period_ms()),
+            pauses.and_then(|pauses| pauses.period_ms()),
         )
         .with("requests without response", result.outstanding as f64)
         .with("unread records", unread)
@@ -444,6 +459,7 @@ pub(crate) fn until_compiled<T>(
     if !deployment.system.is_kafka() || deployment.testbed.settings.warm_up.is_zero() {
         return pass(deployment);
     }
+
     let compilers = JitCompilers::unpin(deployment.pids())?;
     for _ in 1..PASSES_MAX {
         let began = Instant::now();
@@ -454,6 +470,7 @@ pub(crate) fn until_compiled<T>(
             .saturating_sub(busy_before)
             .div_duration_f64(began.elapsed())
             / deployment.nodes.len() as f64;
+
         eprintln!(
             "    warm-up: the JIT compilers were busy for {:.0}% of the time",
             100.0 * share

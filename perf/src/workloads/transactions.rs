@@ -48,12 +48,16 @@ pub(crate) fn rate(
 ) -> Result<Sample> {
     let topic = prepare(deployment)?;
     let producers = in_parallel(0..producers, |index| Producer::init(&topic, index))?;
+
     let began = Instant::now();
     let mut commits = LatencyHistogram::default();
     let end = began + deployment.duration;
-    let each = deployment.as_client(|| in_parallel(producers, |it| it.run(records, end)))?;
+    let each =
+        deployment.as_client(|| in_parallel(producers, |producer| producer.run(records, end)))?;
     let seconds = began.elapsed().as_secs_f64();
-    each.iter().for_each(|times| commits.merge(times));
+    for times in &each {
+        commits.merge(times);
+    }
     Ok(Sample::of("transactions/s", commits.len() as f64 / seconds)
         .with_percentiles("commit", &commits))
 }
@@ -100,7 +104,7 @@ impl<'a> Producer<'a> {
         let request = InitProducerIdRequest::default()
             .with_transactional_id(Some(name.clone()))
             .with_transaction_timeout_ms(60_000);
-        let response = call(&mut client, 4, &request, |it| it.error_code)?;
+        let response = call(&mut client, 4, &request, |response| response.error_code)?;
         Ok(Self {
             client,
             topic: &topic.name,
@@ -136,6 +140,7 @@ impl<'a> Producer<'a> {
             .producer(self.id.0, self.epoch, 0)
             .transactional(true)
             .build();
+
         let partition = PartitionProduceData::default()
             .with_index(self.partition)
             .with_records(Some(batch.to_vec().into()));
@@ -147,8 +152,11 @@ impl<'a> Producer<'a> {
             .with_acks(-1)
             .with_timeout_ms(30_000)
             .with_topic_data(vec![topic]);
-        call(&mut self.client, 12, &request, |it| {
-            let mut results = it.responses.iter().flat_map(|it| &it.partition_responses);
+        call(&mut self.client, 12, &request, |response| {
+            let mut results = response
+                .responses
+                .iter()
+                .flat_map(|topic| &topic.partition_responses);
             results.next().map_or(-1, |result| result.error_code)
         })?;
         Ok(())
@@ -160,7 +168,11 @@ impl<'a> Producer<'a> {
             .with_producer_id(self.id)
             .with_producer_epoch(self.epoch)
             .with_committed(true);
-        let response = call(&mut self.client, 5, &request, |it| it.error_code)?;
+        let response = call(&mut self.client, 5, &request, |response| {
+            response.error_code
+        })?;
+
+        // Transaction version 2 bumps the epoch with every commit.
         self.id = response.producer_id;
         self.epoch = response.producer_epoch;
         Ok(())

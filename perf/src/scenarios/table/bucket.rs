@@ -10,35 +10,45 @@ pub(super) fn tiered_storage(t: &mut Table<'_>) {
     t.row("tiered-read/download", tiered::download);
     t.row("tiered-read/consumer", tiered::consume)
         .target(metric(READ_RATE).over("tiered-read/download").at_least(0.7));
+
     t.template.fresh();
     t.row("tiered-read/requests", tiered::requests).once();
     t.row("tiered-first-record", tiered::first_record)
         .target(metric(tiered::ROUND_TRIPS).at_most(3.0));
+
     let near_local = || metric(P99).over("tiered-produce/local").at_most(1.3);
-    t.row("tiered-produce/local", |it| {
-        tiered::produce(it, tiered::Tier::Local, 0)
+    t.row("tiered-produce/local", |deployment| {
+        tiered::produce(deployment, tiered::Tier::Local, 0)
     });
-    t.row("tiered-produce/uploading", |it| {
-        tiered::produce(it, tiered::Tier::Remote, 0)
+    t.row("tiered-produce/uploading", |deployment| {
+        tiered::produce(deployment, tiered::Tier::Remote, 0)
     })
     .target(near_local());
-    t.row("tiered-produce/reading", |it| {
-        tiered::produce(it, tiered::Tier::Remote, 160)
+    t.row("tiered-produce/reading", |deployment| {
+        tiered::produce(deployment, tiered::Tier::Remote, 160)
     })
     .target(near_local());
+
     let unchanged = |name| metric(name).over("tiered-startup/short").at_most(1.1);
-    t.row("tiered-startup/short", |it| tiered::startup(it, 1));
-    t.row("tiered-startup/long", |it| tiered::startup(it, 100_000))
-        .target(unchanged(ELAPSED))
-        .target(unchanged(RESIDENT));
+    t.row("tiered-startup/short", |deployment| {
+        tiered::startup(deployment, 1)
+    });
+    t.row("tiered-startup/long", |deployment| {
+        tiered::startup(deployment, 100_000)
+    })
+    .target(unchanged(ELAPSED))
+    .target(unchanged(RESIDENT));
+
     for (name, tier) in [
         ("disk", tiered::Tier::Local),
         ("bucket", tiered::Tier::Remote),
     ] {
         let id = |mode| format!("tiered-encryption/{name}/{mode}");
-        t.row(id("off"), move |it| tiered::cpu(it, tier));
-        t.row(id("on"), move |it| tiered::encrypted_cpu(it, tier))
-            .target(metric(GIGABYTE_CPU).over(&id("off")).at_most(1.4));
+        t.row(id("off"), move |deployment| tiered::cpu(deployment, tier));
+        t.row(id("on"), move |deployment| {
+            tiered::encrypted_cpu(deployment, tier)
+        })
+        .target(metric(GIGABYTE_CPU).over(&id("off")).at_most(1.4));
     }
 }
 
@@ -46,21 +56,25 @@ pub(super) fn diskless_topics(t: &mut Table<'_>) {
     t.defaults().fresh();
     t.default_rounds(5);
     let in_time = || metric(P99).at_most(500_000.0);
-    t.row("diskless-produce/1", |it| diskless::produce(it, 1))
-        .target(in_time());
-    t.row("diskless-produce/1000", |it| diskless::produce(it, 1000))
-        .target(in_time())
-        .target(metric(PUT_RATE).over("diskless-produce/1").at_most(1.1));
+    t.row("diskless-produce/1", |deployment| {
+        diskless::produce(deployment, 1)
+    })
+    .target(in_time());
+    t.row("diskless-produce/1000", |deployment| {
+        diskless::produce(deployment, 1000)
+    })
+    .target(in_time())
+    .target(metric(PUT_RATE).over("diskless-produce/1").at_most(1.1));
     t.default_rounds(10);
-    t.row("diskless-neighbor/none", |it| {
-        diskless::beside(it, Neighbor::None)
+    t.row("diskless-neighbor/none", |deployment| {
+        diskless::beside(deployment, Neighbor::None)
     });
     for (name, neighbor) in [
         ("writing", Neighbor::Writing),
         ("bucket-down", Neighbor::BucketDown),
     ] {
-        t.row(format!("diskless-neighbor/{name}"), move |it| {
-            diskless::beside(it, neighbor)
+        t.row(format!("diskless-neighbor/{name}"), move |deployment| {
+            diskless::beside(deployment, neighbor)
         })
         .target(metric(P99).over("diskless-neighbor/none").at_most(1.5));
     }

@@ -11,12 +11,14 @@ fn disturbed(
     ratio_max: f64,
 ) {
     let alone = format!("{prefix}/alone");
-    t.row(&alone, move |it| Disturbance::None.measure(it, is_cached));
+    t.row(&alone, move |deployment| {
+        Disturbance::None.measure(deployment, is_cached)
+    });
     for &disturbance in disturbances {
         let row = t
             .row(
                 format!("{prefix}/{disturbance:?}").to_lowercase(),
-                move |it| disturbance.measure(it, is_cached),
+                move |deployment| disturbance.measure(deployment, is_cached),
             )
             .target(metric(P99).over(&alone).at_most(ratio_max));
         // Kafka works on these partitions' files for so long that it would slow its next measurements.
@@ -28,14 +30,17 @@ fn disturbed(
 
 pub(super) fn local_disk(t: &mut Table<'_>) {
     use Disturbance::{Backlog, Bulk, Compaction, Deletion, Gzip, Rebalance, Retention, Topics};
-    t.row("disk/raw-2000", |it| host::group_commit(it, 2000))
-        .on(Host);
+    t.row("disk/raw-2000", |deployment| {
+        host::group_commit(deployment, 2000)
+    })
+    .on(Host);
     let with_engine = |t: &mut Table<'_>, engine| {
         t.defaults()
             .nodes(1)
             .chart(Bars)
             .flags(&format!("--engine={engine}"));
     };
+
     for engine in COMPARED_ENGINES {
         with_engine(t, engine);
         if engine == COMPARED_ENGINES[0] {
@@ -51,6 +56,7 @@ pub(super) fn local_disk(t: &mut Table<'_>) {
             2.0,
         );
     }
+
     for engine in COMPARED_ENGINES {
         with_engine(t, engine);
         t.template.flags(SPINNING);
@@ -68,10 +74,14 @@ pub(super) fn cloud_volumes(t: &mut Table<'_>) {
             .flags(&format!("--engine={engine}"));
     };
     let settled = |rate, partitions| {
-        move |it: &mut _| {
-            disturbance::settled(it, Traffic::open(7, rate).parked().partitions(partitions))
+        move |deployment: &mut _| {
+            disturbance::settled(
+                deployment,
+                Traffic::open(7, rate).parked().partitions(partitions),
+            )
         }
     };
+
     for engine in COMPARED_ENGINES {
         with_engine(t, engine);
         let id = |shards| format!("cloud/{engine}/shards-{shards}");
@@ -97,19 +107,23 @@ pub(super) fn cloud_volumes(t: &mut Table<'_>) {
             3.0,
         );
     }
+
+    // Measure the share of the volume's bandwidth that producers get.
     for engine in COMPARED_ENGINES {
         with_engine(t, engine);
         for (kib, shards, share_min) in [(4, 1, 0.45), (4, 8, 0.4), (16, 1, 0.8), (64, 1, 0.8)] {
             // A larger WAL would absorb a short measurement.
             t.row(
                 format!("bandwidth/{engine}/{kib}KiB-shards-{shards}"),
-                move |it| disturbance::bandwidth_share(it, kib),
+                move |deployment| disturbance::bandwidth_share(deployment, kib),
             )
             .shards(shards)
             .flags(&format!("--wal-size={}MiB", 256 / shards))
             .target(metric(disturbance::BANDWIDTH_SHARE).at_least(share_min));
         }
     }
+
+    // Measure replication between three nodes.
     for engine in COMPARED_ENGINES {
         with_engine(t, engine);
         t.template.nodes(3);

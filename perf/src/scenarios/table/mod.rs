@@ -76,11 +76,13 @@ pub(crate) fn table(settings: &Settings) -> Vec<Scenario> {
         Group::Gateways => &[services::protocol_gateways],
         Group::Analytics => &[services::sql_and_search, services::transforms_and_views],
     };
+
     let mut table = Table::new(settings);
     for part in parts {
         table.defaults();
         part(&mut table);
     }
+
     for row in &mut table.rows {
         if settings.baseline.is_some() && row.systems[0] == Tailwater {
             row.beside(Baseline);
@@ -91,17 +93,25 @@ pub(crate) fn table(settings: &Settings) -> Vec<Scenario> {
 
 fn baselines(t: &mut Table<'_>) {
     t.defaults().on(Host);
-    t.row("disk/raw", |it| host::raw_disk(it, it.broker_cpu));
-    t.row("disk/raw-client-cpu", |it| {
-        host::raw_disk(it, it.client_cpus[0])
+    t.row("disk/raw", |deployment| {
+        host::raw_disk(deployment, deployment.broker_cpu)
     });
-    t.row("disk/raw-5000", |it| host::group_commit(it, 5000));
-    t.row("disk/engine-park", |it| host::engine_disk(it, Park));
-    t.row("disk/engine-spin", |it| host::engine_disk(it, Spin));
+    t.row("disk/raw-client-cpu", |deployment| {
+        host::raw_disk(deployment, deployment.client_cpus[0])
+    });
+    t.row("disk/raw-5000", |deployment| {
+        host::group_commit(deployment, 5000)
+    });
+    t.row("disk/engine-park", |deployment| {
+        host::engine_disk(deployment, Park)
+    });
+    t.row("disk/engine-spin", |deployment| {
+        host::engine_disk(deployment, Spin)
+    });
     t.row("disk/reads", host::direct_reads);
     t.row("disk/redis", host::redis_sets).on(Redis);
-    t.row("tcp/spin", |it| host::round_trips(it, Spin));
-    t.row("tcp/park", |it| host::round_trips(it, Park));
+    t.row("tcp/spin", |deployment| host::round_trips(deployment, Spin));
+    t.row("tcp/park", |deployment| host::round_trips(deployment, Park));
     t.row("tcp/stream", host::stream);
     t.row("cross-shard", host::cross_shard)
         .target(metric(P50).at_most(1.0));
@@ -158,7 +168,7 @@ fn latency(t: &mut Table<'_>) {
     .target(metric(P999).over_system(KafkaFsync).at_most(0.05));
 
     let thousands: &[u64] = t.sized(&[1, 5, 10, 20, 40][..], &[1, 2, 5, 10, 20, 40, 60, 80, 120]);
-    for rate in thousands.iter().map(|it| it * 1000) {
+    for rate in thousands.iter().map(|count| count * 1000) {
         t.load(format!("rate/{rate}"), Traffic::open(16, rate))
             .chart(Curve(&[P50, P99, P999]));
     }
@@ -190,8 +200,12 @@ fn shapes(t: &mut Table<'_>) {
         .target(metric(RECORD_RATE).over_system(Discard).at_least(0.9))
         .target(metric(RECORD_CPU).over_system(Kafka).at_most(0.25));
     t.load("batched/generator", BATCHED);
-    t.row("batched/librdkafka", |it| Client::Librdkafka.measure(it));
-    t.row("batched/java", |it| Client::Java.measure(it));
+    t.row("batched/librdkafka", |deployment| {
+        Client::Librdkafka.measure(deployment)
+    });
+    t.row("batched/java", |deployment| {
+        Client::Java.measure(deployment)
+    });
 }
 
 fn reads(t: &mut Table<'_>) {
@@ -264,7 +278,11 @@ fn placements(t: &mut Table<'_>) {
 
 /// Keeps only what the targets need, and measures Tailwater twice to show the noise.
 fn only_targets(t: &mut Table<'_>) {
-    let chosen: Vec<_> = t.rows.iter().filter(|it| !it.targets.is_empty()).collect();
+    let chosen: Vec<_> = t
+        .rows
+        .iter()
+        .filter(|row| !row.targets.is_empty())
+        .collect();
     t.rows = with_dependencies(&t.rows, &chosen);
     for row in &mut t.rows {
         row.systems.truncate(1);
@@ -279,7 +297,7 @@ fn only_targets(t: &mut Table<'_>) {
 
 fn only_overview(t: &mut Table<'_>) {
     let sections = ["workloads-1-node", "over-time-1-node", "poll", "batch"];
-    t.rows.retain(|it| sections.contains(&it.section()));
+    t.rows.retain(|row| sections.contains(&row.section()));
 }
 
 fn common_workloads(t: &mut Table<'_>) {
@@ -292,13 +310,20 @@ fn common_workloads(t: &mut Table<'_>) {
     let few = producers(4).records(125);
     let many = producers(50).records(10);
     let keyed = producers(4).partitions(48).keyed(16).records(2);
+
     for (nodes, suffix) in [(1, "1-node"), (3, "3-nodes")] {
         let id = |name| format!("workloads-{suffix}/{name}");
         t.defaults().nodes(nodes).beside(Kafka).chart(Bars);
-        t.row(id("producers-4"), move |it| few.saturate(it));
-        t.row(id("producers-50"), move |it| many.saturate(it));
-        t.row(id("keyed"), move |it| keyed.saturate(it));
-        t.row(id("retention"), move |it| bulk::at_retention(it, few));
+        t.row(id("producers-4"), move |deployment| {
+            few.saturate(deployment)
+        });
+        t.row(id("producers-50"), move |deployment| {
+            many.saturate(deployment)
+        });
+        t.row(id("keyed"), move |deployment| keyed.saturate(deployment));
+        t.row(id("retention"), move |deployment| {
+            bulk::at_retention(deployment, few)
+        });
         t.row(id("backlog"), bulk::backlog);
         t.row(id("kafka-tools/producer"), kafka_tools::producer);
         t.row(id("kafka-tools/consumer"), kafka_tools::consumer);
@@ -314,14 +339,16 @@ fn large_batches(t: &mut Table<'_>) {
     t.defaults().nodes(1);
     t.row("disk/reads", host::direct_reads).on(Host);
     t.row("disk/writes", host::bulk_writes).on(Host);
-    t.row("produce", |it| bulk::LARGE_BATCHES.saturate(it))
-        .target(metric(WRITE_AMPLIFICATION).at_most(1.15))
-        .target(metric(WRITE_RATE).over("disk/writes").at_least(0.7))
-        .target(metric(GIGABYTE_CPU).over_system(Kafka).at_most(0.2));
+    t.row("produce", |deployment| {
+        bulk::LARGE_BATCHES.saturate(deployment)
+    })
+    .target(metric(WRITE_AMPLIFICATION).at_most(1.15))
+    .target(metric(WRITE_RATE).over("disk/writes").at_least(0.7))
+    .target(metric(GIGABYTE_CPU).over_system(Kafka).at_most(0.2));
     t.row("cold-read", bulk::cold_read)
         .target(metric(READ_RATE).over("disk/reads").at_least(0.7));
     // With four consumers, the broker encrypts one response while the client decrypts another.
-    t.row("tls", |it| bulk::cached_read(it, 4))
+    t.row("tls", |deployment| bulk::cached_read(deployment, 4))
         .tls()
         .target(metric(READ_RATE).over_system(Baseline).at_least(1.5));
     t.row("latency/alone", bulk::small_requests);
@@ -354,23 +381,27 @@ fn three_nodes(t: &mut Table<'_>) {
         .fresh()
         .once()
         .target(metric(RESIDENT).at_most(50.0));
-    t.row("cpu", |it| cluster::BATCHED.saturate(it))
+    t.row("cpu", |deployment| cluster::BATCHED.saturate(deployment))
         .target(metric(GIGABYTE_CPU).over_system(Kafka).at_most(0.333));
     t.row("saturation", cluster::saturation)
         .once()
         .target(metric(cluster::FENCINGS).at_most(0.0));
     t.default_rounds(2);
     let within_ms = |limit| metric(ELAPSED).at_most(limit);
-    t.row("failover/silent", |it| NodeFault::Pause.measure(it))
-        .target(within_ms(2000.0));
-    t.row("failover/kill", |it| NodeFault::KillBroker.measure(it))
-        .target(within_ms(250.0));
-    t.row("failover/kill-controller", |it| {
-        NodeFault::KillController.measure(it)
+    t.row("failover/silent", |deployment| {
+        NodeFault::Pause.measure(deployment)
+    })
+    .target(within_ms(2000.0));
+    t.row("failover/kill", |deployment| {
+        NodeFault::KillBroker.measure(deployment)
+    })
+    .target(within_ms(250.0));
+    t.row("failover/kill-controller", |deployment| {
+        NodeFault::KillController.measure(deployment)
     })
     .target(within_ms(1000.0));
-    t.row("failover/shutdown", |it| {
-        NodeFault::ControlledShutdown.measure(it)
+    t.row("failover/shutdown", |deployment| {
+        NodeFault::ControlledShutdown.measure(deployment)
     });
     t.row("failover/disk-hang", faults::disk_hang)
         .fresh()
@@ -382,8 +413,8 @@ fn components(t: &mut Table<'_>) {
     t.defaults().fresh();
     t.default_rounds(1);
     for count in [1, 10, 100, 1000] {
-        t.row(format!("flushes/{count}"), move |it| {
-            storage::flushes(it, count)
+        t.row(format!("flushes/{count}"), move |deployment| {
+            storage::flushes(deployment, count)
         });
     }
     t.row("compaction", storage::compaction);
@@ -391,11 +422,15 @@ fn components(t: &mut Table<'_>) {
 
     t.defaults().fresh().shards(2).placement(Shared);
     t.default_rounds(1);
-    t.row("idle/no-connections", |it| idle::connections(it, 0));
-    t.row("idle/connections", |it| idle::connections(it, 1000));
-    t.row("idle/fetches", |it| idle::fetches(it, 1000))
+    t.row("idle/no-connections", |deployment| {
+        idle::connections(deployment, 0)
+    });
+    t.row("idle/connections", |deployment| {
+        idle::connections(deployment, 1000)
+    });
+    t.row("idle/fetches", |deployment| idle::fetches(deployment, 1000))
         .target(metric(idle::CPU_SHARE).at_most(1.0));
-    let [empty, filled, restarted] = idle::PARTITION_MEMORY.map(|it| metric(it).at_most(4.0));
+    let [empty, filled, restarted] = idle::PARTITION_MEMORY.map(|name| metric(name).at_most(4.0));
     // The first limit is 30 MiB.
     t.row("memory", idle::memory)
         .target(metric(RESIDENT).at_most(31.46))
@@ -408,16 +443,17 @@ fn components(t: &mut Table<'_>) {
         .target(metric(startup::SHUTDOWN).at_most(1000.0));
     t.default_rounds(5);
     for (name, signal) in STOPS {
-        t.row(format!("restart/{name}"), move |it| {
-            startup::with_partitions(it, signal)
+        t.row(format!("restart/{name}"), move |deployment| {
+            startup::with_partitions(deployment, signal)
         })
         .target(metric(ELAPSED).at_most(1000.0));
     }
     for (name, signal) in STOPS {
         for count in [50, 1] {
-            t.row(format!("loads/{count}-coordinators/{name}"), move |it| {
-                offsets::load_time(it, count, signal)
-            })
+            t.row(
+                format!("loads/{count}-coordinators/{name}"),
+                move |deployment| offsets::load_time(deployment, count, signal),
+            )
             .flags(&format!("--set=offsets.topic.num.partitions={count}"));
         }
     }
@@ -428,7 +464,9 @@ fn coordinators(t: &mut Table<'_>) {
     for producers in [1, 50] {
         for records in [1, 10, 100] {
             let id = format!("transactions/{producers}-producers/{records}-records");
-            t.row(id, move |it| transactions::rate(it, producers, records));
+            t.row(id, move |deployment| {
+                transactions::rate(deployment, producers, records)
+            });
         }
     }
     t.row("transactions/read-committed", transactions::read_committed);
@@ -442,11 +480,11 @@ fn coordinators(t: &mut Table<'_>) {
         ("classic", Protocol::Classic),
         ("consumer", Protocol::Consumer),
     ] {
-        t.row(format!("groups/{name}/many"), move |it| {
-            groups::many_groups(it, protocol)
+        t.row(format!("groups/{name}/many"), move |deployment| {
+            groups::many_groups(deployment, protocol)
         });
-        t.row(format!("groups/{name}/large"), move |it| {
-            groups::large_group(it, protocol)
+        t.row(format!("groups/{name}/large"), move |deployment| {
+            groups::large_group(deployment, protocol)
         });
     }
 }
@@ -458,7 +496,7 @@ fn latency_knobs(t: &mut Table<'_>) {
     t.load("core/durable/client", ONE).placement(Swapped);
     t.sweep("poll", &["park", "adaptive", "spin"], &closed);
     let engines = [Engine::Glommio, Engine::Uring, Engine::Epoll];
-    t.sweep("engine", &engines.map(|it| it.name()), &closed);
+    t.sweep("engine", &engines.map(|engine| engine.name()), &closed);
     t.sweep("staging-dir", &["none", "/dev/shm"], &[("cached", CACHED)]);
     t.sweep(
         "wal-size",
@@ -484,11 +522,17 @@ fn throughput_knobs(t: &mut Table<'_>) {
         )
         .shards(shards);
     }
-    t.row("shard-direct/off", |it| Client::Librdkafka.measure(it))
-        .shards(2);
-    t.row("shard-direct/on", |it| Client::Librdkafka.measure(it))
-        .shards(2)
-        .flags("--shard-direct --shard-port-base=0");
+
+    t.row("shard-direct/off", |deployment| {
+        Client::Librdkafka.measure(deployment)
+    })
+    .shards(2);
+    t.row("shard-direct/on", |deployment| {
+        Client::Librdkafka.measure(deployment)
+    })
+    .shards(2)
+    .flags("--shard-direct --shard-port-base=0");
+
     for records in [1, 4, 16, 64, 256] {
         t.load(format!("batch/{records}"), BATCHED.records(records));
     }
@@ -498,6 +542,7 @@ fn throughput_knobs(t: &mut Table<'_>) {
             Traffic::closed(16, depth).partitions(16),
         );
     }
+
     t.sweep(
         "wal-batch-size",
         &["64KiB", "256KiB", "512KiB"],
@@ -505,6 +550,7 @@ fn throughput_knobs(t: &mut Table<'_>) {
     );
     let loads = [("unbatched", UNBATCHED), ("batched", BATCHED.records(16))];
     t.sweep("wal-max-in-flight", &["1", "2", "4"], &loads);
+
     t.template.chart(Curve(&[READ_RATE]));
     let reader = [("rereading", NO_PRODUCER.during(Backfill(256)))];
     t.sweep("memory", &["64MiB", "256MiB", "512MiB", "1GiB"], &reader);
@@ -512,29 +558,34 @@ fn throughput_knobs(t: &mut Table<'_>) {
 
 fn tls(t: &mut Table<'_>) {
     t.defaults().beside(Kafka);
+
+    // Adds a plaintext and a TLS row, and reports the ratios of `metrics` between them.
     let mut pair =
         |name, measure: fn(&mut Deployment) -> Result<Sample>, metrics: &[&'static str]| {
             let plaintext = format!("{name}/plaintext");
             t.row(&plaintext, measure);
-            let ratios = metrics.iter().map(|it| metric(it).over(&plaintext));
+            let ratios = metrics
+                .iter()
+                .map(|metric_name| metric(metric_name).over(&plaintext));
             t.row(format!("{name}/tls"), measure)
                 .tls()
                 .targets
                 .extend(ratios);
         };
+
     pair(
         "small",
-        |it| Traffic::closed(8, 1).parked().measure(it),
+        |deployment| Traffic::closed(8, 1).parked().measure(deployment),
         &[RECORD_CPU, P50, P99],
     );
     pair(
         "large",
-        |it| ONE.parked().bytes(1_046_576).saturate(it),
+        |deployment| ONE.parked().bytes(1_046_576).saturate(deployment),
         &[WRITE_RATE],
     );
     pair(
         "fetch",
-        |it| bulk::cached_read(it, 1),
+        |deployment| bulk::cached_read(deployment, 1),
         &[GIGABYTE_CPU, READ_RATE],
     );
     pair(
@@ -554,8 +605,8 @@ fn java_clients(t: &mut Table<'_>) {
 fn share_groups(table: &mut Table<'_>) {
     for members in [1, 50] {
         table
-            .row(format!("members/{members}"), move |it| {
-                queues::throughput(it, members)
+            .row(format!("members/{members}"), move |deployment| {
+                queues::throughput(deployment, members)
             })
             .nodes(1)
             .target(metric(RECORD_RATE).over_system(Kafka).at_least(2.0));

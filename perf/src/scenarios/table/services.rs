@@ -35,10 +35,12 @@ pub(super) fn registry_and_http(t: &mut Table<'_>) {
         .flags("--wal-size=32MiB");
     for (name, script) in [("lookup", None), ("register", Some("drivers/register.lua"))] {
         let bare = format!("registry/{name}-bare-axum");
-        t.row(&bare, move |it| services::bare_axum(it, script))
-            .on(Host);
-        t.row(format!("registry/{name}"), move |it| {
-            services::registry(it, script)
+        t.row(&bare, move |deployment| {
+            services::bare_axum(deployment, script)
+        })
+        .on(Host);
+        t.row(format!("registry/{name}"), move |deployment| {
+            services::registry(deployment, script)
         })
         .target(metric(REQUEST_RATE).over(&bare));
     }
@@ -91,11 +93,12 @@ pub(super) fn transforms_and_views(t: &mut Table<'_>) {
         ("view/window", processing::WINDOW),
         ("view/join", processing::JOIN),
     ] {
-        t.row(name, move |it| processing::view(it, sql)).target(
-            metric(processing::CPU_RATE)
-                .over_metric(processing::FLINK_CPU_RATE)
-                .at_least(2.0),
-        );
+        t.row(name, move |deployment| processing::view(deployment, sql))
+            .target(
+                metric(processing::CPU_RATE)
+                    .over_metric(processing::FLINK_CPU_RATE)
+                    .at_least(2.0),
+            );
     }
     t.row("view/many-keys", processing::many_keys)
         .target(metric(RESIDENT).at_most(f64::from(512 << 20) / 1e6));
@@ -115,20 +118,28 @@ pub(super) fn captures(t: &mut Table<'_>) {
     t.defaults().fresh().placement(Shared);
     for name in ["snapshot", "streaming"] {
         let theirs = format!("{name}/debezium");
-        t.row(&theirs, move |it| cdc::cpu_rate(it, name, "debezium"));
-        t.row(format!("{name}/capture"), move |it| {
-            cdc::cpu_rate(it, name, "capture")
+        t.row(&theirs, move |deployment| {
+            cdc::cpu_rate(deployment, name, "debezium")
+        });
+        t.row(format!("{name}/capture"), move |deployment| {
+            cdc::cpu_rate(deployment, name, "capture")
         })
         .target(metric(cdc::CPU_RATE).over(&theirs).at_least(3.0));
     }
-    t.row("latency/debezium", |it| cdc::latency(it, "debezium"));
-    t.row("latency/capture", |it| cdc::latency(it, "capture"))
-        .target(metric(P99).at_most(200_000.0));
-    t.row("transaction/debezium", |it| {
-        cdc::transaction(it, "debezium")
+    t.row("latency/debezium", |deployment| {
+        cdc::latency(deployment, "debezium")
     });
-    t.row("transaction/capture", |it| cdc::transaction(it, "capture"))
-        .target(metric(RESIDENT).at_most(f64::from(256 << 20) / 1e6));
+    t.row("latency/capture", |deployment| {
+        cdc::latency(deployment, "capture")
+    })
+    .target(metric(P99).at_most(200_000.0));
+    t.row("transaction/debezium", |deployment| {
+        cdc::transaction(deployment, "debezium")
+    });
+    t.row("transaction/capture", |deployment| {
+        cdc::transaction(deployment, "capture")
+    })
+    .target(metric(RESIDENT).at_most(f64::from(256 << 20) / 1e6));
     t.row("merge", cdc::merge);
 }
 
@@ -136,30 +147,33 @@ pub(super) fn protocol_gateways(t: &mut Table<'_>) {
     t.defaults().fresh().placement(Shared);
     t.row("latency/native", gateways::native_latency);
     for protocol in ["mqtt", "amqp", "redis", "grpc", "graphql"] {
-        t.row(format!("latency/{protocol}"), move |it| {
-            gateways::latency(it, protocol)
+        t.row(format!("latency/{protocol}"), move |deployment| {
+            gateways::latency(deployment, protocol)
         })
         .target(metric(P50).over("latency/native").at_most(2.0));
     }
+
     let rate_over = |system| metric(RECORD_RATE).over_system(system);
     for workload in ["publish", "deliver"] {
-        t.row(format!("mqtt/{workload}"), move |it| {
-            gateways::throughput(it, "mqtt", workload, 1000, 1)
+        t.row(format!("mqtt/{workload}"), move |deployment| {
+            gateways::throughput(deployment, "mqtt", workload, 1000, 1)
         })
         .target(rate_over(Mosquitto).at_least(0.7));
     }
     t.row("mqtt/idle", gateways::idle_connections)
         .target(metric(gateways::CONNECTION_MEMORY).at_most(20.0))
         .target(metric(gateways::RECONNECT).over_system(Mosquitto));
+
     for workload in ["publish", "deliver"] {
-        t.row(format!("amqp/{workload}"), move |it| {
-            gateways::throughput(it, "amqp", workload, 4, 500)
+        t.row(format!("amqp/{workload}"), move |deployment| {
+            gateways::throughput(deployment, "amqp", workload, 4, 500)
         })
         .target(rate_over(RabbitMq).at_least(1.0));
     }
+
     for (id, depth) in [("redis/xadd", 1), ("redis/pipelined", 32)] {
-        t.row(id, move |it| {
-            gateways::throughput(it, "redis", "publish", 50, depth)
+        t.row(id, move |deployment| {
+            gateways::throughput(deployment, "redis", "publish", 50, depth)
         })
         .target(rate_over(Redis));
     }

@@ -97,8 +97,11 @@ impl<'a> Member<'a> {
 
     /// Sends a heartbeat if the member is in its group, and otherwise joins.
     pub(super) fn send_if_due(&mut self, now: Instant) -> Result<()> {
+        if self.in_flight.is_some() || self.due > now {
+            return Ok(());
+        }
+
         match self.protocol {
-            _ if self.in_flight.is_some() || self.due > now => Ok(()),
             Protocol::Consumer => self.send(Api::ConsumerHeartbeat, &self.consumer_heartbeat()),
             Protocol::Classic if self.is_stable => {
                 let request = HeartbeatRequest::default()
@@ -134,6 +137,7 @@ impl<'a> Member<'a> {
         if self.is_stable {
             return request;
         }
+
         let owned = TopicPartitions::default()
             .with_topic_id(self.topic_id)
             .with_partitions(self.owned.clone());
@@ -141,9 +145,11 @@ impl<'a> Member<'a> {
             .with_rebalance_timeout_ms(REBALANCE_TIMEOUT_MS)
             .with_subscribed_topic_names(Some(vec![text(&self.topic.name)]))
             .with_server_assignor(Some(text("uniform")))
-            .with_topic_partitions(Some(Vec::from_iter(
-                (!self.owned.is_empty()).then_some(owned),
-            )))
+            .with_topic_partitions(Some(if self.owned.is_empty() {
+                Vec::new()
+            } else {
+                vec![owned]
+            }))
     }
 
     /// Processes the next response, and records the latency of a stable member's heartbeat. An eviction is an error,
@@ -154,6 +160,7 @@ impl<'a> Member<'a> {
             heartbeats.record(nanos(sent.elapsed()));
         }
         self.due = sent + HEARTBEAT_INTERVAL;
+
         let version = api.version();
         let code = match api {
             Api::Join => self.receive_join(version)?,
@@ -161,6 +168,8 @@ impl<'a> Member<'a> {
             Api::Heartbeat => self.client.receive::<HeartbeatRequest>(version)?.error_code,
             Api::ConsumerHeartbeat => self.receive_consumer_heartbeat(version)?,
         };
+
+        // After a rebalance or a retriable error, join again. Success and fatal errors return.
         let delay = match ResponseError::try_from_code(code) {
             Some(ResponseError::RebalanceInProgress | ResponseError::MemberIdRequired) => {
                 Duration::ZERO
@@ -173,7 +182,8 @@ impl<'a> Member<'a> {
         Ok(())
     }
 
-    /// Continues with SyncGroup. Only the leader gets the members, to which it assigns the partitions round-robin.
+    /// Processes a JoinGroup response and sends SyncGroup. Only the leader receives the list of
+    /// members, and assigns the partitions to them round-robin.
     fn receive_join(&mut self, version: i16) -> Result<i16> {
         let joined = self.client.receive::<JoinGroupRequest>(version)?;
         if !joined.member_id.is_empty() {
@@ -182,6 +192,7 @@ impl<'a> Member<'a> {
         if joined.error_code != 0 {
             return Ok(joined.error_code);
         }
+
         self.epoch = joined.generation_id;
         let mut request = SyncGroupRequest::default()
             .with_group_id(self.group.clone())
@@ -205,9 +216,13 @@ impl<'a> Member<'a> {
     fn receive_sync(&mut self, version: i16) -> Result<i16> {
         let synced = self.client.receive::<SyncGroupRequest>(version)?;
         if synced.error_code == 0 {
+            // Skip the two bytes of the version prefix.
             let mut bytes = synced.assignment.get(2..).context("empty assignment")?;
             let topics = ConsumerProtocolAssignment::decode(&mut bytes, 0)?.assigned_partitions;
-            self.owned = topics.into_iter().flat_map(|it| it.partitions).collect();
+            self.owned = topics
+                .into_iter()
+                .flat_map(|topic| topic.partitions)
+                .collect();
             self.is_stable = true;
             self.due = Instant::now() + HEARTBEAT_INTERVAL;
         }
@@ -221,6 +236,7 @@ impl<'a> Member<'a> {
         if response.error_code != 0 {
             return Ok(response.error_code);
         }
+
         self.epoch = response.member_epoch;
         self.is_stable = true;
         if let Some(mut assignment) = response.assignment {
@@ -242,6 +258,7 @@ impl<'a> Member<'a> {
         while self.in_flight.is_some() {
             self.receive(&mut LatencyHistogram::default())?;
         }
+
         let code = match self.protocol {
             Protocol::Classic => {
                 let request = LeaveGroupRequest::default()

@@ -27,8 +27,9 @@ pub(crate) fn many_groups(deployment: &mut Deployment, protocol: Protocol) -> Re
     let topic = &deployment.create_topics(1, &[])?[0];
     let mut swarm = Swarm::new(deployment, topic, protocol)?;
     deployment.as_client(|| {
-        (0..deployment.scaled(MEMBERS))
-            .try_for_each(|index| swarm.add(&format!("group-{index}")))?;
+        for index in 0..deployment.scaled(MEMBERS) {
+            swarm.add(&format!("group-{index}"))?;
+        }
         let (formed_ms, ()) = timed(|| swarm.settle())?;
         Ok(swarm.steady_state(deployment)?.with(FORMED, formed_ms))
     })
@@ -40,13 +41,18 @@ pub(crate) fn large_group(deployment: &mut Deployment, protocol: Protocol) -> Re
     let topic = &deployment.create_topics(deployment.scaled(MEMBERS), &[])?[0];
     let mut swarm = Swarm::new(deployment, topic, protocol)?;
     deployment.as_client(|| {
-        (0..topic.partitions).try_for_each(|_| swarm.add(GROUP))?;
+        for _ in 0..topic.partitions {
+            swarm.add(GROUP)?;
+        }
         let (formed_ms, ()) = timed(|| swarm.settle())?;
+
+        // Rebalance twice: one member leaves, then a new one joins.
         let ((leave_ms, join_ms), usage) = deployment.usage_during(|| {
             let (leave_ms, ()) = timed(|| swarm.remove_last().and_then(|()| swarm.settle()))?;
             swarm.add(GROUP)?;
             Ok((leave_ms, timed(|| swarm.settle())?.0))
         })?;
+
         Ok(swarm
             .steady_state(deployment)?
             .with(FORMED, formed_ms)
@@ -77,7 +83,7 @@ pub(super) fn churn(deployment: &mut Deployment) -> Result<Background> {
     }))
 }
 
-/// All members of one measurement. Those of a group are adjacent.
+/// All members of one measurement. The members of a group are adjacent.
 struct Swarm<'a> {
     topic: &'a Topic,
     protocol: Protocol,
@@ -139,12 +145,15 @@ impl<'a> Swarm<'a> {
         let partitions = self.topic.partitions;
         let is_settled = |group: &[Member<'_>]| {
             let share = partitions / group.len()..=partitions.div_ceil(group.len());
-            let is_done = |it: &Member<'_>| {
-                it.is_stable && it.epoch == group[0].epoch && share.contains(&it.owned.len())
+            let is_done = |member: &Member<'_>| {
+                member.is_stable
+                    && member.epoch == group[0].epoch
+                    && share.contains(&member.owned.len())
             };
             group.iter().all(is_done)
-                && group.iter().map(|it| it.owned.len()).sum::<usize>() == partitions
+                && group.iter().map(|member| member.owned.len()).sum::<usize>() == partitions
         };
+
         while !self
             .members
             .chunk_by(|a, b| a.group == b.group)
@@ -163,6 +172,7 @@ impl<'a> Swarm<'a> {
         for (index, member) in (0..).zip(&mut self.members) {
             member.due = began + HEARTBEAT_INTERVAL * index / count;
         }
+
         self.heartbeats = LatencyHistogram::default();
         while began.elapsed() < duration {
             self.poll()?;

@@ -41,6 +41,7 @@ fn create(deployment: &mut Deployment, partitions: usize) -> Result<Topic> {
         .command
         .envs(s3_server::environment(proxy));
     use_bucket(deployment, &format!("s3://{BUCKET}/{}", prefix(deployment)))?;
+
     let topic = deployment.create_named("diskless", partitions, &[("storage.mode", "diskless")])?;
     let mut producer = SyncProducer::new(&topic, 100)?;
     wait_until("all partitions accept records", || {
@@ -64,6 +65,7 @@ pub(crate) fn produce(deployment: &mut Deployment, partitions: usize) -> Result<
     let before = journal_puts(deployment)?;
     let load = Traffic::open(16, 1000).parked().load(&topic, DURATION);
     let (ms, result) = timed(|| load::run(&load))?;
+
     let rate = (journal_puts(deployment)? - before) * 1e3 / ms;
     ensure!(rate > 0.0, "no journal object was stored");
     let dollars = rate * MONTH_SECONDS * JOURNAL_OBJECT_DOLLARS;
@@ -81,6 +83,7 @@ pub(crate) fn beside(deployment: &mut Deployment, neighbor: Neighbor) -> Result<
         .parked()
         .load(&local, DURATION * 7 / 8);
     load.warm_up_ns = nanos(DURATION / 8);
+
     let server = deployment.testbed.s3()?;
     let began = Instant::now();
     let write = |_: usize| -> Result<usize> {
@@ -95,12 +98,14 @@ pub(crate) fn beside(deployment: &mut Deployment, neighbor: Neighbor) -> Result<
         }
         Ok(records)
     };
+
     let measure = || match neighbor {
         Neighbor::BucketDown => server.while_suspended(|| load::run(&load)),
         Neighbor::None | Neighbor::Writing => load::run(&load),
     };
     let background = || deployment.as_client(|| in_parallel(0..NEIGHBOR_PRODUCERS, write));
     let (result, records) = alongside(measure, background)?;
+
     ensure!(
         neighbor != Neighbor::BucketDown || records.iter().all(|count| *count <= 1),
         "the bucket acknowledged records while it was suspended"

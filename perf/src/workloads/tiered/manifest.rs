@@ -24,6 +24,8 @@ pub(super) async fn add_segments(root: PathBuf, count: i64) -> Result<()> {
         .await?
         .pop()
         .context("the bucket has no topic")?;
+
+    // Find the last uploaded segment of the only partition.
     let tp = TopicPartition {
         topic,
         partition: 0,
@@ -34,6 +36,8 @@ pub(super) async fn add_segments(root: PathBuf, count: i64) -> Result<()> {
         .context("there is no manifest")?;
     let uploaded = *manifest.last_segment().context("there is no segment")?;
     let producers = bucket.producers(tp, &uploaded).await?;
+
+    // Upload one empty segment at the new end, so that the last entry has objects.
     let latest = Some(std::rc::Rc::clone(&manifest));
     let mut writer =
         ManifestWriter::fence(&bucket, tp, latest, manifest.leader_epoch, manifest.kind).await?;
@@ -42,6 +46,8 @@ pub(super) async fn add_segments(root: PathBuf, count: i64) -> Result<()> {
     let last = upload
         .finish(end_offset, uploaded.newest_ms, Vec::new(), producers)
         .await?;
+
+    // Add a copy of that segment's entry for every new offset.
     let entry = |base_offset| RemoteSegment {
         base_offset,
         end_offset: base_offset + 1,

@@ -58,7 +58,8 @@ fn use_s3(deployment: &mut Deployment) -> Result<()> {
     use_bucket(deployment, &format!("s3://{BUCKET}/{}", prefix(deployment)))
 }
 
-/// Creates a topic with `segment_records` records in each segment. If remote, they are deleted locally once uploaded.
+/// Creates a topic with `segment_records` records in each segment. In the remote tier, local
+/// segments are deleted once they are uploaded.
 fn create(
     deployment: &Deployment,
     name: &str,
@@ -81,6 +82,7 @@ fn create_history(deployment: &Deployment, tier: Tier, records: usize) -> Result
     // One more record closes the last segment.
     write(&topic, records + 1, Duration::ZERO)?;
     sleep(SETTLE);
+
     let mut control = deployment.control()?;
     wait_until("the local segments are deleted", || {
         // Frequent polls would add to the broker's CPU time.
@@ -88,7 +90,7 @@ fn create_history(deployment: &Deployment, tier: Tier, records: usize) -> Result
         Ok(tier == Tier::Local
             || control
                 .remote_status(TOPIC)
-                .is_ok_and(|it| it.local_log_start >= records as i64))
+                .is_ok_and(|status| status.local_log_start >= records as i64))
     })
 }
 
@@ -96,10 +98,11 @@ fn create_history(deployment: &Deployment, tier: Tier, records: usize) -> Result
 fn write(topic: &Topic, records: usize, interval: Duration) -> Result<()> {
     let mut producer = SyncProducer::new(topic, RECORD_BYTES)?;
     let began = Instant::now();
-    (0..u32::try_from(records)?).try_for_each(|sent| {
+    for sent in 0..u32::try_from(records)? {
         sleep((interval * sent).saturating_sub(began.elapsed()));
-        producer.produce()
-    })
+        producer.produce()?;
+    }
+    Ok(())
 }
 
 /// Fetches these offsets of [`TOPIC`], at most one per `interval` on average. Returns the milliseconds that it took.
@@ -147,6 +150,7 @@ pub(crate) fn download(deployment: &mut Deployment) -> Result<Sample> {
             .map(|path| http::download(&format!("http://{}{path}", server.addr)))
             .sum()
     };
+
     let (ms, sizes) = timed(|| in_parallel(0..THREADS, download))?;
     let bytes: u64 = sizes.iter().sum();
     Ok(Sample::of(READ_RATE, bytes as f64 / 1e3 / ms))
@@ -165,6 +169,7 @@ pub(crate) fn requests(deployment: &mut Deployment) -> Result<Sample> {
         }
         anyhow::Ok(sample)
     };
+
     let sample = count(deployment, Sample::default(), "written")?;
     consume(deployment)?;
     count(deployment, sample, "read")
@@ -177,6 +182,8 @@ pub(crate) fn first_record(deployment: &mut Deployment) -> Result<Sample> {
     let server = deployment.testbed.s3()?;
     let addr = server.addr;
     let small_objects = server.objects(&prefix(deployment), "/index")?;
+
+    // Returns the times of the first fetch and of one small request, with `ms` of delay.
     let mut with_delay = |ms| {
         let proxy = s3_server::start_proxy(addr, Duration::from_millis(ms))?;
         deployment
@@ -191,13 +198,16 @@ pub(crate) fn first_record(deployment: &mut Deployment) -> Result<Sample> {
     };
     // The first read fills the S3 server's caches, so that the transfer takes the same time on both sides.
     with_delay(0)?;
-    let slow = with_delay(50)?;
-    let fast = with_delay(0)?;
-    // A count is rounded, or noise would decide whether 3 is at most 3.
-    let round_trips = ((slow.0 - fast.0) / (slow.1 - fast.1)).round();
+    let (slow_fetch_ms, slow_request_ms) = with_delay(50)?;
+    let (fast_fetch_ms, fast_request_ms) = with_delay(0)?;
+
+    // Each sequential bucket request adds the delay once. Round the count, or noise would decide
+    // whether 3 is at most 3.
+    let round_trips =
+        ((slow_fetch_ms - fast_fetch_ms) / (slow_request_ms - fast_request_ms)).round();
     Ok(Sample::of(ROUND_TRIPS, round_trips)
-        .with(ELAPSED, slow.0)
-        .with("one small request, ms", slow.1))
+        .with(ELAPSED, slow_fetch_ms)
+        .with("one small request, ms", slow_request_ms))
 }
 
 /// Measures 1,000 small requests per second, while another producer writes 25 MB/s to `tier` in segments of 16 MB,
@@ -213,6 +223,7 @@ pub(crate) fn produce(
     super::traffic::warm_up(deployment)?;
     create_history(deployment, Tier::Remote, RECORDS)?;
     deployment.restart(Signal::TERM)?;
+
     let bulk = create(deployment, "bulk", tier, 64)?;
     let duration = INTERVAL * RECORDS as u32;
     // A segment is then about to close, as in a steady state.
@@ -222,6 +233,7 @@ pub(crate) fn produce(
         .parked()
         .load(&small, duration * 7 / 8);
     load.warm_up_ns = nanos(duration / 8);
+
     let background = || {
         alongside(
             || write(&bulk, RECORDS, INTERVAL),
@@ -232,6 +244,7 @@ pub(crate) fn produce(
         || load::run(&load),
         || deployment.as_client(|| timed(background)),
     )?;
+
     let mut control = deployment.control()?;
     wait_until("a segment is uploaded", || {
         Ok(tier == Tier::Local || control.remote_status(&bulk.name)?.size_bytes > 0)
@@ -267,12 +280,16 @@ pub(crate) fn startup(deployment: &mut Deployment, added: usize) -> Result<Sampl
     let url = format!("file://{}", bucket.display());
     use_bucket(deployment, &url)?;
     create_history(deployment, Tier::Remote, 20)?;
+
+    // Extend the manifest while the broker is stopped.
     deployment.process(1).stop(Signal::TERM)?;
     let extend = move |_| {
         let adding = manifest::add_segments(bucket.clone(), added as i64);
         async move { adding.await.expect("the manifest is extended") }
     };
     tailwater_shards::run(RunConfig::new(vec![deployment.broker_cpu]), extend)?.join()?;
+
+    // Restore the broker from the bucket, so that it learns of the added segments.
     let data_dir = &deployment.nodes[0].data_dir;
     std::fs::remove_dir_all(data_dir)?;
     process::output(
@@ -286,6 +303,7 @@ pub(crate) fn startup(deployment: &mut Deployment, added: usize) -> Result<Sampl
         let segments = http::metric_sum(&deployment.metrics()?, "tailwater_topic_remote_segments");
         Ok(segments.is_ok_and(|count| count > added as f64))
     })?;
+
     let responded_ms = deployment.restart(Signal::TERM)?;
     let (listed_ms, _) = timed(|| deployment.control()?.log_start(TOPIC))?;
     sleep(SETTLE);
