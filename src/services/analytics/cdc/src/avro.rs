@@ -12,7 +12,7 @@ const DEFAULT_PRECISION: u32 = 64;
 
 /// Replaces the characters that a name cannot have. Those of other scripts stay distinct.
 pub(crate) fn valid_name(name: &str) -> String {
-    let mut valid = String::from(if name.starts_with(|it: char| it.is_ascii_digit()) {
+    let mut valid = String::from(if name.starts_with(|first: char| first.is_ascii_digit()) {
         "_"
     } else {
         ""
@@ -55,11 +55,11 @@ pub(crate) fn schema(from: &Schema, defined: &mut BTreeSet<String>) -> Value {
         properties.extend(
             from.name
                 .as_ref()
-                .map(|it| ("connect.name".to_owned(), json!(it))),
+                .map(|name| ("connect.name".to_owned(), json!(name))),
         );
         properties.extend(
             from.version
-                .map(|it| ("connect.version".to_owned(), json!(it))),
+                .map(|version| ("connect.version".to_owned(), json!(version))),
         );
         if !from.parameters.is_empty() {
             properties.insert("connect.parameters".to_owned(), json!(from.parameters));
@@ -122,7 +122,9 @@ pub(crate) fn write(schema: &Schema, value: &Datum<'_>, out: &mut Vec<u8>) {
             if !values.is_empty() {
                 write_long(values.len() as i64, out);
             }
-            values.iter().for_each(|it| write(item, it, out));
+            for value in values {
+                write(item, value, out);
+            }
             out.push(0);
         }
         (Datum::List(_), _) => unreachable!("a value has the shape of its schema"),

@@ -59,19 +59,23 @@ impl Endpoint {
             return invalid(
                 "it must not have a password; put that in a file in --analytics-secrets-dir, and name it with --password-secret",
             );
-        } else if url.query_pairs().any(|it| it.0 != "sslmode") {
+        } else if url.query_pairs().any(|(key, _)| key != "sslmode") {
             return invalid("its only parameter is sslmode");
         }
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-        let is_local = host == "localhost" || host.parse().is_ok_and(|it: IpAddr| it.is_loopback());
-        let read = |name: &Option<String>| name.as_deref().map(|it| secrets.read(it)).transpose();
+        let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let read =
+            |name: &Option<String>| name.as_deref().map(|name| secrets.read(name)).transpose();
         let trust = read(&spec.ca_secret)?.map(Keystore::Text);
         let default = if is_local && trust.is_none() {
             "disable"
         } else {
             "verify-full"
         };
-        let mode = url.query_pairs().last().map_or(default.into(), |it| it.1);
+        let mode = url
+            .query_pairs()
+            .last()
+            .map_or(default.into(), |(_, mode)| mode);
         let tls = match &*mode {
             "disable" if trust.is_some() => {
                 return invalid("sslmode=disable conflicts with --ca-secret");
@@ -96,9 +100,9 @@ impl Endpoint {
             database: decoded(url.path().trim_start_matches('/')),
             user: decoded(url.username()),
             password: read(&spec.password_secret)?,
-            is_trusted: is_local || tls.as_ref().is_some_and(|it| !it.skips_verification),
+            is_trusted: is_local || tls.as_ref().is_some_and(|tls| !tls.skips_verification),
             tls: tls
-                .map(|it| it.load())
+                .map(|tls| tls.load())
                 .transpose()
                 .map_err(JobError::Invalid)?,
         })

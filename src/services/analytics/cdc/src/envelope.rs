@@ -138,7 +138,12 @@ impl TableEncoder {
             ..kind.named(&format!("{topic}.{suffix}"))
         };
         let key = named(
-            Type::Struct(key_columns.iter().map(|it| columns[*it].clone()).collect()),
+            Type::Struct(
+                key_columns
+                    .iter()
+                    .map(|index| columns[*index].clone())
+                    .collect(),
+            ),
             "Key",
             None,
         );
@@ -175,7 +180,12 @@ impl TableEncoder {
     }
 
     fn key_of<'a>(&self, row: &Row<'a>) -> Datum<'a> {
-        Datum::List(self.key_columns.iter().map(|it| row[*it].clone()).collect())
+        Datum::List(
+            self.key_columns
+                .iter()
+                .map(|index| row[*index].clone())
+                .collect(),
+        )
     }
 
     fn header(&self, name: &'static str, row: &Row<'_>) -> Vec<Header> {
@@ -208,9 +218,10 @@ impl TableEncoder {
                     .as_ref()
                     .zip(after.as_ref().or(before.as_ref()))
                     .map(|(key, row)| key.encode(&self.key_of(row)));
-                let [before, after] = [before, after].map(|it| it.map_or(Datum::Null, Datum::List));
+                let [before, after] =
+                    [before, after].map(|row| row.map_or(Datum::Null, Datum::List));
                 let [millis, micros, nanos] =
-                    [1, 1_000, 1_000_000].map(|it| Datum::Integer(now_ms * it));
+                    [1, 1_000, 1_000_000].map(|units_per_ms| Datum::Integer(now_ms * units_per_ms));
                 let value = self.value.encode(&Datum::List(vec![
                     before,
                     after,

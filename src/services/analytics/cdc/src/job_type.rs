@@ -105,9 +105,9 @@ impl Captures {
             "`global_lock` is only for MySQL and MariaDB"
         } else if cdc.verify_interval_ms.is_some() && cdc.postgres.is_some() {
             "`verify_interval_ms` is only for MySQL and MariaDB"
-        } else if cdc.tables.is_empty() || !cdc.tables.iter().all(|it| it.contains('.')) {
+        } else if cdc.tables.is_empty() || !cdc.tables.iter().all(|table| table.contains('.')) {
             "name each table with its schema, such as public.orders, or in MySQL with its database"
-        } else if cdc.tables.iter().any(|it| it.ends_with('*')) {
+        } else if cdc.tables.iter().any(|table| table.ends_with('*')) {
             "patterns are not supported: name each table"
         } else if cdc.encoding == ChangeEncoding::Avro && !self.has_registry {
             "the encoding avro needs a schema registry, and this service has none"
@@ -139,7 +139,7 @@ impl ProcessorType for Captures {
             for (table, &count) in &settings(old).snapshots {
                 new.snapshots
                     .entry(table.clone())
-                    .and_modify(|it| *it = count.max(*it))
+                    .and_modify(|requested| *requested = count.max(*requested))
                     .or_insert(count);
             }
         }

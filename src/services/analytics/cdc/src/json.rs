@@ -32,7 +32,11 @@ impl Serialize for JsonSchema<'_> {
             Type::Array(item) => map.serialize_entry("items", &JsonSchema(item, None))?,
             Type::Struct(fields) => map.serialize_entry(
                 "fields",
-                &Vec::from_iter(fields.iter().map(|it| JsonSchema(&it.1, Some(&it.0)))),
+                &Vec::from_iter(
+                    fields
+                        .iter()
+                        .map(|(name, schema)| JsonSchema(schema, Some(name))),
+                ),
             )?,
             Type::StringMap => {
                 for part in ["keys", "values"] {
@@ -77,7 +81,7 @@ impl Serialize for Payload<'_> {
             }
             Datum::List(values) => match &self.0.kind {
                 Type::Array(item) => {
-                    serializer.collect_seq(values.iter().map(|it| Payload(item, it)))
+                    serializer.collect_seq(values.iter().map(|value| Payload(item, value)))
                 }
                 Type::Struct(fields) => serializer.collect_map(
                     fields

@@ -84,7 +84,7 @@ impl Divergence {
 
     /// Combines it with a table's earlier one, and keeps the more serious cause.
     pub(crate) fn add_to(self, earlier: &mut Option<Self>) {
-        let severity = |it: &Self| (!it.is_routine, it.removes_keys);
+        let severity = |divergence: &Self| (!divergence.is_routine, divergence.removes_keys);
         let known = earlier.get_or_insert_with(|| self.clone());
         let removes_keys = known.removes_keys || self.removes_keys;
         if severity(&self) > severity(known) {
@@ -109,13 +109,13 @@ pub(crate) fn check_divergences<'a>(
 ) -> Result<()> {
     let found = Vec::from_iter(
         tables
-            .filter(|it| it.1.response(spec) == Response::Stop)
+            .filter(|(_, divergence)| divergence.response(spec) == Response::Stop)
             .take(WARNINGS_MAX),
     );
     let Some((table, first)) = found.first() else {
         return Ok(());
     };
-    let names = Vec::from_iter(found.iter().map(|it| it.0)).join(" ");
+    let names = Vec::from_iter(found.iter().map(|(name, _)| *name)).join(" ");
     Err(JobError::Fatal(format!(
         "in {table}, {}, and the log does not have the resulting rows; to repeat the rows after all logged changes, run `tailwater cdc alter {job} --auto-snapshot`. \
          Or start again from the current rows with `tailwater cdc snapshot {job} {names}`, or set --on-error skip to accept the difference",
@@ -180,8 +180,10 @@ where
     pub(crate) fn restore(&mut self, record: &Record) -> Result<()> {
         let value = record.value.as_deref().unwrap_or_default();
         let restored = match record.key.as_deref() {
-            Some(POSITION_KEY) => serde_json::from_slice(value).map(|it| self.position = it),
-            Some(STATE_KEY) => serde_json::from_slice(value).map(|it| self.tables = it),
+            Some(POSITION_KEY) => {
+                serde_json::from_slice(value).map(|position| self.position = position)
+            }
+            Some(STATE_KEY) => serde_json::from_slice(value).map(|tables| self.tables = tables),
             _ => Ok(()),
         };
         restored.map_err(damaged)

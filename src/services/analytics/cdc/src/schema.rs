@@ -131,7 +131,9 @@ impl Schema {
             Type::Bytes => Datum::Bytes(vec![0]),
             Type::Array(_) => Datum::List(Vec::new()),
             Type::StringMap => Datum::Null,
-            Type::Struct(fields) => Datum::List(fields.iter().map(|it| it.1.filler()).collect()),
+            Type::Struct(fields) => {
+                Datum::List(fields.iter().map(|(_, schema)| schema.filler()).collect())
+            }
         }
     }
 
@@ -146,7 +148,7 @@ impl Schema {
                 Some(Datum::List(
                     PLACEHOLDER
                         .bytes()
-                        .map(|it| Datum::Integer(it.into()))
+                        .map(|byte| Datum::Integer(byte.into()))
                         .collect(),
                 ))
             }

@@ -67,7 +67,9 @@ pub(super) fn inflate(bytes: &[u8]) -> io::Result<Bytes> {
         .ok_or_else(malformed)?;
     read_exactly(
         flate2::bufread::ZlibDecoder::new(stream),
-        length.iter().fold(0, |sum, it| sum << 8 | usize::from(*it)),
+        length
+            .iter()
+            .fold(0, |sum, byte| sum << 8 | usize::from(*byte)),
     )
 }
 

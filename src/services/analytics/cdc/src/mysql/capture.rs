@@ -87,12 +87,12 @@ impl Capture {
             && self
                 .postponed
                 .as_ref()
-                .is_none_or(|it| Instant::now() >= it.0)
+                .is_none_or(|(until, _)| Instant::now() >= *until)
         {
             self.postponed = None;
             let is_automatic = unread
                 .iter()
-                .all(|it| self.tables.states[it].stage == Stage::Streaming);
+                .all(|name| self.tables.states[name].stage == Stage::Streaming);
             let locking = if !is_automatic && settings(&self.tables.spec).global_lock {
                 Locking::Global
             } else {
@@ -121,7 +121,7 @@ impl Capture {
                 self.position = snapshot.point.clone();
             }
             // If it is behind, the next poll tries again.
-            self.snapshot = Some(snapshot).filter(|it| !it.is_behind(&self.position));
+            self.snapshot = Some(snapshot).filter(|snapshot| !snapshot.is_behind(&self.position));
         }
         Ok(())
     }
@@ -131,7 +131,7 @@ impl Capture {
             && self
                 .snapshot
                 .as_ref()
-                .is_some_and(|it| self.position.coordinates >= it.point.coordinates)
+                .is_some_and(|snapshot| self.position.coordinates >= snapshot.point.coordinates)
     }
 
     fn read_snapshot(&mut self, outputs: &mut Outputs, deadline: Instant) -> Result<()> {
@@ -170,7 +170,7 @@ impl Capture {
                 Event::End => self.tables.end_snapshot(&name),
             }
         }
-        self.snapshot.take_if(|it| it.tables.is_empty());
+        self.snapshot.take_if(|snapshot| snapshot.tables.is_empty());
         Ok(())
     }
 
@@ -178,7 +178,7 @@ impl Capture {
         let mut connection = Connection::open(&self.endpoint)?;
         server::locate(&mut connection, &mut self.position)?;
         Binlog::open(connection, self.replica_id, &self.position)
-            .map(|it| Stream::new(it, self.tables.collations.clone()))
+            .map(|binlog| Stream::new(binlog, self.tables.collations.clone()))
             .map_err(failed)
     }
 
@@ -225,7 +225,7 @@ impl Capture {
             .transaction
             .changes
             .entry(name.clone())
-            .and_modify(|it| *it += 1)
+            .and_modify(|count| *count += 1)
             .or_insert(1);
         if Some(&count) > self.position.changes.get(&name) {
             let origin = Origin {
@@ -268,8 +268,9 @@ impl Capture {
             Message::Begin => position.next_gtid.clone_from(&transaction.gtid),
             Message::TableMap(event) => {
                 let (id, name) = self.tables.identify(&event)?;
-                self.described
-                    .retain(|other, it| *other != id && Some(&it.0) != name.as_ref());
+                self.described.retain(|other, (described, _)| {
+                    *other != id && Some(&*described) != name.as_ref()
+                });
                 if let Some(name) = name {
                     transaction.changes.entry(name.clone()).or_default();
                     if self.tables.states[&name].stage != Stage::Pending {
@@ -360,10 +361,10 @@ impl Processor for Capture {
         let states = &mut self.tables.states;
         setup::require(&setup::log_fixes(&mut self.tables.control, cdc)?)?;
         states.clone_from(&self.stored.tables);
-        states.retain(|name, it| {
-            it.stage != Stage::Pending
+        states.retain(|name, state| {
+            state.stage != Stage::Pending
                 && cdc.tables.contains(name)
-                && cdc.snapshots.get(name) <= it.request.as_ref()
+                && cdc.snapshots.get(name) <= state.request.as_ref()
         });
         self.tables
             .checksums
@@ -398,7 +399,7 @@ impl Processor for Capture {
         if Instant::now() >= self.check_due {
             self.snapshot
                 .iter()
-                .try_for_each(|it| it.check_locks(&mut self.tables.control))?;
+                .try_for_each(|snapshot| snapshot.check_locks(&mut self.tables.control))?;
             self.files = server::files(&mut self.tables.control)?;
             self.check_due = Instant::now() + CHECK_INTERVAL;
         }
@@ -438,7 +439,7 @@ impl Processor for Capture {
         source.warnings.truncate(WARNINGS_MAX);
         source
             .warnings
-            .extend(self.postponed.clone().map(|it| it.1));
+            .extend(self.postponed.clone().map(|(_, warning)| warning));
         server::measure(&self.files, source);
         Ok(())
     }

@@ -63,7 +63,7 @@ pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo
         "SELECT concat(table_schema, '.', table_name), table_type, engine, table_rows {}",
         rows_of("TABLES", name)
     ))?;
-    let Some([_, kind, engine, rows]) = found.into_iter().find(|it| it[0] == name) else {
+    let Some([_, kind, engine, rows]) = found.into_iter().find(|row| row[0] == name) else {
         return Err(JobError::Invalid(format!(
             "the server has no table {name:?} that the user may see; names are case-sensitive"
         )));
@@ -105,7 +105,7 @@ pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo
     key_names.sort_by_key(|key| indexed.iter().position(|[.., column]| column == key));
     let key = key_names
         .iter()
-        .filter_map(|key| columns.iter().position(|it| it.name == *key))
+        .filter_map(|key| columns.iter().position(|column| column.name == *key))
         .collect();
     Ok(TableInfo {
         name: name.to_owned(),
@@ -122,10 +122,13 @@ fn volatile_columns(columns: &[Column], expressions: Vec<(String, String)>) -> V
     // An expression sees a TIMESTAMP in the session's time zone.
     let timestamps = columns
         .iter()
-        .filter(|it| matches!(it.kind, Kind::Timestamp(_)));
+        .filter(|column| matches!(column.kind, Kind::Timestamp(_)));
     let mut volatile = Vec::new();
     for (name, expression) in expressions {
-        let inputs = timestamps.clone().map(|it| &it.name).chain(&volatile);
+        let inputs = timestamps
+            .clone()
+            .map(|column| &column.name)
+            .chain(&volatile);
         if statements::is_volatile(&expression, inputs) {
             volatile.push(name);
         }

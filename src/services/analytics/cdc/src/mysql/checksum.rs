@@ -93,7 +93,7 @@ impl Checksum {
     fn has_dropped_column(&self, table: &TableInfo) -> bool {
         self.columns
             .keys()
-            .any(|it| !has_column(&table.definition, it))
+            .any(|name| !has_column(&table.definition, name))
     }
 
     /// Returns whether its sum of whole rows can be compared with that of `table`.
@@ -137,10 +137,10 @@ impl Checksum {
     pub(super) fn compare(&self, actual: &Self, table: &TableInfo) -> Option<String> {
         let sum = |of: &Self, name: &String| of.columns.get(name).copied().unwrap_or_default();
         self.compare_keys(actual).or_else(|| {
-            let names = table.definition.columns.iter().map(|it| &it.name);
+            let names = table.definition.columns.iter().map(|column| &column.name);
             let column = names
-                .filter(|it| !table.volatile_columns.contains(it))
-                .find(|it| sum(self, it) != sum(actual, it));
+                .filter(|name| !table.volatile_columns.contains(name))
+                .find(|name| sum(self, name) != sum(actual, name));
             match column {
                 Some(name) => Some(format!(
                     "column {name:?} has changed outside the binary log"
@@ -158,7 +158,7 @@ impl Checksum {
 }
 
 fn has_column(definition: &Definition, name: &str) -> bool {
-    definition.columns.iter().any(|it| it.name == name)
+    definition.columns.iter().any(|column| column.name == name)
 }
 
 #[cfg(test)]

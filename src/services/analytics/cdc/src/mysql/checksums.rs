@@ -69,7 +69,7 @@ impl Checksums {
             let value = self.tables.get(&name);
             outputs.push_state(
                 format!("{KEY_PREFIX}{name}").into(),
-                value.map(|it| serde_json::to_vec(it).expect("a checksum is valid JSON")),
+                value.map(|entry| serde_json::to_vec(entry).expect("a checksum is valid JSON")),
             );
         }
     }
@@ -89,12 +89,12 @@ impl Checksums {
 
     pub(super) fn retain(&mut self, is_kept: impl Fn(&str) -> bool) {
         let removed = self.tables.extract_if(.., |name, _| !is_kept(name));
-        self.uncommitted.extend(removed.map(|it| it.0));
+        self.uncommitted.extend(removed.map(|(name, _)| name));
     }
 
     /// Notes the columns of a table's following changes.
     pub(super) fn define(&mut self, name: &str, definition: &Definition) {
-        self.modify(name, |it| it.checksum.retain_columns(definition));
+        self.modify(name, |entry| entry.checksum.retain_columns(definition));
     }
 
     pub(super) fn apply(
@@ -106,8 +106,8 @@ impl Checksums {
         let hashed = self.hash(name, definition, change);
         match change {
             Change::Read(_) => self.snapshot.apply(definition, &hashed),
-            Change::Truncate => self.modify(name, |it| it.checksum.clear()),
-            _ => self.modify(name, |it| it.checksum.apply(definition, &hashed)),
+            Change::Truncate => self.modify(name, |entry| entry.checksum.clear()),
+            _ => self.modify(name, |entry| entry.checksum.apply(definition, &hashed)),
         }
     }
 
@@ -135,19 +135,22 @@ impl Checksums {
 
     /// See [`Checksum::calibrate`].
     pub(super) fn calibrate(&mut self, scanned: &Checksum, actual: &Checksum, table: &TableInfo) {
-        self.modify(&table.name, |it| {
-            it.checksum.calibrate(scanned, actual, table)
+        self.modify(&table.name, |entry| {
+            entry.checksum.calibrate(scanned, actual, table)
         });
     }
 
     pub(super) fn note_compared(&mut self, name: &str) {
-        self.modify(name, |it| {
-            (it.compared_ms, it.altered_ms) = (tailwater_service::now_ms(), None)
+        self.modify(name, |entry| {
+            entry.compared_ms = tailwater_service::now_ms();
+            entry.altered_ms = None;
         });
     }
 
     pub(super) fn note_altered(&mut self, name: &str) {
-        self.modify(name, |it| it.altered_ms = Some(tailwater_service::now_ms()));
+        self.modify(name, |entry| {
+            entry.altered_ms = Some(tailwater_service::now_ms())
+        });
     }
 
     pub(super) fn begin_snapshot(&mut self, table: &TableInfo) {
@@ -169,7 +172,7 @@ impl Checksums {
     pub(super) fn end_repeated_snapshot(&mut self, name: &str) -> Option<String> {
         let snapshot = std::mem::take(&mut self.snapshot);
         let mismatch = self.get(name)?.checksum.compare_keys(&snapshot);
-        self.modify(name, |it| it.checksum = snapshot);
+        self.modify(name, |entry| entry.checksum = snapshot);
         self.note_compared(name);
         mismatch
     }

@@ -103,7 +103,10 @@ impl Comparison {
                 }
                 self.candidates.push_back(table.checksum.clone());
             }
-            self.has_all_candidates = self.scan.as_ref().is_some_and(|it| has_reached(&it.end));
+            self.has_all_candidates = self
+                .scan
+                .as_ref()
+                .is_some_and(|scan| has_reached(&scan.end));
         }
     }
 
@@ -135,8 +138,12 @@ impl Comparison {
 
     /// Compares the candidates with the scanned table, and calibrates its checksum if one is certain to be of the same point.
     fn conclude(&self, actual: &Checksum, table: &TableInfo, checksums: &mut Checksums) -> Outcome {
-        let mismatch = |it: &Checksum| it.compare(actual, table);
-        let Some(scanned) = self.candidates.iter().rfind(|it| mismatch(it).is_none()) else {
+        let mismatch = |candidate: &Checksum| candidate.compare(actual, table);
+        let Some(scanned) = self
+            .candidates
+            .iter()
+            .rfind(|candidate| mismatch(candidate).is_none())
+        else {
             let last = self.candidates.back().and_then(mismatch);
             return last.map_or(Outcome::Equal, Outcome::Different);
         };
@@ -145,7 +152,7 @@ impl Comparison {
             checksums.calibrate(scanned, actual, table);
         }
         match checksums.get(&self.name) {
-            Some(it) if !it.checksum.covers_whole_rows(table) => Outcome::Uncalibrated,
+            Some(entry) if !entry.checksum.covers_whole_rows(table) => Outcome::Uncalibrated,
             _ => Outcome::Equal,
         }
     }
@@ -186,8 +193,9 @@ impl Comparison {
         let endpoint = endpoint.clone();
         let result = Arc::downgrade(&scan.result);
         let read = move || {
-            let checksum = read_table(snapshot, &endpoint, &result).map_err(|it| it.to_string());
-            result.upgrade().map(|it| it.set(checksum))
+            let checksum =
+                read_table(snapshot, &endpoint, &result).map_err(|error| error.to_string());
+            result.upgrade().map(|cell| cell.set(checksum))
         };
         thread::Builder::new().spawn(read).map_err(failed)?;
         self.scan = Some(scan);

@@ -95,7 +95,7 @@ fn scramble(plugin: &AuthPlugin<'_>, password: &str, nonce: &[u8]) -> io::Result
     match plugin {
         AuthPlugin::MysqlNativePassword | AuthPlugin::CachingSha2Password => Ok(plugin
             .gen_data(Some(password), nonce)
-            .map(|it| it.to_vec())
+            .map(|data| data.to_vec())
             .unwrap_or_default()),
         _ => Err(io::Error::other(
             "the user must exist, and authenticate with caching_sha2_password or mysql_native_password",
@@ -171,11 +171,11 @@ impl Connection {
         }
         let plugin = greeting
             .auth_plugin()
-            .filter(|it| *it == AuthPlugin::CachingSha2Password)
+            .filter(|plugin| *plugin == AuthPlugin::CachingSha2Password)
             .unwrap_or(AuthPlugin::MysqlNativePassword);
         let proof = scramble(
             &plugin,
-            endpoint.password.as_ref().map_or("", |it| &it.0),
+            endpoint.password.as_ref().map_or("", |secret| &secret.0),
             &greeting.nonce(),
         )?;
         let response = HandshakeResponse::new(
@@ -198,7 +198,7 @@ impl Connection {
         mut nonce: Vec<u8>,
         deadline: Instant,
     ) -> io::Result<()> {
-        let password = endpoint.password.as_ref().map_or("", |it| &it.0);
+        let password = endpoint.password.as_ref().map_or("", |secret| &secret.0);
         let terminated = [password.as_bytes(), &[0]].concat();
         while Instant::now() < deadline {
             match &self.response(deadline)?[..] {
@@ -276,7 +276,7 @@ impl Connection {
         // An SQLSTATE may precede it.
         let message = rest
             .strip_prefix(b"#")
-            .and_then(|it| it.get(5..))
+            .and_then(|state_and_message| state_and_message.get(5..))
             .unwrap_or(rest);
         Err(io::Error::other(ServerError {
             code: u16::from_le_bytes([*low, *high]),

@@ -21,7 +21,7 @@ impl Coordinates {
     pub(super) fn new(file: &str, offset: u64) -> io::Result<Self> {
         let number = file
             .rsplit_once('.')
-            .and_then(|it| it.1.parse().ok())
+            .and_then(|(_, suffix)| suffix.parse().ok())
             .ok_or_else(malformed)?;
         Ok(Self {
             number,
@@ -47,7 +47,10 @@ pub(super) struct GtidSet(BTreeMap<String, BTreeMap<u64, u64>>);
 impl GtidSet {
     /// Adds a set in the server's notation.
     pub(super) fn add(&mut self, text: &str) -> io::Result<()> {
-        for (uuid, parts) in text.split(',').filter_map(|it| it.trim().split_once(':')) {
+        for (uuid, parts) in text
+            .split(',')
+            .filter_map(|entry| entry.trim().split_once(':'))
+        {
             let mut source = uuid.to_owned();
             for part in parts.split(':') {
                 let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -90,7 +93,7 @@ impl GtidSet {
     }
 
     pub(super) fn sids(&self) -> io::Result<Vec<Sid<'static>>> {
-        self.parts().iter().map(|it| it.parse()).collect()
+        self.parts().iter().map(|part| part.parse()).collect()
     }
 }
 

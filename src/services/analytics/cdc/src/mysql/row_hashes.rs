@@ -55,7 +55,7 @@ impl HashedChange {
             Change::Delete(row) => [Some(row), None],
             Change::Truncate => [None, None],
         };
-        let [removed, added] = rows.map(|row| row.map(|it| RowHashes::new(definition, it)));
+        let [removed, added] = rows.map(|row| row.map(|cells| RowHashes::new(definition, cells)));
         Self { removed, added }
     }
 }
@@ -94,7 +94,7 @@ impl TransactionRows {
 /// Returns the same bytes for a value from a query and from the log, also after a conversion to another character set.
 fn canonical<'a>(kind: &Kind, value: &'a [u8]) -> Cow<'a, [u8]> {
     let converted = match kind {
-        Kind::Float | Kind::Double => float_bytes(value).map(|it| it.to_vec().into()),
+        Kind::Float | Kind::Double => float_bytes(value).map(|bytes| bytes.to_vec().into()),
         Kind::Json => Some(canonical_json(value).into()),
         Kind::Text(_) | Kind::Inet => kind.text(value).map(|text| match text {
             Cow::Borrowed(text) => text.as_bytes().into(),
@@ -134,11 +134,11 @@ fn canonical_json(mut text: &[u8]) -> Vec<u8> {
 /// Returns the length of the string or number with which a text starts, or else 1.
 fn json_token_length(text: &[u8]) -> usize {
     if text[0] != b'"' {
-        let is_numeric = |it: &&u8| it.is_ascii_digit() || b"+-.eE".contains(it);
+        let is_numeric = |byte: &&u8| byte.is_ascii_digit() || b"+-.eE".contains(byte);
         return text.iter().take_while(is_numeric).count().max(1);
     }
     let mut end = 1;
-    while let Some(&byte) = text.get(end).filter(|it| **it != b'"') {
+    while let Some(&byte) = text.get(end).filter(|byte| **byte != b'"') {
         end += 1 + usize::from(byte == b'\\');
     }
     text.len().min(end + 1)
@@ -146,16 +146,16 @@ fn json_token_length(text: &[u8]) -> usize {
 
 /// Returns whether a number is neither an integer nor a decimal with more digits than a double has.
 fn is_double(number: &[u8]) -> bool {
-    let mantissa = number.split(|it| b"eE".contains(it)).next();
+    let mantissa = number.split(|byte| b"eE".contains(byte)).next();
     let digits = || {
         mantissa
             .into_iter()
             .flatten()
-            .filter(|it| it.is_ascii_digit())
+            .filter(|byte| byte.is_ascii_digit())
     };
-    let zeros = digits().take_while(|it| **it == b'0').count()
-        + digits().rev().take_while(|it| **it == b'0').count();
-    number.iter().any(|it| b".eE".contains(it)) && digits().count() <= zeros + DOUBLE_DIGITS_MAX
+    let zeros = digits().take_while(|digit| **digit == b'0').count()
+        + digits().rev().take_while(|digit| **digit == b'0').count();
+    number.iter().any(|byte| b".eE".contains(byte)) && digits().count() <= zeros + DOUBLE_DIGITS_MAX
 }
 
 #[cfg(test)]

@@ -64,7 +64,7 @@ impl Variables {
             ),
         ]
         .into_iter()
-        .filter(|it| self.get(it.0) == "OFF")
+        .filter(|(option, _)| self.get(option) == "OFF")
         {
             fixes.push(format!(
                 "-- add {option} to the server's option file, and restart it: {reason}"
@@ -109,7 +109,7 @@ pub(super) fn current_position(connection: &mut Connection) -> Result<Position> 
     let mut gtids = (variables.get("gtid_mode") == "ON").then(GtidSet::default);
     gtids
         .iter_mut()
-        .try_for_each(|it| it.add(&executed))
+        .try_for_each(|set| set.add(&executed))
         .map_err(failed)?;
     Ok(Position {
         server: variables.identity(),
@@ -168,7 +168,7 @@ pub(super) fn locate(connection: &mut Connection, position: &mut Position) -> Re
         }
         return Ok(());
     }
-    match files.iter().find(|it| it.file == at.file) {
+    match files.iter().find(|log| log.file == at.file) {
         _ if !is_same => gap("the database is another server"),
         None => gap(format!("binary log {} has been purged", at.file)),
         Some(end) if end < at => gap("the server lacks transactions that were already captured"),
@@ -183,11 +183,11 @@ pub(super) fn locate(connection: &mut Connection, position: &mut Position) -> Re
 pub(super) fn measure(files: &[Coordinates], status: &mut SourceStatus) {
     let sum = |sizes: &mut dyn Iterator<Item = u64>| sizes.fold(0, u64::saturating_add);
     status.end_position = files.last().map(Coordinates::packed);
-    status.retained_bytes = Some(sum(&mut files.iter().map(|it| it.offset)));
+    status.retained_bytes = Some(sum(&mut files.iter().map(|file| file.offset)));
     status.unread_bytes = status.position.map(|at| {
         sum(&mut files
             .iter()
-            .map(|it| it.packed().saturating_sub(at).min(it.offset)))
+            .map(|file| file.packed().saturating_sub(at).min(file.offset)))
     });
 }
 

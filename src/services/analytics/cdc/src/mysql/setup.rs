@@ -24,7 +24,7 @@ fn is_denied<T>(attempt: io::Result<T>) -> Result<bool> {
     attempt.map_or_else(
         |error| {
             error_code(&error)
-                .map(|it| ACCESS_DENIED.contains(&it))
+                .map(|code| ACCESS_DENIED.contains(&code))
                 .ok_or_else(|| failed(error))
         },
         |_| Ok(false),
@@ -50,7 +50,7 @@ fn missing_grants(
     {
         grants.insert("REPLICATION SLAVE, REPLICATION CLIENT ON *.*".to_owned());
     }
-    for table in cdc.tables.iter().map(|it| catalog::quoted(it)) {
+    for table in cdc.tables.iter().map(|name| catalog::quoted(name)) {
         for attempt in [
             format!("SELECT * FROM {table} LIMIT 0"),
             format!("SHOW CREATE TABLE {table}"),
@@ -62,13 +62,15 @@ fn missing_grants(
         }
     }
     if !connection.is_mariadb {
-        for database in
-            BTreeSet::from_iter(cdc.tables.iter().map(|it| identifier(catalog::split(it).0)))
-        {
+        for database in BTreeSet::from_iter(
+            cdc.tables
+                .iter()
+                .map(|table| identifier(catalog::split(table).0)),
+        ) {
             // The server checks this privilege first, so the table need not exist.
             let attempt =
                 connection.try_query::<0>(&format!("LOCK TABLES {database}.tailwater_probe READ"));
-            if attempt.is_err_and(|it| error_code(&it) == Some(DATABASE_ACCESS_DENIED)) {
+            if attempt.is_err_and(|error| error_code(&error) == Some(DATABASE_ACCESS_DENIED)) {
                 grants.insert(format!("LOCK TABLES ON {database}.*"));
             }
         }
@@ -84,7 +86,7 @@ fn missing_grants(
     let (user, host) = account.rsplit_once('@').unwrap_or_default();
     Ok(grants
         .iter()
-        .map(|it| format!("GRANT {it} TO {}@{};", literal(user), literal(host)))
+        .map(|grant| format!("GRANT {grant} TO {}@{};", literal(user), literal(host)))
         .collect())
 }
 
@@ -92,9 +94,10 @@ fn missing_grants(
 fn may_lock(connection: &mut Connection) -> Result<bool> {
     let grants = connection.query("SHOW GRANTS")?;
     let has = |privilege| {
-        grants.iter().any(|[it]| {
-            it.split_once(" ON *.* ")
-                .is_some_and(|it| it.0.contains(privilege))
+        grants.iter().any(|[grant]| {
+            grant
+                .split_once(" ON *.* ")
+                .is_some_and(|(privileges, _)| privileges.contains(privilege))
         })
     };
     Ok(has("ALL PRIVILEGES") || has("PROCESS") && (has("RELOAD") || has("FLUSH_TABLES")))
@@ -105,8 +108,9 @@ pub(super) fn log_fixes(connection: &mut Connection, cdc: &CdcSpec) -> Result<Ve
     let mut fixes = Variables::load(connection)?.fixes(connection.is_mariadb);
     if fixes.is_empty() {
         let [_, _, included, excluded, _] = server::binlog_status(connection)?;
-        for database in BTreeSet::from_iter(cdc.tables.iter().map(|it| catalog::split(it).0)) {
-            let has = |list: &str| list.split(',').any(|it| it == database);
+        for database in BTreeSet::from_iter(cdc.tables.iter().map(|table| catalog::split(table).0))
+        {
+            let has = |list: &str| list.split(',').any(|listed| listed == database);
             if !has(&included) && (!included.is_empty() || has(&excluded)) {
                 fixes.push(format!("-- let binlog_do_db and binlog_ignore_db include {database:?}, and restart the server"));
             }

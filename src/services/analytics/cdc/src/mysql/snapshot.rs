@@ -47,8 +47,8 @@ impl Snapshot {
         locking: Locking,
     ) -> Result<Self> {
         let mut connection = Connection::open(endpoint)?;
-        names.iter().try_for_each(|it| {
-            setup::checked_table(&mut connection, it, allows_cascades).map(drop)
+        names.iter().try_for_each(|name| {
+            setup::checked_table(&mut connection, name, allows_cascades).map(drop)
         })?;
         connection.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")?;
         let may_lock = locking != Locking::None;
@@ -76,10 +76,10 @@ impl Snapshot {
         for mut holder in locked.into_iter().flatten() {
             holder.execute("UNLOCK TABLES")?;
         }
-        order.sort_by_key(|it| it.0);
+        order.sort_by_key(|(rank, _)| *rank);
         let tables = order
             .iter()
-            .map(|it| setup::checked_table(&mut connection, it.1, allows_cascades))
+            .map(|(_, name)| setup::checked_table(&mut connection, name, allows_cascades))
             .collect::<Result<_>>()?;
         // Text is then decoded in the same way as that in the log.
         connection.execute("SET character_set_results = binary")?;
@@ -87,7 +87,7 @@ impl Snapshot {
         let probe = Vec::from_iter(
             names
                 .iter()
-                .map(|it| format!("SELECT 1 FROM {} WHERE FALSE", quoted(it))),
+                .map(|name| format!("SELECT 1 FROM {} WHERE FALSE", quoted(name))),
         )
         .join(" UNION ALL ");
         Ok(Self {
@@ -123,10 +123,10 @@ impl Snapshot {
         let estimate = self
             .tables
             .iter()
-            .map(|it| it.estimated_rows)
+            .map(|table| table.estimated_rows)
             .fold(finished, u64::saturating_add);
         SnapshotProgress {
-            table: self.tables.last().map(|it| it.name.clone()),
+            table: self.tables.last().map(|table| table.name.clone()),
             rows: self.rows,
             estimated_rows: estimate.max(self.rows),
         }
@@ -147,7 +147,7 @@ impl Snapshot {
                 definition
                     .columns
                     .iter()
-                    .map(|it| it.kind.selection(&identifier(&it.name))),
+                    .map(|column| column.kind.selection(&identifier(&column.name))),
             );
             self.connection
                 .start(&format!(
@@ -175,12 +175,12 @@ impl Snapshot {
                     false if *table_rows == 0 => "first_in_data_collection",
                     false => "true",
                 };
-                self.rows = self.rows + 1;
-                *table_rows = *table_rows + 1;
+                self.rows += 1;
+                *table_rows += 1;
                 return Ok(Some((name.clone(), Event::Row(row, marker))));
             }
         }
         self.table_rows = None;
-        Ok(self.tables.pop().map(|it| (it.name, Event::End)))
+        Ok(self.tables.pop().map(|table| (table.name, Event::End)))
     }
 }

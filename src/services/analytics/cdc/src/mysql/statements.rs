@@ -24,7 +24,7 @@ fn tokens(text: &str, mode: SqlMode) -> Vec<String> {
     let pattern = &TOKEN[usize::from(mode.contains(SqlMode::MODE_NO_BACKSLASH_ESCAPES))];
     pattern
         .captures_iter(text)
-        .filter_map(|it| Some(it.get(1)?.as_str().to_owned()))
+        .filter_map(|captures| Some(captures.get(1)?.as_str().to_owned()))
         .collect()
 }
 
@@ -39,15 +39,17 @@ fn unquoted(token: &str) -> String {
 
 /// Returns whether a token is one of the keywords, which `|` separates.
 fn is(token: &str, keywords: &str) -> bool {
-    keywords.split('|').any(|it| it.eq_ignore_ascii_case(token))
+    keywords
+        .split('|')
+        .any(|keyword| keyword.eq_ignore_ascii_case(token))
 }
 
 /// Returns what follows a phrase, each of whose words can have alternatives.
 fn after<'a>(tokens: &'a [String], phrase: &str) -> Option<&'a [String]> {
     phrase.split(' ').try_fold(tokens, |rest, word| {
         rest.split_first()
-            .filter(|it| is(it.0, word))
-            .map(|it| it.1)
+            .filter(|(first, _)| is(first, word))
+            .map(|(_, tail)| tail)
     })
 }
 
@@ -59,7 +61,7 @@ fn skip<'a>(tokens: &'a [String], optional: &[&str]) -> &'a [String] {
 
 fn count(tokens: &[String], phrase: &str) -> usize {
     (0..tokens.len())
-        .filter(|it| after(&tokens[*it..], phrase).is_some())
+        .filter(|start| after(&tokens[*start..], phrase).is_some())
         .count()
 }
 
@@ -90,12 +92,12 @@ pub(super) fn is_volatile<'a>(
         || columns.any(|name| {
             tokens
                 .iter()
-                .any(|it| is_same_name(&unquoted(it), name, true))
+                .any(|token| is_same_name(&unquoted(token), name, true))
         })
 }
 
-fn is_same_name(one: &str, other: &str, ignores_case: bool) -> bool {
-    one == other || ignores_case && one.to_lowercase() == other.to_lowercase()
+fn is_same_name(name: &str, other: &str, ignores_case: bool) -> bool {
+    name == other || ignores_case && name.to_lowercase() == other.to_lowercase()
 }
 
 /// Returns the labels in the declaration of an ENUM or SET.
@@ -106,8 +108,8 @@ pub(super) fn strings(text: &str) -> Vec<String> {
 fn strings_in(tokens: &[String]) -> Vec<String> {
     tokens
         .iter()
-        .filter(|it| it.starts_with('\''))
-        .map(|it| unquoted(it).replace(r"\\", r"\"))
+        .filter(|token| token.starts_with('\''))
+        .map(|token| unquoted(token).replace(r"\\", r"\"))
         .collect()
 }
 
@@ -127,12 +129,12 @@ fn is_in_family(declaration: &[String], family: Family) -> bool {
     let argument = |index: usize| {
         let list = declaration
             .get(1..)
-            .and_then(|it| after(it, "("))
+            .and_then(|rest| after(rest, "("))
             .unwrap_or_default();
         list.iter()
-            .take_while(|it| *it != ")")
+            .take_while(|token| *token != ")")
             .nth(2 * index)
-            .map_or(Some(0), |it| it.parse::<u8>().ok())
+            .map_or(Some(0), |token| token.parse::<u8>().ok())
     };
     match family {
         Family::Integer => starts("TINYINT|SMALLINT|MEDIUMINT|INT|INTEGER|BIGINT"),
@@ -194,11 +196,11 @@ impl Target<'_> {
     /// Returns whether a name is that of a column in another case. The server then renames the column.
     fn is_respelled(&self, name: &str) -> bool {
         let mut spellings = self.spellings.into_iter().flatten();
-        spellings.any(|it| it != name && it.to_lowercase() == name.to_lowercase())
+        spellings.any(|spelling| spelling != name && spelling.to_lowercase() == name.to_lowercase())
     }
 
-    fn same(&self, one: &str, other: &str) -> bool {
-        is_same_name(one, other, self.ignores_case)
+    fn same(&self, name: &str, other: &str) -> bool {
+        is_same_name(name, other, self.ignores_case)
     }
 }
 
@@ -215,7 +217,7 @@ impl Statement {
     pub(super) fn new(text: &str, database: &str, mode: SqlMode) -> Self {
         let mut tokens = tokens(text, mode);
         while after(&tokens, "SET STATEMENT").is_some()
-            && let Some(end) = tokens.iter().position(|it| is(it, "FOR"))
+            && let Some(end) = tokens.iter().position(|token| is(token, "FOR"))
         {
             tokens.drain(..=end);
         }
@@ -243,7 +245,7 @@ impl Statement {
                 skip(&self.tokens, &["CREATE", "OR REPLACE", "TEMPORARY"]),
                 "TABLE",
             )
-            .is_some_and(|it| count(it, "SELECT") > 0);
+            .is_some_and(|rest| count(rest, "SELECT") > 0);
         };
         // Hosted servers write their heartbeats this way.
         !self
@@ -257,7 +259,7 @@ impl Statement {
         let table = super::catalog::split(name).1.to_lowercase();
         self.tokens
             .iter()
-            .any(|it| unquoted(it).to_lowercase() == table)
+            .any(|token| unquoted(token).to_lowercase() == table)
     }
 
     /// Returns whether it may redefine or rebuild `DATABASE.TABLE`, whatever its [`Effect`].
@@ -292,13 +294,13 @@ impl Statement {
         let names = |tokens: &[String]| target.same(&self.name(tokens).0, target.name);
         let follows = |tokens: &[String], phrase| {
             (0..tokens.len())
-                .filter_map(|it| after(&tokens[it..], phrase))
+                .filter_map(|start| after(&tokens[start..], phrase))
                 .any(names)
         };
         let verb = self.verb();
         let all = self.tokens.get(1..).unwrap_or_default();
         let object = skip(skip(all, &["OR REPLACE"]), &ALTER_OPTIONS);
-        let table = after(object, "TABLE|TABLES").map(|it| skip(it, &["IF EXISTS"]));
+        let table = after(object, "TABLE|TABLES").map(|rest| skip(rest, &["IF EXISTS"]));
         let is_removal = verb == "DROP" || after(all, "OR REPLACE").is_some();
         match (&*verb, table) {
             ("TRUNCATE", _) if names(table.unwrap_or(object)) => {
@@ -319,14 +321,14 @@ impl Statement {
                     Effect::Rewrite
                 } else {
                     self.clauses(target)
-                        .map(|it| self.clause_effect(it, target))
+                        .map(|clause| self.clause_effect(clause, target))
                         .fold(Effect::None, Ord::max)
                 }
             }
             // It is exchanged with a partition of another table, or becomes one.
             ("ALTER", Some(rest)) if follows(rest, "TABLE") => Effect::Rewrite,
             _ => match after(object, "DATABASE|SCHEMA")
-                .and_then(|it| skip(it, &["IF EXISTS"]).first())
+                .and_then(|rest| skip(rest, &["IF EXISTS"]).first())
             {
                 Some(database)
                     if is_removal
@@ -343,13 +345,13 @@ impl Statement {
     /// Returns its clauses, if it is an ALTER TABLE of the target.
     fn clauses(&self, target: &Target<'_>) -> impl Iterator<Item = &[String]> {
         let list = after(&self.tokens, "ALTER")
-            .and_then(|it| after(skip(it, &ALTER_OPTIONS), "TABLE|TABLES"))
-            .map(|it| self.name(skip(it, &["IF EXISTS"])))
-            .filter(|it| target.same(&it.0, target.name));
+            .and_then(|rest| after(skip(rest, &ALTER_OPTIONS), "TABLE|TABLES"))
+            .map(|rest| self.name(skip(rest, &["IF EXISTS"])))
+            .filter(|(table, _)| target.same(table, target.name));
         let mut depth = 0;
-        list.unwrap_or_default().1.split(move |it| {
-            depth += i32::from(it == "(") - i32::from(it == ")");
-            it == "," && depth == 0
+        list.unwrap_or_default().1.split(move |token| {
+            depth += i32::from(token == "(") - i32::from(token == ")");
+            token == "," && depth == 0
         })
     }
 
@@ -388,7 +390,7 @@ impl Statement {
         let rest = operands(clause);
         let word = |index: usize| {
             rest.get(index)
-                .map(|it| unquoted(it).to_lowercase())
+                .map(|token| unquoted(token).to_lowercase())
                 .unwrap_or_default()
         };
         let (is_key, is_computed) = (
@@ -417,15 +419,16 @@ impl Statement {
                     && count(clause, "DEFAULT") == count(clause, "DEFAULT NULL")
                     // MariaDB fills the column with a default that another clause sets.
                     && count(&self.tokens, "SET DEFAULT") == 0
-                    && clause.split(|it| it == ",").all(|it| count(it, "TIMESTAMP") <= count(it, "NULL"))
-                    && !(0..rest.len()).any(|it| {
-                        (it == 0 || rest[it - 1] == ",") && target.columns.contains_key(&word(it))
+                    && clause.split(|token| token == ",").all(|part| count(part, "TIMESTAMP") <= count(part, "NULL"))
+                    && !(0..rest.len()).any(|index| {
+                        (index == 0 || rest[index - 1] == ",") && target.columns.contains_key(&word(index))
                     })
             }
             "DROP" => !is_key,
             "RENAME" => false,
             "CHANGE"
-                if rest.first().map(|it| unquoted(it)) != rest.get(1).map(|it| unquoted(it)) =>
+                if rest.first().map(|old| unquoted(old))
+                    != rest.get(1).map(|new| unquoted(new)) =>
             {
                 false
             }
@@ -436,10 +439,10 @@ impl Statement {
                 let is_same = target
                     .columns
                     .get(&word(0))
-                    .is_some_and(|it| is_in_family(declaration, *it));
+                    .is_some_and(|family| is_in_family(declaration, *family));
                 let is_renamed = rest
                     .first()
-                    .is_some_and(|it| target.is_respelled(&unquoted(it)));
+                    .is_some_and(|token| target.is_respelled(&unquoted(token)));
                 self.is_strict && !is_computed && is_same && !is_renamed
             }
             _ => return Effect::Rewrite,

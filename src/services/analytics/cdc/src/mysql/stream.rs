@@ -111,7 +111,7 @@ impl Rows {
         let mut is_full = kind != EventType::PARTIAL_UPDATE_ROWS_EVENT as u8;
         for _ in 0..=u8::from(operation == Operation::Update) {
             let present = body.checked_eat(width.div_ceil(8))?;
-            is_full &= (0..width).all(|it| is_set(present, it));
+            is_full &= (0..width).all(|column| is_set(present, column));
         }
         Some(Self {
             table_id,
@@ -211,7 +211,7 @@ impl Stream {
         self.event_offset = self.binlog.coordinates.offset;
         self.binlog
             .next(deadline)?
-            .map(|it| self.interpret(it))
+            .map(|event| self.interpret(event))
             .transpose()
     }
 
@@ -306,7 +306,7 @@ impl Stream {
                     encoding = self
                         .collations
                         .get(&charset_client)
-                        .and_then(|it| similar_encoding(it))
+                        .and_then(|collation| similar_encoding(collation))
                 }
                 _ => {}
             }
@@ -322,7 +322,7 @@ impl Stream {
         self.is_ending = !transaction.is_explicit
             || [&*text, verb]
                 .iter()
-                .any(|it| matches!(*it, "COMMIT" | "ROLLBACK"));
+                .any(|word| matches!(*word, "COMMIT" | "ROLLBACK"));
         Ok(match (&*text, verb) {
             ("BEGIN", _) => Message::Other,
             ("COMMIT", _) => transaction.end(false),
@@ -349,7 +349,10 @@ impl Stream {
 
 /// Returns the verb and the XID of an XA statement. Both are empty for any other.
 fn split_xa(text: &str) -> io::Result<(&str, &str)> {
-    match text.strip_prefix("XA ").and_then(|it| it.split_once(' ')) {
+    match text
+        .strip_prefix("XA ")
+        .and_then(|rest| rest.split_once(' '))
+    {
         Some((_, xid)) if xid.len() > XID_BYTES_MAX => Err(malformed()),
         parts => Ok(parts.unwrap_or_default()),
     }
@@ -368,7 +371,7 @@ fn begin(event: &Event) -> io::Result<Transaction> {
         ),
         Ok(_) => {
             let id: GtidEvent = event.parse()?;
-            let tag = id.tag().map(|it| format!(":{it}")).unwrap_or_default();
+            let tag = id.tag().map(|tag| format!(":{tag}")).unwrap_or_default();
             (
                 Some(format!("{}{tag}:{}", Uuid::from_bytes(id.sid()), id.gno())),
                 id.original_commit_timestamp(),

@@ -69,7 +69,7 @@ impl Origin<'_> {
             self.file.into(),
             Datum::Integer(self.offset.cast_signed()),
             Datum::Integer(self.row.into()),
-            thread.map_or(Datum::Null, |it| Datum::Integer(it.into())),
+            thread.map_or(Datum::Null, |id| Datum::Integer(id.into())),
             Datum::Null,
         ])
     }
@@ -113,7 +113,9 @@ impl TableWriter {
                 DecimalMode::Double if is_key => Some(DecimalMode::String),
                 other => Some(other),
             };
-            let schema = form.map_or(Type::String.required(), |it| column.kind.schema(it));
+            let schema = form.map_or(Type::String.required(), |decimals| {
+                column.kind.schema(decimals)
+            });
             fields.push((
                 column.name.clone(),
                 schema.optional(
@@ -153,7 +155,7 @@ impl TableWriter {
     }
 
     fn row<'a>(&self, cells: &'a [Cell<'_>]) -> Result<Row<'a>, String> {
-        let bytes: usize = cells.iter().flatten().map(|it| it.len()).sum();
+        let bytes: usize = cells.iter().flatten().map(|cell| cell.len()).sum();
         if bytes > ROW_BYTES_MAX {
             return Err(format!(
                 "it has {bytes} bytes, and the limit is {ROW_BYTES_MAX}"
@@ -168,7 +170,7 @@ impl TableWriter {
                 (Some(bytes), None) => column.kind.text(bytes).map(Datum::Text),
                 (Some(bytes), Some(decimals)) => column.kind.parse(bytes, *decimals),
             };
-            row.push(datum.filter(|it| column.is_nullable || *it != Datum::Null).ok_or_else(|| match cell.as_ref().and_then(|it| column.kind.text(it)) {
+            row.push(datum.filter(|datum| column.is_nullable || *datum != Datum::Null).ok_or_else(|| match cell.as_ref().and_then(|bytes| column.kind.text(bytes)) {
                 Some(text) => format!("column {0} has the value {text:.40}, which its type in Kafka Connect cannot hold (--text-columns {1}.{0} captures it as text)", column.name, self.name),
                 None => format!("column {} has bytes that are not valid in its character set", column.name),
             })?);
@@ -184,7 +186,7 @@ impl TableWriter {
         only_removals: bool,
         outputs: &mut Outputs,
     ) -> Result<(), String> {
-        let keeps_key = matches!(change, Change::Update(Some(old), new) if self.definition.key.iter().all(|it| old.get(*it) == new.get(*it)));
+        let keeps_key = matches!(change, Change::Update(Some(old), new) if self.definition.key.iter().all(|index| old.get(*index) == new.get(*index)));
         let converted = match change {
             _ if only_removals && (keeps_key || matches!(change, Change::Insert(_))) => {
                 return Ok(());
@@ -196,7 +198,7 @@ impl TableWriter {
             Change::Read(row) => Change::Read(self.row(row)?),
             Change::Insert(row) => Change::Insert(self.row(row)?),
             Change::Update(old, new) => Change::Update(
-                old.as_ref().map(|it| self.row(it)).transpose()?,
+                old.as_ref().map(|cells| self.row(cells)).transpose()?,
                 self.row(new)?,
             ),
             Change::Delete(row) => Change::Delete(self.row(row)?),
@@ -207,10 +209,10 @@ impl TableWriter {
         let records = self.encoder.records(converted, source, only_removals);
         records
             .iter()
-            .try_for_each(|it| outputs.check(&self.topic, it))?;
-        records
-            .into_iter()
-            .for_each(|it| outputs.push(&self.topic, 0, it));
+            .try_for_each(|record| outputs.check(&self.topic, record))?;
+        for record in records {
+            outputs.push(&self.topic, 0, record);
+        }
         Ok(())
     }
 

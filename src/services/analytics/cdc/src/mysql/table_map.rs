@@ -47,7 +47,7 @@ impl TypeMetadata {
                             labels?
                                 .values()
                                 .iter()
-                                .map(|it| it.value_raw().to_vec())
+                                .map(|label| label.value_raw().to_vec())
                                 .collect(),
                         );
                     }
@@ -58,7 +58,7 @@ impl TypeMetadata {
                             labels?
                                 .values()
                                 .iter()
-                                .map(|it| it.value_raw().to_vec())
+                                .map(|label| label.value_raw().to_vec())
                                 .collect(),
                         );
                     }
@@ -95,7 +95,7 @@ impl TypeMetadata {
         let decode = |labels: Vec<Vec<u8>>| {
             labels
                 .iter()
-                .map(|it| Some(Kind::Text(encoding(charset)?).text(it)?.into_owned()))
+                .map(|label| Some(Kind::Text(encoding(charset)?).text(label)?.into_owned()))
                 .collect::<Option<_>>()
         };
         let integer = |bytes| Kind::Integer { bytes, is_unsigned };
@@ -169,7 +169,7 @@ impl TableMap {
                     .ok()
                     .flatten()
                     .ok_or_else(unknown)?,
-                metadata: [0, 1].map(|it| metadata.get(it).copied().unwrap_or(0)),
+                metadata: [0, 1].map(|index| metadata.get(index).copied().unwrap_or(0)),
             };
             let kind = match types
                 .next(&storage, collations, is_mariadb)
@@ -186,8 +186,8 @@ impl TableMap {
             });
         }
         while columns
-            .pop_if(|it| {
-                it.name.starts_with(if is_mariadb {
+            .pop_if(|column| {
+                column.name.starts_with(if is_mariadb {
                     "DB_ROW_HASH_"
                 } else {
                     "!hidden!"
@@ -197,9 +197,9 @@ impl TableMap {
         {}
         let key = common
             .iter_primary_key()
-            .map(|it| {
-                Some(it? as usize)
-                    .filter(|it| *it < columns.len())
+            .map(|position| {
+                Some(position? as usize)
+                    .filter(|index| *index < columns.len())
                     .ok_or_else(malformed)
             })
             .collect::<io::Result<_>>()?;
@@ -234,5 +234,5 @@ impl TableMap {
 pub(super) fn is_set(bitmap: &[u8], index: usize) -> bool {
     bitmap
         .get(index / 8)
-        .is_some_and(|it| it >> (index % 8) & 1 == 1)
+        .is_some_and(|byte| byte >> (index % 8) & 1 == 1)
 }

@@ -70,11 +70,12 @@ impl TableState {
 
     /// Notes the current columns, and returns whether others were expected.
     fn replace_columns(&mut self, definition: &Definition) -> bool {
-        let names = BTreeSet::from_iter(definition.columns.iter().map(|it| it.name.clone()));
+        let names =
+            BTreeSet::from_iter(definition.columns.iter().map(|column| column.name.clone()));
         let altered = std::mem::take(&mut self.altered_columns);
         self.last_columns.replace(names.clone()).is_some_and(|old| {
             old.symmetric_difference(&names)
-                .any(|it| !altered.contains(&it.to_lowercase()))
+                .any(|name| !altered.contains(&name.to_lowercase()))
         })
     }
 
@@ -82,7 +83,7 @@ impl TableState {
     fn alter_columns(&mut self, effect: Effect, columns: &[AlteredColumn]) {
         for column in columns {
             self.auto_increment
-                .take_if(|it| *it == column.name && !column.has_auto_increment);
+                .take_if(|name| *name == column.name && !column.has_auto_increment);
             self.altered_columns.insert(column.name.clone());
         }
         if effect == Effect::Rewrite || self.altered_columns.len() > ALTERED_COLUMNS_MAX {
@@ -152,17 +153,16 @@ impl Tables {
 
     /// Returns the tables that need a snapshot.
     pub(super) fn unread(&self) -> Vec<String> {
-        let is_unread = |it: &TableState| {
-            it.stage != Stage::Streaming
-                || it
-                    .divergence
-                    .as_ref()
-                    .is_some_and(|it| it.response(&self.spec) == Response::ReadAgain)
+        let is_unread = |state: &TableState| {
+            state.stage != Stage::Streaming
+                || state.divergence.as_ref().is_some_and(|divergence| {
+                    divergence.response(&self.spec) == Response::ReadAgain
+                })
         };
         self.states
             .iter()
-            .filter(|it| is_unread(it.1))
-            .map(|it| it.0.clone())
+            .filter(|(_, state)| is_unread(state))
+            .map(|(name, _)| name.clone())
             .collect()
     }
 
@@ -177,15 +177,15 @@ impl Tables {
         let Definition { columns, key } = &table.definition;
         let known = self.states[&table.name].key.iter().flatten();
         known
-            .map(|it| &it.0)
-            .eq(key.iter().map(|it| &columns[*it].name))
+            .map(|(column, ..)| column)
+            .eq(key.iter().map(|index| &columns[*index].name))
     }
 
     fn diverge(&mut self, name: &str, change: Divergence) {
         if let Some(state) = self
             .states
             .get_mut(name)
-            .filter(|it| it.stage != Stage::Pending)
+            .filter(|state| state.stage != Stage::Pending)
         {
             change.add_to(&mut state.divergence);
         }
@@ -195,9 +195,9 @@ impl Tables {
     fn divergences(&self) -> impl Iterator<Item = (&str, &Divergence)> {
         self.states
             .iter()
-            .filter(|it| it.1.stage == Stage::Streaming)
-            .filter_map(|(name, it)| Some((name.as_str(), it.divergence.as_ref()?)))
-            .filter(|it| it.1.response(&self.spec) != Response::ReadAgain)
+            .filter(|(_, state)| state.stage == Stage::Streaming)
+            .filter_map(|(name, state)| Some((name.as_str(), state.divergence.as_ref()?)))
+            .filter(|(_, divergence)| divergence.response(&self.spec) != Response::ReadAgain)
     }
 
     /// Returns the tables that have differed from their checksums, unless comparisons have been turned off since.
@@ -205,13 +205,13 @@ impl Tables {
         let is_verified = settings(&self.spec).verify_interval().is_some();
         self.states
             .iter()
-            .filter(move |it| is_verified && it.1.stage == Stage::Streaming)
-            .filter_map(|(name, it)| Some((name.as_str(), it.mismatch.as_deref()?)))
+            .filter(move |(_, state)| is_verified && state.stage == Stage::Streaming)
+            .filter_map(|(name, state)| Some((name.as_str(), state.mismatch.as_deref()?)))
     }
 
     /// Checks that a table's topic can hold a TRUNCATE. The error has the reason and the remedy.
     fn check_truncate(&self, name: &str, outputs: &Outputs) -> Result<(), String> {
-        let has_key = self.states[name].key.iter().any(|it| !it.is_empty());
+        let has_key = self.states[name].key.iter().any(|key| !key.is_empty());
         outputs.check_truncate(&CdcSpec::topic(&self.spec.name, name), has_key)
     }
 
@@ -222,7 +222,7 @@ impl Tables {
         let is_allowed = settings(&self.spec).auto_snapshot == Some(true);
         let repairable = Vec::from_iter(
             self.mismatches()
-                .filter(|it| is_allowed && self.check_truncate(it.0, outputs).is_ok())
+                .filter(|(name, _)| is_allowed && self.check_truncate(name, outputs).is_ok())
                 .map(|(name, cause)| (name.to_owned(), Divergence::new(cause, true))),
         );
         for (name, divergence) in repairable {
@@ -249,18 +249,24 @@ impl Tables {
             };
             (name, warning)
         });
-        let divergences = self
-            .divergences()
-            .map(|(name, it)| (name, divergence_warning(&self.spec, name, &it.cause)));
+        let divergences = self.divergences().map(|(name, divergence)| {
+            (
+                name,
+                divergence_warning(&self.spec, name, &divergence.cause),
+            )
+        });
         let warnings = BTreeMap::from_iter(mismatches.chain(divergences));
         status.diverged_tables += warnings.len();
         status.warnings.extend(self.snapshot_notice.clone());
         status.warnings.extend(warnings.into_values());
         if settings(&self.spec).verify_interval().is_some() {
-            let interrupted = self.states.iter().filter(|it| it.1.was_interrupted);
+            let interrupted = self
+                .states
+                .iter()
+                .filter(|(_, state)| state.was_interrupted);
             status
                 .warnings
-                .extend(interrupted.map(|it| self.interruption_warning(it.0, outputs)));
+                .extend(interrupted.map(|(name, _)| self.interruption_warning(name, outputs)));
         }
     }
 
@@ -293,7 +299,7 @@ impl Tables {
         if self
             .writers
             .get(name)
-            .is_some_and(|it| it.definition == *definition)
+            .is_some_and(|writer| writer.definition == *definition)
         {
             return Ok(());
         }
@@ -306,7 +312,7 @@ impl Tables {
             definition
                 .columns
                 .iter()
-                .map(|it| (it.name.to_lowercase(), it.kind.family())),
+                .map(|column| (column.name.to_lowercase(), column.kind.family())),
         );
         self.checksums.define(name, definition);
         self.writers.insert(name.to_owned(), writer);
@@ -319,14 +325,15 @@ impl Tables {
         let name = format!("{}.{}", map.database_name(), map.table_name());
         Ok((
             map.table_id(),
-            Some(name)
-                .filter(|it| self.states.contains_key(it) && !map.database_name().contains('.')),
+            Some(name).filter(|name| {
+                self.states.contains_key(name) && !map.database_name().contains('.')
+            }),
         ))
     }
 
     /// Applies a table's description in the log.
     pub(super) fn map(&mut self, name: &str, event: &binlog::Event) -> Result<Rc<TableMap>> {
-        if let Some((_, map)) = self.maps.get(name).filter(|it| it.0 == event.body) {
+        if let Some((_, map)) = self.maps.get(name).filter(|(body, _)| *body == event.body) {
             return Ok(Rc::clone(map));
         }
         let current = catalog::plugin_types(&mut self.control, name)?;
@@ -337,9 +344,9 @@ impl Tables {
             Some(_) => None,
             None => current.get(column).cloned(),
         };
-        let map = event
-            .parse()
-            .and_then(|it| TableMap::new(&it, &self.collations, self.control.is_mariadb, declared));
+        let map = event.parse().and_then(|parsed| {
+            TableMap::new(&parsed, &self.collations, self.control.is_mariadb, declared)
+        });
         let map =
             Rc::new(map.or_else(|error| {
                 gap(format!("the log does not describe table {name} ({error})"))
@@ -358,7 +365,7 @@ impl Tables {
     pub(super) fn altered_by(&self, statement: &Statement) -> Vec<String> {
         let names = self.states.keys();
         names
-            .filter(|it| statement.may_alter(it, self.ignores_case))
+            .filter(|name| statement.may_alter(name, self.ignores_case))
             .cloned()
             .collect()
     }
@@ -370,10 +377,15 @@ impl Tables {
         let effects = Vec::from_iter(
             self.states
                 .iter()
-                .filter(|it| it.1.stage != Stage::Pending)
+                .filter(|(_, state)| state.stage != Stage::Pending)
                 .map(|(name, state)| {
-                    let key =
-                        Vec::from_iter(state.key.iter().flatten().map(|it| it.0.to_lowercase()));
+                    let key = Vec::from_iter(
+                        state
+                            .key
+                            .iter()
+                            .flatten()
+                            .map(|(column, ..)| column.to_lowercase()),
+                    );
                     let target = Target {
                         name,
                         columns: &state.columns,
@@ -393,7 +405,7 @@ impl Tables {
         let verb = statement.verb();
         for (name, effect, columns) in effects {
             self.state(&name).alter_columns(effect, &columns);
-            let cause = match columns.iter().find(|it| it.effect == effect) {
+            let cause = match columns.iter().find(|column| column.effect == effect) {
                 _ if is_unlogged => format!(
                     "a session whose binlog_format is not ROW has run {verb}, which may have changed any table"
                 ),
@@ -491,9 +503,14 @@ impl Tables {
         let truncates = match stage {
             Stage::Pending => request.is_some(),
             // Repeated rows without a key would count twice.
-            _ => definition.key.is_empty() || divergence.as_ref().is_some_and(|it| it.removes_keys),
+            _ => {
+                definition.key.is_empty()
+                    || divergence
+                        .as_ref()
+                        .is_some_and(|divergence| divergence.removes_keys)
+            }
         };
-        let cause = divergence.map(|it| it.snapshot_notice(name));
+        let cause = divergence.map(|divergence| divergence.snapshot_notice(name));
         match outputs.check_truncate(topic, !definition.key.is_empty()) {
             Ok(()) if truncates => self.write(name, &Change::Truncate, origin, outputs)?,
             Err(reason) if truncates && !outputs.is_unused(topic) => {

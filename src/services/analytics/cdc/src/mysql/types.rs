@@ -119,7 +119,7 @@ impl Kind {
         let mut parts = text.split(['(', ',', ')', ' ']);
         let name = parts.next()?;
         let [first, second] =
-            [(); 2].map(|()| parts.next().and_then(|it| it.parse().ok()).unwrap_or(0));
+            [(); 2].map(|()| parts.next().and_then(|part| part.parse().ok()).unwrap_or(0));
         let integer = |bytes| Self::Integer {
             bytes,
             is_unsigned: text.contains("unsigned"),
@@ -194,7 +194,7 @@ impl Kind {
     pub(super) fn schema(&self, decimals: DecimalMode) -> Schema {
         let named = |kind: Type, name| kind.named(&format!("io.debezium.{name}"));
         let allowed = |labels: &[String]| {
-            Vec::from_iter(labels.iter().map(|it| it.replace(',', r"\,"))).join(",")
+            Vec::from_iter(labels.iter().map(|label| label.replace(',', r"\,"))).join(",")
         };
         match self {
             Self::Integer { bytes, is_unsigned } => match bytes + u8::from(*is_unsigned) {
@@ -288,7 +288,7 @@ impl Kind {
             (Self::Bits(1), _) => Datum::Boolean(bytes != [0]),
             (Self::Bits(_), _) => Datum::Bytes(bytes.iter().rev().copied().collect()),
             (Self::Date | Self::DateTime(_) | Self::Timestamp(_), _)
-                if bytes.iter().all(|it| b"0-:. ".contains(it)) =>
+                if bytes.iter().all(|byte| b"0-:. ".contains(byte)) =>
             {
                 Datum::Null
             }
@@ -304,7 +304,7 @@ impl Kind {
                     .as_chunks()
                     .0
                     .iter()
-                    .map(|it| Datum::Float(f32::from_le_bytes(*it)))
+                    .map(|chunk| Datum::Float(f32::from_le_bytes(*chunk)))
                     .collect(),
             ),
             (
@@ -327,8 +327,8 @@ fn duration_micros(text: &str) -> Option<i64> {
     let seconds = whole
         .trim_start_matches('-')
         .splitn(3, ':')
-        .try_fold(0, |sum, it| {
-            Some(sum * 60 + i64::from(it.parse::<u16>().ok()?))
+        .try_fold(0, |sum, part| {
+            Some(sum * 60 + i64::from(part.parse::<u16>().ok()?))
         })?;
     let micros = seconds * 1_000_000 + format!("{fraction:0<6.6}").parse::<i64>().ok()?;
     Some(if text.starts_with('-') {
@@ -359,7 +359,7 @@ fn geometry(bytes: &[u8], is_point: bool) -> Option<Datum<'static>> {
                 .as_chunks()
                 .0
                 .iter()
-                .map(|it| Datum::Double(f64::from_le_bytes(*it))),
+                .map(|chunk| Datum::Double(f64::from_le_bytes(*chunk))),
         );
     }
     let srid = i32::from_le_bytes(*srid);

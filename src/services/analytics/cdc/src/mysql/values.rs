@@ -92,9 +92,9 @@ impl Storage {
                 labels
                     .iter()
                     .enumerate()
-                    .filter(|it| is_set(&bits, it.0))
-                    .map(|it| it.1.as_str())
-                    .skip_while(|it| it.is_empty()),
+                    .filter(|(index, _)| is_set(&bits, *index))
+                    .map(|(_, label)| label.as_str())
+                    .skip_while(|label| label.is_empty()),
             )
             .join(","),
             (Kind::Binary | Kind::Uuid | Kind::Inet, Value::Bytes(mut bytes))
@@ -155,7 +155,7 @@ fn json(document: JsonDom) -> String {
         ),
         JsonDom::Container(JsonContainer::Object(members)) => {
             let mut members = Vec::from_iter(members);
-            members.sort_by_key(|it| it.0.len());
+            members.sort_by_key(|(key, _)| key.len());
             let members = members
                 .into_iter()
                 .map(|(key, value)| format!("{}:{}", serde_json::Value::String(key), json(value)));

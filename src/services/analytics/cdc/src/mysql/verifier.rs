@@ -55,7 +55,7 @@ impl Verifier {
 
     /// Schedules a comparison after DDL. One that is running may have read the table before.
     pub(super) fn note_altered(&mut self, tables: &mut Tables, name: &str) {
-        self.running.take_if(|it| it.name == name);
+        self.running.take_if(|comparison| comparison.name == name);
         tables.checksums.note_altered(name);
         if interval(&tables.spec).is_none() {
             tables.warning = Some(format!(
@@ -70,15 +70,14 @@ impl Verifier {
             return;
         };
         let running = self.running.take();
-        let Some(mut comparison) =
-            running
-                .filter(|it| tables.is_comparable(&it.name))
-                .or_else(|| {
-                    Some(Comparison::new(
-                        self.next_due(tables, interval)?,
-                        Purpose::Check,
-                    ))
-                })
+        let Some(mut comparison) = running
+            .filter(|comparison| tables.is_comparable(&comparison.name))
+            .or_else(|| {
+                Some(Comparison::new(
+                    self.next_due(tables, interval)?,
+                    Purpose::Check,
+                ))
+            })
         else {
             return;
         };
@@ -114,8 +113,8 @@ impl Verifier {
         let age = |name: &str| Some(since(tables.checksums.get(name)?.compared_ms));
         let ddl_age = |name: &str| tables.checksums.get(name)?.altered_ms.map(since);
         self.failures
-            .retain(|name, it| age(name) > Some(it.at.elapsed()));
-        let may_retry = |it: &Failure| it.at.elapsed() >= it.retry_delay;
+            .retain(|name, failure| age(name) > Some(failure.at.elapsed()));
+        let may_retry = |failure: &Failure| failure.at.elapsed() >= failure.retry_delay;
         let due = tables.states.keys().filter(|name| {
             (age(name) >= Some(interval) || ddl_age(name) >= Some(DDL_DELAY))
                 && tables.is_comparable(name)
@@ -128,7 +127,7 @@ impl Verifier {
         let last = self.failures.remove(&comparison.name);
         let doubled = last
             .as_ref()
-            .map_or(Duration::ZERO, |it| it.retry_delay * 2);
+            .map_or(Duration::ZERO, |failure| failure.retry_delay * 2);
         let failure = Failure {
             at: Instant::now(),
             retry_delay: doubled
@@ -137,7 +136,7 @@ impl Verifier {
                 .max(comparison.started.elapsed()),
             reason,
             is_suspected: comparison.purpose == Purpose::Confirm
-                || last.is_some_and(|it| it.is_suspected),
+                || last.is_some_and(|failure| failure.is_suspected),
         };
         self.failures.insert(comparison.name, failure);
     }

@@ -167,13 +167,13 @@ impl XaTransactions {
             open.messages.push_back(message);
         }
         self.open
-            .take_if(|it| self.held_bytes + it.bytes > HELD_BYTES_MAX);
+            .take_if(|open| self.held_bytes + open.bytes > HELD_BYTES_MAX);
     }
 
     fn release(&mut self, xid: &str) -> Option<HeldChanges> {
         self.held
             .remove(xid)
-            .inspect(|it| self.held_bytes -= it.bytes)
+            .inspect(|transaction| self.held_bytes -= transaction.bytes)
     }
 
     fn forget(&mut self, xid: &str, position: &mut Position) {
@@ -201,7 +201,7 @@ impl XaTransactions {
 
     fn read_again(&self, start: Coordinates, position: &Position) -> Result<Replay> {
         let (files, connection) = self.connect(position)?;
-        if !files.iter().any(|it| it.file == start.file) {
+        if !files.iter().any(|log| log.file == start.file) {
             return Ok(Replay::Purged);
         }
         Ok(Replay::Log(
@@ -213,7 +213,7 @@ impl XaTransactions {
     /// Starts a pass over more files than were `searched`, up to the commit that `main` has just read.
     fn search(&self, searched: usize, main: &Stream, position: &Position) -> Result<Replay> {
         let (mut all, connection) = self.connect(position)?;
-        all.retain(|it| it.number <= main.binlog.coordinates.number);
+        all.retain(|log| log.number <= main.binlog.coordinates.number);
         if all.len() <= searched {
             return Ok(Replay::Purged);
         }

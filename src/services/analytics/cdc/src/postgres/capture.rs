@@ -133,7 +133,7 @@ impl Capture {
                 .state
                 .tables
                 .iter()
-                .any(|(oid, it)| (it.name == name) != (*oid == table.oid))
+                .any(|(oid, state)| (state.name == name) != (*oid == table.oid))
             {
                 return gap(format!("table {name} has been replaced"));
             }
@@ -149,13 +149,10 @@ impl Capture {
                 known.diverge(Divergence::new("a partition was attached", false));
             }
             known.update(&table, end_lsn).or_else(gap)?;
-            risks.extend(
-                table
-                    .generated
-                    .as_ref()
-                    .map(|it| format!("the generated columns of {name} are not captured: {it}")),
-            );
-            risks.extend(table.unprotected_arrays.as_ref().map(|it| format!("unless {name} has REPLICA IDENTITY FULL, an update can stop this job if an array exceeds 2 KB: {it}")));
+            risks.extend(table.generated.as_ref().map(|columns| {
+                format!("the generated columns of {name} are not captured: {columns}")
+            }));
+            risks.extend(table.unprotected_arrays.as_ref().map(|columns| format!("unless {name} has REPLICA IDENTITY FULL, an update can stop this job if an array exceeds 2 KB: {columns}")));
             self.tables.insert(table.oid, table);
         }
         self.status.warnings = risks;
@@ -176,7 +173,7 @@ impl Capture {
     fn verified_lsn(&self) -> Option<u64> {
         self.stored
             .position
-            .map(|it| it.commit_lsn.min(self.checked_lsn))
+            .map(|position| position.commit_lsn.min(self.checked_lsn))
     }
 
     fn known(&mut self, oid: u32) -> &mut TableState {
@@ -196,7 +193,7 @@ impl Capture {
         for (oid, known) in &self.state.tables {
             let change = known.unlogged_change.as_ref();
             if known.stage != Stage::Streaming
-                || change.is_some_and(|it| it.response(&self.spec) == Response::ReadAgain)
+                || change.is_some_and(|change| change.response(&self.spec) == Response::ReadAgain)
             {
                 unread.push_back(self.tables[oid].clone());
             }
@@ -267,8 +264,9 @@ impl Capture {
         is_in: impl Fn(&Layout) -> bool,
         change: Divergence,
     ) -> Result<()> {
-        let is_missing =
-            |it: &TableState| !it.layout.as_ref().is_some_and(&is_in) && !it.covers(&change);
+        let is_missing = |state: &TableState| {
+            !state.layout.as_ref().is_some_and(&is_in) && !state.covers(&change)
+        };
         if is_missing(self.known(oid)) {
             self.check_tables()?;
             if is_missing(self.known(oid)) {
@@ -281,7 +279,7 @@ impl Capture {
     /// Notes a divergence if a change has a label or an attribute that has come and gone between two checks of the catalog.
     fn expect_in_types(&mut self, oid: u32, change: &Change<Tuple<'_>>) -> Result<()> {
         let find = |this: &Self| this.writers.outdated_value(&this.tables[&oid], change);
-        if find(self).is_some_and(|it| !self.known(oid).covers(&it)) {
+        if find(self).is_some_and(|divergence| !self.known(oid).covers(&divergence)) {
             self.check_tables()?;
             if let Some(found) = find(self) {
                 self.known(oid).diverge(found);
@@ -296,8 +294,10 @@ impl Capture {
 
     /// Returns whether the stream must wait, because it may have reached the point of a snapshot.
     fn is_at_snapshot(&self) -> bool {
-        self.snapshot.as_ref().is_some_and(|it| {
-            let lsn = it.point.map_or(it.earliest_lsn, |point| point.commit_lsn);
+        self.snapshot.as_ref().is_some_and(|snapshot| {
+            let lsn = snapshot
+                .point
+                .map_or(snapshot.earliest_lsn, |point| point.commit_lsn);
             self.position.is_none_or(|at| at >= Position::before(lsn))
         })
     }
@@ -322,7 +322,7 @@ impl Capture {
                 Event::Row(row, marker) => {
                     let cells = texts(&row)?
                         .into_iter()
-                        .map(|it| it.map_or(Cell::Null, Cell::Text))
+                        .map(|text| text.map_or(Cell::Null, Cell::Text))
                         .collect();
                     self.write(oid, Change::Read(cells), &origin(marker), false, outputs)?;
                 }
@@ -337,7 +337,7 @@ impl Capture {
                 }
             }
         }
-        self.snapshot.take_if(|it| it.is_complete());
+        self.snapshot.take_if(|snapshot| snapshot.is_complete());
         Ok(())
     }
 
@@ -379,7 +379,7 @@ impl Capture {
         self.state
             .tables
             .get(&oid)
-            .map_or(Stage::Pending, |it| it.stage)
+            .map_or(Stage::Pending, |state| state.stage)
     }
 
     fn apply(
@@ -391,8 +391,8 @@ impl Capture {
     ) -> Result<()> {
         let described = std::mem::replace(
             &mut stream.described,
-            if let Message::Relation(it) = &message {
-                Some(it.oid)
+            if let Message::Relation(relation) = &message {
+                Some(relation.oid)
             } else {
                 None
             },
@@ -422,13 +422,13 @@ impl Capture {
                             snapshot: "false",
                         };
                         // The first change in a partition follows its description.
-                        if let Some(partition) =
-                            described.filter(|it| *it != oid && !matches!(change, Change::Truncate))
-                            && self.tables[&oid].is_partitioned
+                        if let Some(partition) = described.filter(|described| {
+                            *described != oid && !matches!(change, Change::Truncate)
+                        }) && self.tables[&oid].is_partitioned
                         {
                             self.expect_in_layout(
                                 oid,
-                                |it| it.has_partition(partition),
+                                |layout| layout.has_partition(partition),
                                 Divergence::lost_partition(),
                             )?;
                         }
@@ -448,7 +448,7 @@ impl Capture {
             relation
                 .columns
                 .iter()
-                .all(|it| layout.has_column(&it.name))
+                .all(|column| layout.has_column(&column.name))
         };
         self.expect_in_layout(
             relation.oid,
@@ -457,8 +457,9 @@ impl Capture {
         )?;
         let table = &self.tables[&relation.oid];
         // Without an identity, the database allows only inserts.
-        if relation.identity.is_some_and(|it| {
-            !it.is_empty() && BTreeSet::from_iter(&it) != BTreeSet::from_iter(&table.key)
+        if relation.identity.is_some_and(|identity| {
+            !identity.is_empty()
+                && BTreeSet::from_iter(&identity) != BTreeSet::from_iter(&table.key)
         }) {
             return gap(format!("the key of table {} has changed", table.name()));
         }
@@ -467,7 +468,7 @@ impl Capture {
         for column in &mut relation.columns {
             column.is_required = current
                 .iter()
-                .any(|it| it.is_required && it.name == column.name);
+                .any(|known| known.is_required && known.name == column.name);
         }
         self.set_columns(relation.oid, relation.columns)
     }
@@ -520,16 +521,20 @@ impl Processor for Capture {
         }
         if !self.is_at_snapshot() {
             self.read_stream(outputs, deadline)?;
-        } else if let Some(snapshot) = self.snapshot.as_mut().filter(|it| it.point.is_none()) {
+        } else if let Some(snapshot) = self
+            .snapshot
+            .as_mut()
+            .filter(|snapshot| snapshot.point.is_none())
+        {
             snapshot.establish(
                 &mut self.control,
                 &self.spec,
                 self.position.is_none().then_some(&self.slot),
                 deadline,
             )?;
-            self.position = self
-                .position
-                .or(snapshot.point.map(|it| Position::before(it.commit_lsn)));
+            self.position = self.position.or(snapshot
+                .point
+                .map(|point| Position::before(point.commit_lsn)));
             // A change just before the point may need a TRUNCATE.
             if snapshot.point.is_some() {
                 self.check_due = Instant::now();
@@ -541,7 +546,7 @@ impl Processor for Capture {
         if Instant::now() >= self.check_due {
             self.snapshot
                 .iter_mut()
-                .try_for_each(|it| it.check_locks(&mut self.control))?;
+                .try_for_each(|snapshot| snapshot.check_locks(&mut self.control))?;
             self.check_tables()?;
         }
         self.request_snapshot()

@@ -87,7 +87,7 @@ fn key_of(class: &str) -> String {
 pub(super) fn tables(connection: &mut Connection, spec: &JobSpec) -> Result<Vec<TableInfo>> {
     let names = &settings(spec).tables;
     let publication = escape_literal(&publication(spec));
-    let list = Vec::from_iter(names.iter().map(|it| escape_literal(it))).join(", ");
+    let list = Vec::from_iter(names.iter().map(|name| escape_literal(name))).join(", ");
     let key = key_of("c");
     let own_key = key_of("l");
     let tree = partition_tree("c.oid");
@@ -126,7 +126,7 @@ pub(super) fn tables(connection: &mut Connection, spec: &JobSpec) -> Result<Vec<
         };
         found
             .iter()
-            .find(|it| it.name() == *name)
+            .find(|table| table.name() == *name)
             .cloned()
             .ok_or_else(missing)
     };

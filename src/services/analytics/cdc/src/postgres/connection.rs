@@ -51,15 +51,17 @@ pub(super) fn failed(error: impl std::fmt::Display) -> JobError {
 pub(super) fn texts(row: &DataRowBody) -> Result<Vec<Option<&str>>> {
     let text = |range| str::from_utf8(&row.buffer()[range]).map_err(io::Error::other);
     row.ranges()
-        .map(|it| it.map(text).transpose())
+        .map(|range| range.map(text).transpose())
         .collect()
         .map_err(failed)
 }
 
 fn server_error(body: &ErrorResponseBody) -> io::Error {
     // The message, its detail and its hint.
-    let parts = body.fields().filter(|it| Ok(b"MDH".contains(&it.type_())));
-    let parts = parts.map(|it| Ok(String::from_utf8_lossy(it.value_bytes()).into_owned()));
+    let parts = body
+        .fields()
+        .filter(|field| Ok(b"MDH".contains(&field.type_())));
+    let parts = parts.map(|field| Ok(String::from_utf8_lossy(field.value_bytes()).into_owned()));
     io::Error::other(parts.collect::<Vec<_>>().unwrap_or_default().join(". "))
 }
 
@@ -99,7 +101,7 @@ impl Connection {
             endpoint
                 .password
                 .as_ref()
-                .map(|it| it.0.as_bytes())
+                .map(|secret| secret.0.as_bytes())
                 .ok_or_else(|| {
                     io::Error::other("it needs a password; name one with --password-secret")
                 })
@@ -167,7 +169,7 @@ impl Connection {
     fn read(&mut self, deadline: Instant, bytes_max: usize) -> io::Result<Option<Message>> {
         loop {
             match Header::parse(&self.transport.received)?
-                .map(|it| (it.tag(), 1 + it.len() as usize))
+                .map(|header| (header.tag(), 1 + header.len() as usize))
             {
                 Some((_, bytes)) if bytes > bytes_max => {
                     return Err(io::Error::other(format!(
@@ -229,7 +231,7 @@ impl Connection {
             .first()
             .map(texts)
             .transpose()?
-            .and_then(|mut it| it.pop()?);
+            .and_then(|mut row| row.pop()?);
         serde_json::from_str(text.unwrap_or("null")).map_err(failed)
     }
 }

@@ -59,7 +59,7 @@ impl ColumnVersion {
             return modifiers
                 .is_some_and(|(old, new)| (0..new).contains(&old) && old & 0xffff == new & 0xffff);
         }
-        let rank = |column: &Self| INTEGER_OIDS.iter().position(|it| *it == column.type_oid);
+        let rank = |column: &Self| INTEGER_OIDS.iter().position(|oid| *oid == column.type_oid);
         rank(self).is_some() && rank(self) < rank(new)
     }
 }
@@ -120,7 +120,7 @@ impl Layout {
     }
 
     pub(super) fn has_column(&self, name: &str) -> bool {
-        self.columns.values().any(|it| it.name == name)
+        self.columns.values().any(|column| column.name == name)
     }
 
     pub(super) fn has_partition(&self, oid: u32) -> bool {
@@ -132,9 +132,9 @@ impl Layout {
         let added = new
             .partitions
             .iter()
-            .filter(|it| !self.has_partition(*it.0));
-        if added.clone().any(|it| it.1.attached) {
-            added.map(|it| *it.0).collect()
+            .filter(|(oid, _)| !self.has_partition(**oid));
+        if added.clone().any(|(_, partition)| partition.attached) {
+            added.map(|(oid, _)| *oid).collect()
         } else {
             Vec::new()
         }
@@ -142,15 +142,20 @@ impl Layout {
 
     fn compare_partitions(&self, new: &Self) -> Vec<Finding> {
         let mut found = Vec::new();
-        if self
-            .partitions
-            .iter()
-            .any(|(oid, old)| new.partitions.get(oid).is_none_or(|it| it.link != old.link))
-        {
+        if self.partitions.iter().any(|(oid, old)| {
+            new.partitions
+                .get(oid)
+                .is_none_or(|now| now.link != old.link)
+        }) {
             found.push((Divergence::lost_partition(), None));
         }
         for (oid, now) in &new.partitions {
-            if now.file != self.partitions.get(oid).map_or(*oid, |it| it.file) {
+            if now.file
+                != self
+                    .partitions
+                    .get(oid)
+                    .map_or(*oid, |partition| partition.file)
+            {
                 found.push((Divergence::lost_partition(), Some(now.xmin)));
             }
         }
@@ -183,11 +188,11 @@ impl Layout {
             None if column.is_filled => ("was added with a default", true),
             None if self.has_column(&column.name) => ("was dropped and added again", true),
             // VACUUM FULL and CLUSTER alter only the filled columns, as every rewrite does. That looks the same as USING.
-            _ if is_rewritten && old.is_none_or(|it| it.xmin != column.xmin) => {
+            _ if is_rewritten && old.is_none_or(|old| old.xmin != column.xmin) => {
                 transaction = (old.is_some() && new.xmin != column.xmin).then_some(new.xmin);
                 (
                     "may have been rewritten",
-                    old.is_none_or(|it| it.is_filled && !is_key),
+                    old.is_none_or(|old| old.is_filled && !is_key),
                 )
             }
             // One may have been written under the name that another has now.
@@ -208,7 +213,8 @@ impl Layout {
     pub(super) fn advance(&mut self, new: &Self, key: &[String]) -> Vec<Finding> {
         let mut found = self.compare_partitions(new);
         // Its name is unknown, and a later column may have it.
-        let is_dropped = |it| !new.columns.contains_key(&it) && !new.generated.contains(&it);
+        let is_dropped =
+            |number| !new.columns.contains_key(&number) && !new.generated.contains(&number);
         if (self.last_column..=new.last_column).skip(1).any(is_dropped) {
             found.push((Divergence::routine("a column was added and dropped"), None));
         }
@@ -220,7 +226,7 @@ impl Layout {
         found.extend(
             new.columns
                 .keys()
-                .filter_map(|it| self.compare_column(new, *it, key)),
+                .filter_map(|number| self.compare_column(new, *number, key)),
         );
         self.file = new.file;
         self.xmin = new.xmin;

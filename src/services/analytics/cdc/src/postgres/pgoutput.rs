@@ -69,7 +69,7 @@ impl<'a> Reader<'a> {
     }
 
     fn name(&mut self) -> Option<&'a str> {
-        self.text(1 + self.0.iter().position(|it| *it == 0)?)?
+        self.text(1 + self.0.iter().position(|byte| *byte == 0)?)?
             .strip_suffix('\0')
     }
 

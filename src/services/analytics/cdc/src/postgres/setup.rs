@@ -137,11 +137,11 @@ fn table_fixes(connection: &mut Connection, table: &TableInfo, user: &str) -> Re
         table
             .unlogged
             .iter()
-            .map(|it| format!("ALTER TABLE {it} SET LOGGED;")),
+            .map(|relation| format!("ALTER TABLE {relation} SET LOGGED;")),
     );
-    fixes.extend(table.without_identity.iter().map(|it| {
+    fixes.extend(table.without_identity.iter().map(|relation| {
         format!(
-            "ALTER TABLE {it} REPLICA IDENTITY FULL; -- or add a primary key, which merging needs"
+            "ALTER TABLE {relation} REPLICA IDENTITY FULL; -- or add a primary key, which merging needs"
         )
     }));
     Ok(fixes)
@@ -152,7 +152,7 @@ fn check_columns(connection: &mut Connection, spec: &JobSpec, tables: &[TableInf
     for table in tables {
         let (keys, others): (Vec<_>, Vec<_>) = catalog::columns(connection, table.oid)?
             .into_iter()
-            .partition(|it| table.key.contains(&it.name));
+            .partition(|column| table.key.contains(&column.name));
         if keys.len() < table.key.len() {
             return Err(JobError::Invalid(format!(
                 "the key of {} has a generated column, which PostgreSQL does not replicate",
@@ -176,7 +176,7 @@ fn publication_statement(
     let added = Vec::from_iter(
         tables
             .iter()
-            .filter(|it| it.membership.is_none())
+            .filter(|table| table.membership.is_none())
             .map(TableInfo::reference),
     )
     .join(", ");
@@ -184,7 +184,7 @@ fn publication_statement(
         None => Ok(Some(format!(
             "CREATE PUBLICATION {name} FOR TABLE {added} WITH (publish_via_partition_root);"
         ))),
-        Some(true) if tables.iter().all(|it| it.is_fully_published) => {
+        Some(true) if tables.iter().all(|table| table.is_fully_published) => {
             Ok((!added.is_empty()).then(|| format!("ALTER PUBLICATION {name} ADD TABLE {added};")))
         }
         Some(_) => Err(JobError::Invalid(format!(

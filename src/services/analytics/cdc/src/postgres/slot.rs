@@ -36,7 +36,7 @@ pub(super) fn slot_prefix(spec: &JobSpec) -> String {
         "tailwater_{:.30}_",
         spec.name
             .to_lowercase()
-            .replace(|it: char| !it.is_ascii_alphanumeric(), "_")
+            .replace(|character: char| !character.is_ascii_alphanumeric(), "_")
     )
 }
 

@@ -80,7 +80,7 @@ impl Snapshot {
         self.connection.finish()?;
         self.lock_tables()?;
         for seen in catalog::tables(&mut self.connection, spec)? {
-            if let Some(table) = self.tables.iter_mut().find(|it| it.oid == seen.oid) {
+            if let Some(table) = self.tables.iter_mut().find(|table| table.oid == seen.oid) {
                 table.layout = seen.layout;
             }
         }
@@ -177,7 +177,7 @@ impl Snapshot {
         let left = self
             .tables
             .iter()
-            .map(|it| it.estimated_rows)
+            .map(|table| table.estimated_rows)
             .sum::<u64>()
             .saturating_sub(self.table_rows.unwrap_or(0));
         SnapshotProgress {
@@ -195,7 +195,8 @@ impl Snapshot {
         let Some(table_rows) = self.table_rows else {
             let columns = catalog::columns(&mut self.connection, oid)?;
             let names =
-                Vec::from_iter(columns.iter().map(|it| escape_identifier(&it.name))).join(", ");
+                Vec::from_iter(columns.iter().map(|column| escape_identifier(&column.name)))
+                    .join(", ");
             self.connection
                 .start(&format!("SELECT {names} FROM {}", table.reference()))?;
             self.table_rows = Some(0);
@@ -215,12 +216,12 @@ impl Snapshot {
                     return Ok(self
                         .tables
                         .pop_front()
-                        .map(|it| (oid, Event::End(it.layout))));
+                        .map(|table| (oid, Event::End(table.layout))));
                 }
                 _ => continue,
             };
             if let Some(row) = row {
-                self.rows = self.rows + 1;
+                self.rows += 1;
                 self.table_rows = Some(table_rows + 1);
                 return Ok(Some((oid, Event::Row(row, marker))));
             }

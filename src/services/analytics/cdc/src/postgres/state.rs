@@ -101,20 +101,23 @@ impl TableState {
     fn lasting_divergence(&self, spec: &JobSpec) -> Option<&String> {
         let open = self
             .open_divergence()
-            .filter(|it| it.response(spec) != Response::ReadAgain);
-        self.divergence.as_ref().or(open.map(|it| &it.cause))
+            .filter(|divergence| divergence.response(spec) != Response::ReadAgain);
+        self.divergence
+            .as_ref()
+            .or(open.map(|divergence| &divergence.cause))
     }
 
     /// Notes a logged TRUNCATE, which explains the new files of the table and its partitions.
     pub(super) fn note_truncate(&mut self, transaction: u32) {
-        self.suspicions.retain(|it| it.transaction != transaction);
+        self.suspicions
+            .retain(|suspicion| suspicion.transaction != transaction);
         self.truncations.insert(0, transaction);
         self.truncations.truncate(TRUNCATIONS_KEPT);
     }
 
     /// Notes a change in a partition. After a TRUNCATE in the same transaction, truncating the partition again leaves no trace.
     pub(super) fn note_partition_change(&mut self, transaction: Option<u32>) {
-        if self.is_truncated && transaction.is_some_and(|it| self.truncations.contains(&it)) {
+        if self.is_truncated && transaction.is_some_and(|id| self.truncations.contains(&id)) {
             let cause = "one transaction has truncated and filled it, which would hide the TRUNCATE of a partition";
             self.diverge(Divergence {
                 removes_keys: true,
@@ -125,7 +128,11 @@ impl TableState {
 
     /// Makes divergences of the suspicions that the log up to `lsn` has not explained.
     fn confirm_suspicions(&mut self, lsn: u64) {
-        while self.suspicions.first().is_some_and(|it| it.lsn <= lsn) {
+        while self
+            .suspicions
+            .first()
+            .is_some_and(|suspicion| suspicion.lsn <= lsn)
+        {
             let suspicion = self.suspicions.remove(0);
             self.diverge(suspicion.change);
         }
@@ -149,7 +156,7 @@ impl TableState {
     pub(super) fn covers(&self, change: &Divergence) -> bool {
         self.unlogged_change
             .as_ref()
-            .is_some_and(|it| it.covers(change))
+            .is_some_and(|known| known.covers(change))
     }
 
     /// Notes a change, unless an earlier one needs as much.
@@ -169,7 +176,7 @@ impl TableState {
                         || self
                             .unlogged_change
                             .as_ref()
-                            .is_some_and(|it| it.removes_keys)
+                            .is_some_and(|change| change.removes_keys)
                 }
             }
     }
@@ -193,7 +200,7 @@ impl State {
             if spec.on_error == ErrorPolicy::Skip
                 && let Some(change) = table
                     .unlogged_change
-                    .take_if(|it| it.response(spec) == Response::Warn)
+                    .take_if(|change| change.response(spec) == Response::Warn)
             {
                 table.divergence = Some(change.cause);
             }
@@ -202,7 +209,7 @@ impl State {
             spec,
             self.tables
                 .values()
-                .filter_map(|it| Some((it.name.as_str(), it.open_divergence()?))),
+                .filter_map(|table| Some((table.name.as_str(), table.open_divergence()?))),
         )
     }
 
@@ -211,7 +218,7 @@ impl State {
         self.tables.values().filter_map(move |table| {
             table
                 .lasting_divergence(spec)
-                .map(|it| divergence_warning(spec, &table.name, it))
+                .map(|cause| divergence_warning(spec, &table.name, cause))
                 .or_else(|| table.snapshot_notice(spec))
         })
     }
@@ -219,6 +226,8 @@ impl State {
     /// Returns the number of tables that differ from their topics until a snapshot is requested.
     pub(super) fn diverged_tables(&self, spec: &JobSpec) -> usize {
         let tables = self.tables.values();
-        tables.filter_map(|it| it.lasting_divergence(spec)).count()
+        tables
+            .filter_map(|table| table.lasting_divergence(spec))
+            .count()
     }
 }

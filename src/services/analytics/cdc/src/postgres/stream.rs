@@ -107,7 +107,7 @@ impl Stream {
         // Written, flushed and applied, the time, and a request for a reply.
         let update = [&b"r"[..], &lsn, &lsn, &lsn, &clock.to_be_bytes(), &[1]].concat();
         self.connection
-            .send(|out| CopyData::new(&update[..]).map(|it| it.write(out)))
+            .send(|out| CopyData::new(&update[..]).map(|message| message.write(out)))
             .map_err(failed)
     }
 

@@ -60,7 +60,7 @@ impl Origin {
             Datum::Integer(micros.saturating_mul(1000)),
             table.schema.as_str().into(),
             table.table.as_str().into(),
-            id.map_or(Datum::Null, |it| Datum::Integer(it.into())),
+            id.map_or(Datum::Null, |id| Datum::Integer(id.into())),
             Datum::Integer(lsn.cast_signed()),
             Datum::Null,
             Datum::Null,
@@ -112,18 +112,18 @@ fn unchanged_header(
     let Change::Update(old, new) = change else {
         return None;
     };
-    let is_similar = |cell: &Cell<'_>| matches!(cell, Cell::Text(text) if TEXT_BYTES.contains(&text.len()) && FORMS.iter().any(|it| text.contains(it)));
+    let is_similar = |cell: &Cell<'_>| matches!(cell, Cell::Text(text) if TEXT_BYTES.contains(&text.len()) && FORMS.iter().any(|form| text.contains(form)));
     let is_placeholder = |index: &usize| {
         new[*index] == Cell::Unchanged
             && !old
                 .as_ref()
-                .is_some_and(|it| matches!(it[*index], Cell::Text(_)))
+                .is_some_and(|old| matches!(old[*index], Cell::Text(_)))
     };
     let names = (0..new.len())
         .filter(is_placeholder)
-        .map(|it| match encoding {
-            ChangeEncoding::Avro => crate::avro::valid_name(&columns[it].name),
-            _ => columns[it].name.clone(),
+        .map(|index| match encoding {
+            ChangeEncoding::Avro => crate::avro::valid_name(&columns[index].name),
+            _ => columns[index].name.clone(),
         });
     new.iter().any(is_similar).then(|| Header {
         key: "__tailwater.unchanged".into(),
@@ -139,7 +139,7 @@ impl TableWriter {
                 || self
                     .key
                     .iter()
-                    .any(|it| matches!(tuple[*it], Cell::Null | Cell::Omitted))
+                    .any(|index| matches!(tuple[*index], Cell::Null | Cell::Omitted))
             {
                 return Err(failed(format!(
                     "a row of table {} lacks columns or its key",
@@ -157,7 +157,7 @@ impl TableWriter {
             let fields = self
                 .columns
                 .iter()
-                .map(|it| (it.name.clone(), it.schema.clone()))
+                .map(|column| (column.name.clone(), column.schema.clone()))
                 .collect();
             self.encoder = Some(TableEncoder::new(
                 &self.topic,
@@ -173,8 +173,8 @@ impl TableWriter {
     fn row<'a>(&self, tuple: &Tuple<'a>, old: Option<&Tuple<'a>>) -> Result<Row<'a>, String> {
         let bytes: usize = tuple
             .iter()
-            .map(|it| {
-                if let Cell::Text(text) = it {
+            .map(|cell| {
+                if let Cell::Text(text) = cell {
                     text.len()
                 } else {
                     0
@@ -187,7 +187,7 @@ impl TableWriter {
             ));
         }
         let convert = |(index, column): (usize, &Column)| {
-            let (datum, problem) = match (tuple[index], old.map(|it| it[index])) {
+            let (datum, problem) = match (tuple[index], old.map(|old| old[index])) {
                 (Cell::Null, _) => return Ok(Datum::Null),
                 (Cell::Omitted, _) => return Ok(column.schema.filler()),
                 (Cell::Text(text), _) | (Cell::Unchanged, Some(Cell::Text(text))) => (
@@ -215,7 +215,9 @@ impl TableWriter {
             Change::Read(row) => Change::Read(self.row(row, None)?),
             Change::Insert(row) => Change::Insert(self.row(row, None)?),
             Change::Update(old, new) => Change::Update(
-                old.as_ref().map(|it| self.row(it, None)).transpose()?,
+                old.as_ref()
+                    .map(|tuple| self.row(tuple, None))
+                    .transpose()?,
                 self.row(new, old.as_ref())?,
             ),
             Change::Delete(row) => Change::Delete(self.row(row, None)?),
@@ -310,10 +312,13 @@ impl TableWriters {
         let key = table
             .key
             .iter()
-            .map(|key| columns.iter().position(|it| it.name == *key))
+            .map(|key| columns.iter().position(|column| column.name == *key))
             .collect::<Option<Vec<_>>>();
         let Some(key) = key else { return Ok(None) };
-        let parsers = key.iter().map(|it| columns[*it].parser.clone()).collect();
+        let parsers = key
+            .iter()
+            .map(|index| columns[*index].parser.clone())
+            .collect();
         let writer = TableWriter {
             table: table.clone(),
             topic: CdcSpec::topic(&self.spec.name, &name),
@@ -333,7 +338,7 @@ impl TableWriters {
     ) -> Option<Divergence> {
         let columns = &self.writers.get(&table.oid)?.columns;
         tuples(change)
-            .flat_map(|it| columns.iter().zip(it))
+            .flat_map(|tuple| columns.iter().zip(tuple))
             .filter(|(column, cell)| match cell {
                 Cell::Text(text) => !table.types.allows(column.type_oid, text, 0),
                 _ => false,
@@ -344,7 +349,7 @@ impl TableWriters {
                     table.key.contains(name),
                 )
             })
-            .max_by_key(|it| it.removes_keys)
+            .max_by_key(|divergence| divergence.removes_keys)
     }
 
     /// Adds all records of a change, or none. For `only_removals`, see [`TableEncoder::records`].
@@ -361,7 +366,7 @@ impl TableWriters {
             .get_mut(&oid)
             .ok_or_else(|| failed("a change precedes the description of its table"))?;
         writer.prepare(&change, &self.format)?;
-        let keeps_key = matches!(&change, Change::Update(Some(old), new) if writer.key.iter().all(|it| old[*it] == new[*it]));
+        let keeps_key = matches!(&change, Change::Update(Some(old), new) if writer.key.iter().all(|index| old[*index] == new[*index]));
         if only_removals
             && (keeps_key || matches!(change, Change::Insert(_) | Change::Update(None, _)))
         {
@@ -383,15 +388,15 @@ impl TableWriters {
             }
             records
                 .iter()
-                .try_for_each(|it| outputs.check(&writer.topic, it))?;
-            records
-                .into_iter()
-                .for_each(|it| outputs.push(&writer.topic, 0, it));
+                .try_for_each(|record| outputs.check(&writer.topic, record))?;
+            for record in records {
+                outputs.push(&writer.topic, 0, record);
+            }
             Ok(())
         });
         if let Err(reason) = written {
             let message = rejected(&self.spec, &writer.describe(&change), &reason)?;
-            self.rejected = self.rejected + 1;
+            self.rejected += 1;
             self.warning = Some(message);
         }
         Ok(())

@@ -100,7 +100,7 @@ pub(super) fn resolve(
                 (schema, Parser::Money(scale, Box::new(parser)))
             }
             other => scalar(
-                &other.and_then(|it| it.name).unwrap_or_default(),
+                &other.and_then(|other| other.name).unwrap_or_default(),
                 modifier,
                 decimals,
             ),
@@ -172,7 +172,7 @@ fn decimal(precision: Option<i32>, scale: Option<i32>, mode: DecimalMode) -> (Sc
             let mut schema = Type::Bytes.named(DECIMAL).with("scale", scale);
             schema
                 .parameters
-                .extend(precision.map(|it| (PRECISION, it.to_string())));
+                .extend(precision.map(|precision| (PRECISION, precision.to_string())));
             schema
         }
         (DecimalMode::Precise, None) => Type::of_fields([

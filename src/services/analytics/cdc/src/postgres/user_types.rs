@@ -55,7 +55,7 @@ impl UserTypes {
             return true;
         };
         let allows = |(item, part): (Option<String>, &u32)| {
-            item.is_none_or(|it| self.allows(*part, &it, depth + 1))
+            item.is_none_or(|text| self.allows(*part, &text, depth + 1))
         };
         let all = |text, brackets, null| {
             items(text, brackets, null)
@@ -72,7 +72,11 @@ impl UserTypes {
                 items(inner, "", "").count() == parts.len().max(1) && all(inner, "", "")
             }
             // The bounds of its dimensions may come first.
-            ('b', [_]) => all(text.trim_start_matches(|it| it != '{'), "{}", "NULL"),
+            ('b', [_]) => all(
+                text.trim_start_matches(|character| character != '{'),
+                "{}",
+                "NULL",
+            ),
             ('r' | 'm', _) => text == "empty" || all(inner, "[]()", ""),
             _ => true,
         }

@@ -51,7 +51,7 @@ impl Parser {
             (Self::Money(scale, number), _) => {
                 // Everything but the digits and the sign depends on the locale.
                 let digits: BigInt = text
-                    .replace(|it: char| !it.is_ascii_digit(), "")
+                    .replace(|character: char| !character.is_ascii_digit(), "")
                     .parse()
                     .ok()?;
                 let unscaled = if text.contains(['-', '(']) {
@@ -206,13 +206,13 @@ fn array(text: &str, delimiter: char, parser: &Parser) -> Option<Datum<'static>>
     let mut rest = text
         .strip_prefix('{')?
         .strip_suffix('}')
-        .filter(|it| !it.starts_with('{'))?;
+        .filter(|inner| !inner.starts_with('{'))?;
     let delimiter = delimiter.to_string();
     let mut items = Vec::new();
     while !rest.is_empty() {
         let item;
         (item, rest) = split_item(rest, &delimiter)?;
-        items.push(item.map_or(Some(Datum::Null), |it| parser.parse_owned(&it))?);
+        items.push(item.map_or(Some(Datum::Null), |text| parser.parse_owned(&text))?);
     }
     Some(Datum::List(items))
 }
