@@ -60,7 +60,7 @@ impl Changes {
     }
 
     pub(crate) fn evaluate_all(&self, exprs: &[PhysicalExprRef]) -> Result<Vec<ArrayRef>> {
-        exprs.iter().map(|it| self.evaluate(it)).collect()
+        exprs.iter().map(|expr| self.evaluate(expr)).collect()
     }
 
     /// Returns for each row whether `predicate` is true or absent.
@@ -72,7 +72,7 @@ impl Changes {
         Ok(results
             .as_boolean()
             .iter()
-            .map(|it| it == Some(true))
+            .map(|result| result == Some(true))
             .collect())
     }
 
@@ -89,11 +89,11 @@ impl Changes {
     }
 
     pub(crate) fn take(&self, indexes: impl Iterator<Item = usize>) -> Result<Self> {
-        let indexes = UInt32Array::from_iter_values(indexes.map(|it| it as u32));
+        let indexes = UInt32Array::from_iter_values(indexes.map(|index| index as u32));
         let weights = indexes
             .values()
             .iter()
-            .map(|it| self.weights[*it as usize])
+            .map(|index| self.weights[*index as usize])
             .collect();
         Self::new(
             self.rows.schema_ref(),
@@ -136,7 +136,7 @@ impl EncodedChanges {
         self.rows.sort_unstable();
         self.rows
             .dedup_by(|next, kept| (next.0 == kept.0).then(|| kept.1 += next.1).is_some());
-        self.rows.retain(|it| it.1 != 0);
+        self.rows.retain(|(_, weight)| *weight != 0);
         self
     }
 
@@ -148,10 +148,14 @@ impl EncodedChanges {
         schema: &SchemaRef,
     ) -> Result<Changes> {
         let columns = [
-            codec.decode(self.rows.iter().map(|it| &it.0[..]))?,
+            codec.decode(self.rows.iter().map(|(row, _)| &row[..]))?,
             appended,
         ]
         .concat();
-        Changes::new(schema, &columns, self.rows.iter().map(|it| it.1).collect())
+        Changes::new(
+            schema,
+            &columns,
+            self.rows.iter().map(|(_, weight)| *weight).collect(),
+        )
     }
 }

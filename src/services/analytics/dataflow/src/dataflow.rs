@@ -67,7 +67,7 @@ impl Dataflow {
                 .schema
                 .fields()
                 .iter()
-                .map(|it| format!("{} {},", it.name(), it.data_type()));
+                .map(|field| format!("{} {},", field.name(), field.data_type()));
             format!(
                 "({} {} {})",
                 node.input_count,
@@ -103,7 +103,10 @@ impl Dataflow {
                 if let (None, Some(watermark)) = (input, &mut node.watermark) {
                     watermark.time = store.load(&keys.watermark())?.unwrap_or(i64::MIN);
                 }
-                let watermark = node.watermark.as_ref().map_or(i64::MIN, |it| it.time);
+                let watermark = node
+                    .watermark
+                    .as_ref()
+                    .map_or(i64::MIN, |watermark| watermark.time);
                 let mut step = Step {
                     store,
                     keys,
@@ -117,7 +120,7 @@ impl Dataflow {
                 stack.push(
                     if input.is_some()
                         && !inputs.is_empty()
-                        && inputs.iter().all(|it| it.len() == 0)
+                        && inputs.iter().all(|input| input.len() == 0)
                     {
                         Changes::empty(&node.schema)
                     } else {
@@ -163,21 +166,21 @@ impl Dataflow {
             }
             node.operator.expire(store, keys, watermark.time)?;
         }
-        Ok(idle.map(|it| it.len()))
+        Ok(idle.map(|partitions| partitions.len()))
     }
 
     fn watermarks(&self) -> impl Iterator<Item = &Watermark> {
-        self.nodes.iter().filter_map(|it| it.watermark.as_ref())
+        self.nodes.iter().filter_map(|node| node.watermark.as_ref())
     }
 
     /// Returns the latest watermark in Unix milliseconds.
     #[must_use]
     pub fn watermark_ms(&self) -> Option<i64> {
         self.watermarks()
-            .map(|it| it.time)
+            .map(|watermark| watermark.time)
             .max()
-            .filter(|it| *it >= 0)
-            .map(|it| it / 1000)
+            .filter(|time_us| *time_us >= 0)
+            .map(|time_us| time_us / 1000)
     }
 
     /// Returns those of the partitions with a backlog that should wait, because their state could not be dropped. It never
@@ -190,7 +193,7 @@ impl Dataflow {
     ) -> Vec<PartitionId> {
         self.watermarks()
             .next()
-            .map(|it| it.ahead(lagging, policy))
+            .map(|watermark| watermark.ahead(lagging, policy))
             .unwrap_or_default()
     }
 }

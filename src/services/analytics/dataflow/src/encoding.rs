@@ -36,11 +36,12 @@ pub(crate) fn time_key(micros: i64) -> [u8; 8] {
 
 /// Replaces maps, which the row format lacks, with lists of their entries.
 fn without_maps(data_type: &DataType) -> DataType {
-    let convert = |it: &FieldRef| {
+    let convert = |field: &FieldRef| {
         Arc::new(
-            it.as_ref()
+            field
+                .as_ref()
                 .clone()
-                .with_data_type(without_maps(it.data_type())),
+                .with_data_type(without_maps(field.data_type())),
         )
     };
     match data_type {
@@ -96,25 +97,33 @@ impl RowCodec {
     /// # Errors
     /// The row format lacks the type of a column.
     pub fn new(schema: &Schema) -> Result<Self> {
-        Self::of_types(schema.fields().iter().map(|it| it.data_type().clone()))
+        Self::of_types(
+            schema
+                .fields()
+                .iter()
+                .map(|field| field.data_type().clone()),
+        )
     }
 
     pub(crate) fn of_types(types: impl IntoIterator<Item = DataType>) -> Result<Self> {
         Self::sorted(
             types
                 .into_iter()
-                .map(|it| (it, SortOptions::default()))
+                .map(|data_type| (data_type, SortOptions::default()))
                 .collect(),
         )
     }
 
     fn sorted(columns: Vec<(DataType, SortOptions)>) -> Result<Self> {
-        let fields = columns
-            .iter()
-            .map(|it| SortField::new_with_options(without_maps(&it.0), it.1));
+        let fields = columns.iter().map(|(data_type, options)| {
+            SortField::new_with_options(without_maps(data_type), *options)
+        });
         let converter = RowConverter::new(fields.collect())?;
         Ok(Self {
-            types: columns.into_iter().map(|it| it.0).collect(),
+            types: columns
+                .into_iter()
+                .map(|(data_type, _)| data_type)
+                .collect(),
             converter,
         })
     }
@@ -127,9 +136,9 @@ impl RowCodec {
         let columns: Vec<_> = columns
             .iter()
             .zip(&self.types)
-            .map(|(it, to)| {
+            .map(|(column, to)| {
                 Ok(make_array(reinterpret(
-                    cast(it, to)?.to_data(),
+                    cast(column, to)?.to_data(),
                     &without_maps(to),
                 )?))
             })
@@ -145,18 +154,20 @@ impl RowCodec {
         let parser = self.converter.parser();
         let columns = self
             .converter
-            .convert_rows(rows.map(|it| parser.parse(it)))?;
+            .convert_rows(rows.map(|row| parser.parse(row)))?;
         columns
             .iter()
             .zip(&self.types)
-            .map(|(it, to)| Ok(make_array(reinterpret(it.to_data(), to)?)))
+            .map(|(column, to)| Ok(make_array(reinterpret(column.to_data(), to)?)))
             .collect()
     }
 
     pub(crate) fn null_row(&self) -> Result<Vec<u8>> {
         Ok(self
             .encode(&Vec::from_iter(
-                self.types.iter().map(|it| new_null_array(it, 1)),
+                self.types
+                    .iter()
+                    .map(|data_type| new_null_array(data_type, 1)),
             ))?
             .get(0)
             .to_vec())
@@ -183,10 +194,10 @@ impl KeyExprs {
     pub(crate) fn sorted(keys: Vec<PhysicalSortExpr>, input: &Schema) -> Result<Self> {
         let columns = keys
             .iter()
-            .map(|it| Ok((it.expr.data_type(input)?, it.options)));
+            .map(|key| Ok((key.expr.data_type(input)?, key.options)));
         Ok(Self {
             codec: RowCodec::sorted(columns.collect::<Result<_>>()?)?,
-            exprs: keys.into_iter().map(|it| it.expr).collect(),
+            exprs: keys.into_iter().map(|key| key.expr).collect(),
         })
     }
 
@@ -245,7 +256,7 @@ impl Datum {
             cast(array, &DataType::Float64)?
                 .as_primitive::<Float64Type>()
                 .iter()
-                .map(|it| it.map_or(Self::Null, Self::Float))
+                .map(|value| value.map_or(Self::Null, Self::Float))
                 .collect()
         } else if from.is_decimal() {
             let wide = cast(
@@ -254,13 +265,13 @@ impl Datum {
             )?;
             wide.as_primitive::<Decimal256Type>()
                 .iter()
-                .map(|it| it.map_or(Self::Null, Self::decimal))
+                .map(|value| value.map_or(Self::Null, Self::decimal))
                 .collect()
         } else {
             cast(array, &DataType::Int64)?
                 .as_primitive::<Int64Type>()
                 .iter()
-                .map(|it| it.map_or(Self::Null, Self::Int))
+                .map(|value| value.map_or(Self::Null, Self::Int))
                 .collect()
         })
     }
@@ -271,7 +282,7 @@ impl Datum {
             RowCodec::of_types([array.data_type().clone()])?.encode(std::slice::from_ref(array))?;
         let nulls = array.logical_nulls();
         let datum = |index| {
-            if nulls.as_ref().is_some_and(|it| it.is_null(index)) {
+            if nulls.as_ref().is_some_and(|nulls| nulls.is_null(index)) {
                 Self::Null
             } else {
                 Self::Row(rows.get(index).to_vec())
@@ -283,10 +294,10 @@ impl Datum {
     /// Returns an array of values that are null or of one variant.
     pub(crate) fn to_array(values: &[Self], to: &DataType) -> Result<ArrayRef> {
         let all = values.iter();
-        let array: ArrayRef = match values.iter().find(|it| **it != Self::Null) {
+        let array: ArrayRef = match values.iter().find(|value| **value != Self::Null) {
             None | Some(Self::Null) => new_null_array(to, values.len()),
             Some(Self::Int(_)) => Arc::new(Int64Array::from_iter(
-                all.map(|it| Some(it.as_exact()?.as_i128() as i64)),
+                all.map(|value| Some(value.as_exact()?.as_i128() as i64)),
             )),
             Some(Self::Float(_)) => Arc::new(Float64Array::from_iter(all.map(Self::as_float))),
             Some(Self::Decimal(..)) => Arc::new(
@@ -297,8 +308,8 @@ impl Datum {
                 let codec = RowCodec::of_types([to.clone()])?;
                 let null = codec.null_row()?;
                 codec
-                    .decode(all.map(|it| {
-                        if let Self::Row(row) = it {
+                    .decode(all.map(|value| {
+                        if let Self::Row(row) = value {
                             &row[..]
                         } else {
                             &null[..]

@@ -65,14 +65,14 @@ fn read(table: &Snapshot, key: &[u8]) -> Result<Option<Vec<u8>>> {
     Ok(table
         .get(key)
         .map_err(storage)?
-        .map(|it| it.value().to_vec()))
+        .map(|entry| entry.value().to_vec()))
 }
 
 /// Returns the range of the keys that start with `prefix`, which has a byte below 255.
 pub(crate) fn prefixed(prefix: &[u8]) -> Range<Vec<u8>> {
     let last = prefix
         .iter()
-        .rposition(|it| *it < u8::MAX)
+        .rposition(|byte| *byte < u8::MAX)
         .expect("keys start with a letter");
     prefix.to_vec()..[&prefix[..last], &[prefix[last] + 1]].concat()
 }
@@ -163,8 +163,9 @@ impl StateStore {
 
     fn replace(&mut self, key: Vec<u8>, new: Option<PendingValue>) -> Option<PendingValue> {
         let key_bytes = key.len();
-        let size = |it: &Option<PendingValue>| {
-            it.as_ref()
+        let size = |pending: &Option<PendingValue>| {
+            pending
+                .as_ref()
                 .map_or(0, |value| key_bytes + entry_bytes(&[], value))
         };
         self.pending_bytes += size(&new);
@@ -230,7 +231,7 @@ impl StateStore {
             let stored = advance(&mut committed, is_reverse)
                 .transpose()
                 .map_err(storage)?;
-            let stored_key = stored.as_ref().map(|it| it.0.value());
+            let stored_key = stored.as_ref().map(|(key, _)| key.value());
             let mut is_replaced = false;
             while let Some((key, value)) = changed
                 && stored_key.is_none_or(|stored| {

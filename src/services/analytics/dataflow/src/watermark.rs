@@ -40,7 +40,10 @@ impl Watermark {
     }
 
     pub(crate) fn observe(&mut self, partition: PartitionId, time: i64) {
-        let previous = self.partitions.get(&partition).map_or(i64::MIN, |it| it.2);
+        let previous = self
+            .partitions
+            .get(&partition)
+            .map_or(i64::MIN, |progress| progress.2);
         self.partitions
             .insert(partition, (time.min(previous), Instant::now(), time));
     }
@@ -68,8 +71,8 @@ impl Watermark {
         let known = self
             .partitions
             .values()
-            .map(|it| it.0)
-            .filter(|it| *it > i64::MIN);
+            .map(|progress| progress.0)
+            .filter(|time| *time > i64::MIN);
         let slowest = active.into_iter().min().or(known.min()).unwrap_or(i64::MIN);
         self.time = self.time.max(slowest.saturating_sub(policy.lateness_us()));
         idle
@@ -82,12 +85,21 @@ impl Watermark {
         policy: WatermarkPolicy,
     ) -> Vec<PartitionId> {
         let times = lagging.iter().filter(|id| self.topics.contains(&id.0));
-        let times = times.map(|id| (self.partitions.get(id).map_or(i64::MIN, |it| it.0), *id));
-        let limit = times
-            .clone()
-            .min()
-            .map_or(i64::MAX, |it| it.0.saturating_add(policy.lateness_us()));
-        times.filter(|it| it.0 > limit).map(|it| it.1).collect()
+        let times = times.map(|id| {
+            (
+                self.partitions
+                    .get(id)
+                    .map_or(i64::MIN, |progress| progress.0),
+                *id,
+            )
+        });
+        let limit = times.clone().min().map_or(i64::MAX, |(slowest, _)| {
+            slowest.saturating_add(policy.lateness_us())
+        });
+        times
+            .filter(|(time, _)| *time > limit)
+            .map(|(_, id)| id)
+            .collect()
     }
 }
 

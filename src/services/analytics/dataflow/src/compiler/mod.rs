@@ -75,10 +75,10 @@ struct Properties {
 impl Properties {
     /// Returns the properties of the columns that `exprs` compute.
     fn project(self, exprs: &[Expr], input: &DFSchema) -> Self {
-        let origins = Vec::from_iter(exprs.iter().map(|it| column(it, input)));
+        let origins = Vec::from_iter(exprs.iter().map(|expr| column(expr, input)));
         let keys = self.keys.iter().filter_map(|key| {
             key.iter()
-                .map(|it| origins.iter().position(|origin| *origin == Some(*it)))
+                .map(|index| origins.iter().position(|origin| *origin == Some(*index)))
                 .collect()
         });
         let bound = |index: usize| {
@@ -88,7 +88,7 @@ impl Properties {
         Self {
             keys: keys.collect(),
             windows: (0..exprs.len())
-                .filter_map(|it| Some((it, bound(it)?)))
+                .filter_map(|index| Some((index, bound(index)?)))
                 .collect(),
             ..self
         }
@@ -108,12 +108,9 @@ fn unsupported<T>(what: &str) -> Result<T> {
 }
 
 fn nullable(schema: &DFSchema) -> SchemaRef {
-    Arc::new(Schema::new(Vec::from_iter(
-        schema
-            .fields()
-            .iter()
-            .map(|it| Field::new(it.name(), it.data_type().clone(), true)),
-    )))
+    Arc::new(Schema::new(Vec::from_iter(schema.fields().iter().map(
+        |field| Field::new(field.name(), field.data_type().clone(), true),
+    ))))
 }
 
 impl Dataflow {
@@ -131,7 +128,9 @@ impl Dataflow {
             return unsupported(&format!("more than {NODES_MAX} operators"));
         }
         let mut key = result.keys.into_iter().min_by_key(Vec::len);
-        key.iter_mut().for_each(|it| it.sort_unstable());
+        if let Some(key) = &mut key {
+            key.sort_unstable();
+        }
         Ok(Self {
             key,
             is_append_only: result.is_append_only,
@@ -204,42 +203,43 @@ impl Compiler<'_> {
     fn compile(&mut self, plan: &LogicalPlan) -> Result<Properties> {
         match plan {
             LogicalPlan::TableScan(scan) => self.scan(plan, scan),
-            LogicalPlan::SubqueryAlias(it) => self.compile(&it.input),
+            LogicalPlan::SubqueryAlias(alias) => self.compile(&alias.input),
             LogicalPlan::Projection(_) | LogicalPlan::Window(_) => {
                 self.filtered(plan, &logical::lit(true))
             }
-            LogicalPlan::Filter(it) => {
-                let input = self.filtered(&it.input, &it.predicate)?;
+            LogicalPlan::Filter(filter) => {
+                let input = self.filtered(&filter.input, &filter.predicate)?;
                 self.push_stateless(
                     plan,
-                    Filter(self.predicate(&it.predicate, it.input.schema())?),
+                    Filter(self.predicate(&filter.predicate, filter.input.schema())?),
                     &input,
                 );
                 Ok(input)
             }
-            LogicalPlan::Union(it) => {
-                let inputs: Vec<_> = it
+            LogicalPlan::Union(union) => {
+                let inputs: Vec<_> = union
                     .inputs
                     .iter()
-                    .map(|it| self.compile(it))
+                    .map(|input| self.compile(input))
                     .collect::<Result<_>>()?;
-                let streams: Option<Vec<_>> = inputs.iter().map(|it| it.stream.clone()).collect();
+                let streams: Option<Vec<_>> =
+                    inputs.iter().map(|input| input.stream.clone()).collect();
                 self.push(plan, Union, None);
                 Ok(Properties {
-                    is_append_only: inputs.iter().all(|it| it.is_append_only),
-                    is_derived: inputs.iter().any(|it| it.is_derived),
-                    stream: streams.map(|it| it.concat()),
+                    is_append_only: inputs.iter().all(|input| input.is_append_only),
+                    is_derived: inputs.iter().any(|input| input.is_derived),
+                    stream: streams.map(|streams| streams.concat()),
                     ..Properties::default()
                 })
             }
-            LogicalPlan::Unnest(it) => match &it.list_type_columns[..] {
-                [(column, list)] if list.depth == 1 && it.struct_type_columns.is_empty() => {
-                    let input = self.compile(&it.input)?;
+            LogicalPlan::Unnest(unnest) => match &unnest.list_type_columns[..] {
+                [(column, list)] if list.depth == 1 && unnest.struct_type_columns.is_empty() => {
+                    let input = self.compile(&unnest.input)?;
                     self.push(
                         plan,
                         Unnest {
                             column: *column,
-                            preserves_nulls: it.options.preserve_nulls,
+                            preserves_nulls: unnest.options.preserve_nulls,
                         },
                         None,
                     );
@@ -250,20 +250,23 @@ impl Compiler<'_> {
                 }
                 _ => unsupported("unnest of several arrays at once, or of a struct"),
             },
-            LogicalPlan::Aggregate(it) => self.aggregate(plan, it),
-            LogicalPlan::Join(it) => self.join(plan, it),
-            LogicalPlan::Sort(it) => match it.fetch {
-                Some(count) => self.top_n(plan, &[], &it.expr, 0..count),
-                None => self.compile(&it.input),
+            LogicalPlan::Aggregate(aggregate) => self.aggregate(plan, aggregate),
+            LogicalPlan::Join(join) => self.join(plan, join),
+            LogicalPlan::Sort(sort) => match sort.fetch {
+                Some(count) => self.top_n(plan, &[], &sort.expr, 0..count),
+                None => self.compile(&sort.input),
             },
-            LogicalPlan::Limit(it) => match (&*it.input, it.get_skip_type()?, it.get_fetch_type()?)
-            {
+            LogicalPlan::Limit(limit) => match (
+                &*limit.input,
+                limit.get_skip_type()?,
+                limit.get_fetch_type()?,
+            ) {
                 (
                     LogicalPlan::Sort(sort),
                     SkipType::Literal(skip),
                     FetchType::Literal(Some(count)),
                 ) => self.top_n(
-                    &it.input,
+                    &limit.input,
                     &[],
                     &sort.expr,
                     skip..skip
@@ -282,15 +285,16 @@ impl Compiler<'_> {
     /// Compiles the input of a filter, which may limit a row number.
     fn filtered(&mut self, plan: &LogicalPlan, predicate: &Expr) -> Result<Properties> {
         match plan {
-            LogicalPlan::Window(it) => self.window(plan, it, predicate),
-            LogicalPlan::Projection(it) => {
-                let input = self.filtered(&it.input, &patterns::inline(predicate, it)?)?;
+            LogicalPlan::Window(window) => self.window(plan, window, predicate),
+            LogicalPlan::Projection(projection) => {
+                let input =
+                    self.filtered(&projection.input, &patterns::inline(predicate, projection)?)?;
                 self.push_stateless(
                     plan,
-                    Project(self.exprs(&it.expr, it.input.schema())?),
+                    Project(self.exprs(&projection.expr, projection.input.schema())?),
                     &input,
                 );
-                Ok(input.project(&it.expr, it.input.schema()))
+                Ok(input.project(&projection.expr, projection.input.schema()))
             }
             _ => self.compile(plan),
         }
@@ -313,7 +317,7 @@ impl Compiler<'_> {
         let inputs = &mut self.dataflow.inputs;
         let topic = inputs
             .iter()
-            .position(|it| it.0 == table.topic)
+            .position(|(name, _)| *name == table.topic)
             .unwrap_or(inputs.len());
         inputs.extend((topic == inputs.len()).then(|| (table.topic, Default::default())));
         inputs[topic].1.extend(&columns);
@@ -332,7 +336,7 @@ impl Compiler<'_> {
         );
         let key = table.key.and_then(|key| {
             key.iter()
-                .map(|it| columns.iter().position(|column| column == it))
+                .map(|index| columns.iter().position(|column| column == index))
                 .collect()
         });
         Ok(Properties {
@@ -351,7 +355,10 @@ impl Compiler<'_> {
     ) -> Result<Properties> {
         let groups = &aggregate.group_expr;
         let schema = aggregate.input.schema();
-        if groups.iter().any(|it| matches!(it, Expr::GroupingSet(_))) {
+        if groups
+            .iter()
+            .any(|group| matches!(group, Expr::GroupingSet(_)))
+        {
             return unsupported("ROLLUP, CUBE or GROUPING SETS; use UNION ALL");
         }
         let mut input = self.compile(&aggregate.input)?.project(groups, schema);
@@ -417,7 +424,7 @@ impl Compiler<'_> {
         let (interval, topics) = join
             .filter
             .as_ref()
-            .and_then(|it| patterns::join_interval(it, schemas))
+            .and_then(|filter| patterns::join_interval(filter, schemas))
             .zip(topics)
             .unzip();
         let side = |side: usize| -> Result<JoinSide> {
@@ -443,7 +450,7 @@ impl Compiler<'_> {
             filter: join
                 .filter
                 .as_ref()
-                .map(|it| self.predicate(it, &pair))
+                .map(|filter| self.predicate(filter, &pair))
                 .transpose()?,
             pair_schema: nullable(&pair),
             pair_codec: RowCodec::new(pair.as_arrow())?,
@@ -456,8 +463,9 @@ impl Compiler<'_> {
                 .keys
                 .is_empty()
         };
-        let shift =
-            |key: &Vec<usize>| Vec::from_iter(key.iter().map(|it| it + schemas[0].fields().len()));
+        let shift = |key: &Vec<usize>| {
+            Vec::from_iter(key.iter().map(|index| index + schemas[0].fields().len()))
+        };
         let left = inputs[0].keys.clone();
         let right = Vec::from_iter(inputs[1].keys.iter().map(shift));
         let keys = match join.join_type {
@@ -474,7 +482,7 @@ impl Compiler<'_> {
         };
         Ok(Properties {
             is_append_only: matches!(join.join_type, Inner | LeftSemi)
-                && inputs.iter().all(|it| it.is_append_only),
+                && inputs.iter().all(|input| input.is_append_only),
             ..Properties::updating(keys)
         })
     }
@@ -498,7 +506,7 @@ impl Compiler<'_> {
             ..0,
             partitions
                 .iter()
-                .map(|it| column(it, schema))
+                .map(|expr| column(expr, schema))
                 .chain(number)
                 .collect::<Option<_>>(),
         );
@@ -524,7 +532,7 @@ impl Compiler<'_> {
         window: &logical::Window,
         predicate: &Expr,
     ) -> Result<Properties> {
-        let functions = window.window_expr.iter().map(|it| match unaliased(it) {
+        let functions = window.window_expr.iter().map(|expr| match unaliased(expr) {
             Expr::WindowFunction(call) => Ok((call.fun.name(), &call.params)),
             _ => unsupported("this window function"),
         });
@@ -540,7 +548,7 @@ impl Compiler<'_> {
         }
         let mut calls = Vec::new();
         for (name, call) in &functions {
-            calls.push(match Fold::ALL.into_iter().find(|it| it.name() == *name) {
+            calls.push(match Fold::ALL.into_iter().find(|fold| fold.name() == *name) {
                 None if *name == "row_number" => return unsupported("row_number() beside other window functions, or without a filter such as `<= 10`"),
                 None => return unsupported(&format!("{name}() OVER; use row_number, lag, locf, counter_rate, ewma_score or mad_score, or GROUP BY over hop()")),
                 Some(Fold::Lag) if call.args.len() > 1 || call.null_treatment.is_some() => return unsupported("lag() with an offset, a default or IGNORE NULLS"),

@@ -11,7 +11,7 @@ use crate::operators::aggregate::WindowBound;
 
 pub(super) fn unaliased(expr: &Expr) -> &Expr {
     match expr {
-        Expr::Alias(it) => unaliased(&it.expr),
+        Expr::Alias(alias) => unaliased(&alias.expr),
         other => other,
     }
 }
@@ -27,7 +27,7 @@ pub(super) fn inline(predicate: &Expr, projection: &Projection) -> crate::Result
         Ok(
             match expr
                 .try_as_col()
-                .and_then(|it| projection.schema.maybe_index_of_column(it))
+                .and_then(|column| projection.schema.maybe_index_of_column(column))
             {
                 Some(index) => Transformed::yes(unaliased(&projection.expr[index]).clone()),
                 None => Transformed::no(expr),
@@ -69,7 +69,7 @@ pub(super) fn window_bound(expr: &Expr) -> Option<WindowBound> {
 fn inequalities(predicate: &Expr) -> impl Iterator<Item = (&Expr, &Expr)> {
     split_conjunction(predicate)
         .into_iter()
-        .flat_map(|it| match it {
+        .flat_map(|condition| match condition {
             Expr::BinaryExpr(BinaryExpr { left, op, right }) => match op {
                 Operator::Lt | Operator::LtEq => vec![(&**left, &**right)],
                 Operator::Gt | Operator::GtEq => vec![(&**right, &**left)],
@@ -84,15 +84,15 @@ fn inequalities(predicate: &Expr) -> impl Iterator<Item = (&Expr, &Expr)> {
 pub(super) fn upper_bound(predicate: &Expr, schema: &DFSchema, position: usize) -> Option<usize> {
     let is_column = |expr: &Expr| {
         let converted = match expr {
-            Expr::Cast(it) if it.field.data_type().is_numeric() => &*it.expr,
+            Expr::Cast(cast) if cast.field.data_type().is_numeric() => &*cast.expr,
             Expr::ScalarFunction(call) if call.name() == "#coerce" => &call.args[0],
             other => other,
         };
         column(converted, schema) == Some(position)
     };
     inequalities(predicate)
-        .filter(|it| is_column(it.0))
-        .filter_map(|it| Some(integer(it.1)?.max(0) as usize))
+        .filter(|(lower, _)| is_column(lower))
+        .filter_map(|(_, upper)| Some(integer(upper)?.max(0) as usize))
         .min()
 }
 
@@ -104,13 +104,13 @@ fn shifted(expr: &Expr) -> (&Expr, i64) {
             sign @ ("+" | "-"),
             [
                 time,
-                Expr::Literal(ScalarValue::IntervalMonthDayNano(Some(it)), _),
+                Expr::Literal(ScalarValue::IntervalMonthDayNano(Some(interval)), _),
             ],
         ) = (call.name(), &call.args[..])
-        && it.months == 0
-        && let Ok(days) = i16::try_from(it.days)
+        && interval.months == 0
+        && let Ok(days) = i16::try_from(interval.days)
     {
-        let micros = i64::from(days) * DAY_US + it.nanoseconds / 1000;
+        let micros = i64::from(days) * DAY_US + interval.nanoseconds / 1000;
         return (time, if sign == "+" { micros } else { -micros });
     }
     (expr, 0)
@@ -123,7 +123,10 @@ pub(super) fn join_interval<'a>(
 ) -> Option<([&'a Expr; 2], i64, i64)> {
     let is_time_of = |expr: &Expr, side: &DFSchema| {
         expr.any_column_refs()
-            && expr.column_refs().iter().all(|it| side.has_column(it))
+            && expr
+                .column_refs()
+                .iter()
+                .all(|column| side.has_column(column))
             && is_timestamp(expr, side)
     };
     // Each says that `b - a` is at least the distance.
@@ -131,9 +134,11 @@ pub(super) fn join_interval<'a>(
     let bounds = Vec::from_iter(bounds.map(|(a, b)| (a.0, b.0, a.1 - b.1)));
     bounds
         .iter()
-        .filter(|it| is_time_of(it.0, sides[0]) && is_time_of(it.1, sides[1]))
+        .filter(|bound| is_time_of(bound.0, sides[0]) && is_time_of(bound.1, sides[1]))
         .find_map(|&(left, right, low)| {
-            let opposite = bounds.iter().find(|it| (it.0, it.1) == (right, left))?;
+            let opposite = bounds
+                .iter()
+                .find(|bound| (bound.0, bound.1) == (right, left))?;
             Some(([left, right], low, -opposite.2))
         })
 }

@@ -72,7 +72,7 @@ impl Accumulator for Maxima {
                 for (part, totals) in [INCREMENTS, DECREMENTS]
                     .into_iter()
                     .zip(&columns[1..])
-                    .filter(|it| it.1.is_valid(row))
+                    .filter(|(_, totals)| totals.is_valid(row))
                 {
                     self.raise(name, part, totals.as_primitive::<Int64Type>().value(row));
                 }
@@ -97,7 +97,7 @@ impl Accumulator for Maxima {
             let present = BTreeSet::from_iter(
                 self.entries
                     .iter()
-                    .filter(|it| *it.1 == 0)
+                    .filter(|(_, value)| **value == 0)
                     .map(|(key, _)| key.0.as_str()),
             );
             return Ok(ScalarValue::List(ScalarValue::new_list_nullable(
@@ -127,9 +127,9 @@ impl Accumulator for Maxima {
         for state in states[0].as_binary::<i32>().iter().flatten() {
             let entries: BTreeMap<(String, String), i64> =
                 decode(state).map_err(|error| exec_datafusion_err!("{error}"))?;
-            entries
-                .into_iter()
-                .for_each(|((name, part), value)| self.raise(&name, &part, value));
+            for ((name, part), value) in entries {
+                self.raise(&name, &part, value);
+            }
         }
         Ok(())
     }

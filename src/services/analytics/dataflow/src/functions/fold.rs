@@ -84,7 +84,7 @@ fn mad_score(state: &mut Vec<Datum>, value: f64, count: i64) -> Result<Datum> {
         let centre = median(earlier.clone());
         score(
             value - centre,
-            MAD_TO_SIGMA * median(earlier.map(|it| (it - centre).abs())),
+            MAD_TO_SIGMA * median(earlier.map(|value| (value - centre).abs())),
         )
     });
     state.push(Float(value));
@@ -217,7 +217,7 @@ impl WindowUDFImpl for Fold {
         let operand = call
             .input_fields()
             .first()
-            .map_or(&DataType::Null, |it| it.data_type());
+            .map_or(&DataType::Null, |field| field.data_type());
         Ok(Field::new(call.name(), self.result_type(operand), true).into())
     }
 }

@@ -19,16 +19,17 @@ fn timestamp_type() -> DataType {
 
 /// Adds all functions to a session. Those whose names start with `#` are for rewritten queries.
 pub fn register(context: &SessionContext) {
-    windows::all()
-        .into_iter()
-        .for_each(|it| context.register_udf(it));
-    crdt::all()
-        .into_iter()
-        .for_each(|it| context.register_udaf(it));
-    Fold::ALL
-        .into_iter()
-        .filter(|it| *it != Fold::Lag)
-        .for_each(|it| context.register_udwf(it.into()));
+    for function in windows::all() {
+        context.register_udf(function);
+    }
+    for function in crdt::all() {
+        context.register_udaf(function);
+    }
+    for fold in Fold::ALL {
+        if fold != Fold::Lag {
+            context.register_udwf(fold.into());
+        }
+    }
 }
 
 /// Returns the window function `(value, flag)`: the value in the last row whose flag is 1.

@@ -30,13 +30,13 @@ fn define<const N: usize, T: 'static>(
         let arrays = ColumnarValue::values_to_arrays(operands)?;
         let arrays: Vec<Int64Array> = arrays
             .iter()
-            .map(|it| Ok(cast(it, &DataType::Int64)?.as_primitive().clone()))
+            .map(|array| Ok(cast(array, &DataType::Int64)?.as_primitive().clone()))
             .collect::<Result<_>>()?;
         let row = |index| {
             arrays
                 .iter()
-                .all(|it| it.is_valid(index))
-                .then(|| std::array::from_fn(|it| arrays[it].value(index)))
+                .all(|array| array.is_valid(index))
+                .then(|| std::array::from_fn(|argument| arrays[argument].value(index)))
         };
         let results = (0..arrays[0].len()).map(|index| compute(row(index)));
         Ok(cast(&collect(results.collect::<Result<_>>()?), &to)?.into())
@@ -52,7 +52,7 @@ fn define<const N: usize, T: 'static>(
 
 fn floor(time: i64, size: i64) -> Result<i64> {
     time.checked_rem_euclid(size)
-        .and_then(|it| time.checked_sub(it))
+        .and_then(|remainder| time.checked_sub(remainder))
         .ok_or_else(|| exec_datafusion_err!("window out of range"))
 }
 
@@ -65,7 +65,7 @@ pub(super) fn hopping_starts([time, slide, size]: [i64; 3]) -> Result<Vec<Option
     }
     let starts = (0..=size / slide)
         .rev()
-        .map(|it| last.saturating_sub(it * slide));
+        .map(|slides| last.saturating_sub(slides * slide));
     Ok(starts
         .filter(|start| time < start.saturating_add(size))
         .map(Some)
@@ -78,9 +78,9 @@ fn missing_times([previous, time, step]: [i64; 3]) -> Result<Vec<Option<i64>>> {
         .saturating_sub(1)
         .checked_div(step)
     {
-        Some(count @ ..=GAP_ROWS_MAX) => {
-            Ok((1..=count).map(|it| Some(previous + it * step)).collect())
-        }
+        Some(count @ ..=GAP_ROWS_MAX) => Ok((1..=count)
+            .map(|steps| Some(previous + steps * step))
+            .collect()),
         _ => exec_err!("a gap needs more than {GAP_ROWS_MAX} rows; use a longer interval"),
     }
 }

@@ -85,7 +85,7 @@ impl AggregateCall {
         let mut operands = function.expressions();
         let operand = operands
             .first()
-            .map_or(Ok(DataType::Null), |it| it.data_type(input))?;
+            .map_or(Ok(DataType::Null), |operand| operand.data_type(input))?;
         let strategy = match name {
             "count" => Strategy::Count,
             "sum" if operand.is_numeric() => Strategy::Sum,
@@ -108,12 +108,14 @@ impl AggregateCall {
             }
             "first_value" => Strategy::First,
             "last_value" => {
-                order.iter_mut().for_each(|it| it.options = !it.options);
+                for key in &mut order {
+                    key.options = !key.options;
+                }
                 Strategy::First
             }
             _ if is_append_only
                 && !function.is_distinct()
-                && SUMMARIZING.iter().any(|it| name.starts_with(it)) =>
+                && SUMMARIZING.iter().any(|prefix| name.starts_with(prefix)) =>
             {
                 Strategy::Merge(RowCodec::new(&Schema::new(function.state_fields()?))?)
             }
@@ -125,7 +127,7 @@ impl AggregateCall {
                 !is_append_only,
             ),
             Strategy::Merge(_) | Strategy::Recompute => {
-                operands.extend(order.iter().map(|it| Arc::clone(&it.expr)));
+                operands.extend(order.iter().map(|key| Arc::clone(&key.expr)));
                 (false, matches!(strategy, Strategy::Recompute))
             }
             _ => {
@@ -150,12 +152,11 @@ impl AggregateCall {
         for nulls in arrays
             .iter()
             .filter(|_| self.skips_nulls)
-            .filter_map(|it| it.logical_nulls())
+            .filter_map(|array| array.logical_nulls())
         {
-            is_included
-                .iter_mut()
-                .zip(&nulls)
-                .for_each(|(it, is_valid)| *it &= is_valid);
+            for (is_included, is_valid) in is_included.iter_mut().zip(&nulls) {
+                *is_included &= is_valid;
+            }
         }
         let numbers = match self.strategy {
             Strategy::Sum | Strategy::Average(_) => Datum::numbers(&arrays[0])?,
@@ -187,17 +188,19 @@ impl AggregateCall {
         prefix: &[u8],
         store: &mut StateStore,
     ) -> Result<()> {
-        let included = || rows.iter().copied().filter(|it| input.is_included[*it]);
+        let included = || rows.iter().copied().filter(|row| input.is_included[*row]);
         for row in included() {
             let mut weight = input.weights[row];
             match input
                 .encoded
                 .as_ref()
-                .map(|it| (it.0.get(row), it.1.get(row)))
+                .map(|(orders, values)| (orders.get(row), values.get(row)))
             {
                 Some((order, value)) if self.stores_values => {
                     let key = [prefix, order, value].concat();
-                    let old = store.load::<(i64, usize)>(&key)?.map_or(0, |it| it.0);
+                    let old = store
+                        .load::<(i64, usize)>(&key)?
+                        .map_or(0, |(count, _)| count);
                     store.save(
                         key,
                         (old + weight != 0).then_some((old + weight, value.len())),
@@ -234,9 +237,9 @@ impl AggregateCall {
                 None => Datum::Null,
             },
             (Strategy::Merge(codec), _) => {
-                check_size(included().map(|it| input.weights[it] as usize).sum(), 0)?;
+                check_size(included().map(|row| input.weights[row] as usize).sum(), 0)?;
                 let copies = included()
-                    .flat_map(|it| std::iter::repeat_n(it as u32, input.weights[it] as usize));
+                    .flat_map(|row| std::iter::repeat_n(row as u32, input.weights[row] as usize));
                 self.merge(
                     &mut state.partial,
                     codec,
@@ -257,7 +260,7 @@ impl AggregateCall {
         let state: Vec<_> = accumulator
             .state()?
             .iter()
-            .map(|it| Ok(it.to_array()?))
+            .map(|value| Ok(value.to_array()?))
             .collect::<Result<_>>()?;
         *partial = Datum::Row(codec.encode(&state)?.get(0).to_vec());
         // Taking the state has consumed it.
@@ -277,8 +280,8 @@ impl AggregateCall {
             } else {
                 count
             };
-            rows = rows + count;
-            bytes = bytes + count * value.len();
+            rows += count;
+            bytes += count * value.len();
             values.push((value.to_vec(), count));
             check_size(rows, bytes).map(|()| true)
         })?;
@@ -326,7 +329,7 @@ impl CallState {
             self.partial = exact(
                 value
                     .checked_mul(weight.into())
-                    .and_then(|it| it.checked_add(sum)),
+                    .and_then(|product| product.checked_add(sum)),
             )?;
         }
         Ok(())

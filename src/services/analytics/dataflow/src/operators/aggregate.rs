@@ -30,15 +30,15 @@ impl Aggregate {
             return Ok(Vec::new());
         };
         let mut starts = input.times(&self.groups.exprs[index])?;
-        starts
-            .iter_mut()
-            .flatten()
-            .filter(|_| is_end)
-            .for_each(|it| *it = it.saturating_sub(size_us));
+        if is_end {
+            for start in starts.iter_mut().flatten() {
+                *start = start.saturating_sub(size_us);
+            }
+        }
         step.observe(&starts);
         let ends = starts
             .iter()
-            .map(|it| it.unwrap_or(i64::MAX).saturating_add(size_us));
+            .map(|start| start.unwrap_or(i64::MAX).saturating_add(size_us));
         ends.map(|end| {
             if end > step.watermark {
                 Ok(time_key(end))
@@ -59,7 +59,7 @@ impl Operator for Aggregate {
         let operands: Vec<_> = self
             .calls
             .iter()
-            .map(|it| it.prepare(input))
+            .map(|call| call.prepare(input))
             .collect::<Result<_>>()?;
         // Without GROUP BY there is one group, also of no rows.
         let mut groups = HashMap::<&[u8], Vec<usize>>::from_iter(is_global.then(Default::default));
@@ -67,15 +67,15 @@ impl Operator for Aggregate {
         let mut output = EncodedChanges::default();
         let mut columns = vec![Vec::new(); self.calls.len()];
         let results =
-            |states: &[CallState]| Vec::from_iter(states.iter().map(|it| it.result.clone()));
+            |states: &[CallState]| Vec::from_iter(states.iter().map(|state| state.result.clone()));
         for (group, rows) in groups {
-            let end = rows.first().and_then(|it| ends.get(*it));
-            let key = step.keys.data(&[end.map_or(&[], |it| it), group]);
+            let end = rows.first().and_then(|row| ends.get(*row));
+            let key = step.keys.data(&[end.map_or(&[], |end| end), group]);
             let stored = step.store.load::<(i64, Vec<CallState>)>(&key)?;
-            let old = stored.as_ref().map(|it| results(&it.1));
+            let old = stored.as_ref().map(|(_, states)| results(states));
             let (mut count, mut states) = stored.unwrap_or_default();
             states.resize_with(self.calls.len(), CallState::default);
-            count += rows.iter().map(|it| input.weights[*it]).sum::<i64>();
+            count += rows.iter().map(|row| input.weights[*row]).sum::<i64>();
             for (index, state) in states.iter_mut().enumerate() {
                 let prefix = [&key[..], &(index as u16).to_be_bytes()].concat();
                 self.calls[index].update(state, &operands[index], &rows, &prefix, step.store)?;

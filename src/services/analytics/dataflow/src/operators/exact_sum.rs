@@ -25,7 +25,7 @@ impl ExactSum {
             self.grow(value.mul_add(weight as f64, -product));
         }
         self.grow(product);
-        if self.terms.iter().all(|it| it.is_finite()) {
+        if self.terms.iter().all(|term| term.is_finite()) {
             Ok(())
         } else {
             Err(DataflowError::Limit(

@@ -24,7 +24,8 @@ impl<O: Operator> Operator for CountFailures<O> {
                     format!("{REASON_PREFIX}{:.300}", error.find_root().message()).into(),
                 ] {
                     let count = input.weights[0] + step.store.load(&key)?.unwrap_or(0_i64);
-                    step.store.save(key, Some(count).filter(|it| *it != 0))?;
+                    step.store
+                        .save(key, Some(count).filter(|count| *count != 0))?;
                 }
                 Ok(Changes::empty(step.schema))
             }

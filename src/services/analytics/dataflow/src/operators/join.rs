@@ -82,16 +82,19 @@ impl Join {
         let (low, high) = self.sides[side]
             .interval
             .as_ref()
-            .map_or((0, 0), |it| (it.1, it.2));
+            .map_or((0, 0), |(_, low, high)| (*low, *high));
         let mut candidates = Vec::new();
         let mut bytes = 0;
-        for (probe, position) in probes.iter().map(|it| it.position).enumerate() {
+        for (probe, position) in probes.iter().map(|probe| probe.position).enumerate() {
             let Some((key, time)) = position else {
                 continue;
             };
-            let [start, last] = [low, high].map(|it| {
-                step.keys
-                    .data(&[&[1 - side as u8], key, &time_key(time.saturating_add(it))])
+            let [start, last] = [low, high].map(|distance| {
+                step.keys.data(&[
+                    &[1 - side as u8],
+                    key,
+                    &time_key(time.saturating_add(distance)),
+                ])
             });
             step.store.scan(start..prefixed(&last).end, |key, entry| {
                 candidates.push(Candidate {
@@ -106,9 +109,13 @@ impl Join {
         }
         if self.filter.is_some() {
             let mut pairs = EncodedChanges::default();
-            for it in &candidates {
+            for candidate in &candidates {
                 pairs.push(
-                    &in_order(side, probes[it.probe].row, &it.key[it.row_start..]),
+                    &in_order(
+                        side,
+                        probes[candidate.probe].row,
+                        &candidate.key[candidate.row_start..],
+                    ),
                     1,
                 )?;
             }
@@ -133,7 +140,7 @@ impl Join {
         if let Some((time, ..)) = &own.interval {
             times = input.times(time)?;
             step.observe(&times);
-            if times.iter().flatten().any(|it| *it < step.watermark) {
+            if times.iter().flatten().any(|time| *time < step.watermark) {
                 return Err(DataflowError::Late);
             }
         }
@@ -141,7 +148,7 @@ impl Join {
         let nulls = Vec::from_iter(
             keys.iter()
                 .filter(|_| !self.matches_nulls)
-                .filter_map(|it| it.logical_nulls()),
+                .filter_map(|key| key.logical_nulls()),
         );
         let keys = own.keys.codec.encode(&keys)?;
         let rows = own.rows.encode(input.rows.columns())?;
@@ -150,7 +157,7 @@ impl Join {
             let row = rows.get(index);
             let position = nulls
                 .iter()
-                .all(|it| it.is_valid(index))
+                .all(|nulls| nulls.is_valid(index))
                 .then(|| keys.get(index))
                 .zip(time);
             probes
@@ -165,7 +172,10 @@ impl Join {
         }
         self.apply_probes(
             side,
-            probes.into_values().filter(|it| it.weight != 0).collect(),
+            probes
+                .into_values()
+                .filter(|probe| probe.weight != 0)
+                .collect(),
             step,
             output,
         )
@@ -202,7 +212,7 @@ impl Join {
                 let weight = probe
                     .weight
                     .checked_mul(copies)
-                    .filter(|it| it.unsigned_abs() <= u32::MAX.into());
+                    .filter(|weight| weight.unsigned_abs() <= u32::MAX.into());
                 output.push(
                     &in_order(side, probe.row, row),
                     weight.ok_or_else(|| {
@@ -240,7 +250,11 @@ impl Join {
                     .set_timer(step.store, time.saturating_add(high), &prefix)?;
             }
             let key = [&prefix, row].concat();
-            let copies = weight + step.store.load::<(i64, i64)>(&key)?.map_or(0, |it| it.0);
+            let copies = weight
+                + step
+                    .store
+                    .load::<(i64, i64)>(&key)?
+                    .map_or(0, |(copies, _)| copies);
             step.store
                 .save(key, (copies != 0).then_some((copies, matches)))?;
         }
@@ -251,7 +265,11 @@ impl Join {
 impl Operator for Join {
     fn apply(&self, inputs: &[Changes], step: &mut Step<'_>) -> Result<Changes> {
         let mut output = EncodedChanges::default();
-        for (side, input) in inputs.iter().enumerate().filter(|it| it.1.len() > 0) {
+        for (side, input) in inputs
+            .iter()
+            .enumerate()
+            .filter(|(_, input)| input.len() > 0)
+        {
             self.apply_side(side, input, step, &mut output)?;
         }
         let codec = if self.emits_pairs() {

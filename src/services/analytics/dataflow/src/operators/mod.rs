@@ -58,7 +58,7 @@ impl Step<'_> {
             .flatten()
             .copied()
             .rfind(is_plausible)
-            .map(|it| it.min(now.as_micros() as i64));
+            .map(|time| time.min(now.as_micros() as i64));
         self.last_time = self.last_time.into_iter().chain(last).min();
     }
 }
@@ -74,9 +74,11 @@ impl KeySpace {
 
     fn key(self, kind: u8, parts: &[&[u8]]) -> Vec<u8> {
         let [high, low] = self.0.to_be_bytes();
-        let mut key = Vec::with_capacity(4 + parts.iter().map(|it| it.len()).sum::<usize>());
+        let mut key = Vec::with_capacity(4 + parts.iter().map(|part| part.len()).sum::<usize>());
         key.extend([b'o', high, low, kind]);
-        parts.iter().for_each(|it| key.extend_from_slice(it));
+        for part in parts {
+            key.extend_from_slice(part);
+        }
         key
     }
 

@@ -100,13 +100,13 @@ impl OverWindow {
         let mut stored = store.first(first..partition.end.clone(), false)?;
         while let Some(key) = stored
             .iter()
-            .map(|it| &it.0)
+            .map(|(key, _)| key)
             .chain(changes.keys().next())
             .min()
             .cloned()
         {
             let (mut row, weight) = changes.remove(&key).unwrap_or_default();
-            if let Some((_, entry)) = stored.take_if(|it| it.0 == key) {
+            if let Some((_, entry)) = stored.take_if(|(stored_key, _)| *stored_key == key) {
                 row = decode(&entry)?;
                 stored = store.first(prefixed(&key).end..partition.end.clone(), false)?;
             }
@@ -153,7 +153,7 @@ impl Operator for OverWindow {
             }
             let operands = operands
                 .iter_mut()
-                .map(|it| std::mem::take(&mut it[index]))
+                .map(|values| std::mem::take(&mut values[index]))
                 .collect();
             let row = StoredRow {
                 start: position.len(),
@@ -190,7 +190,7 @@ impl Operator for OverWindow {
     fn expire(&self, store: &mut StateStore, keys: KeySpace, watermark: i64) -> Result<()> {
         let timers = keys.take_timers(store, watermark)?;
         let mut last_positions = BTreeMap::new();
-        for (position, length) in timers.iter().filter_map(|it| it.split_last_chunk()) {
+        for (position, length) in timers.iter().filter_map(|timer| timer.split_last_chunk()) {
             last_positions.insert(&position[..u32::from_be_bytes(*length) as usize], position);
         }
         for (prefix, position) in last_positions {

@@ -69,13 +69,13 @@ impl Source {
                 }
                 continue;
             };
-            if truncated.is_some_and(|it| it != partition) {
+            if truncated.is_some_and(|truncated| truncated != partition) {
                 return Err(unordered());
             }
             let key = step.keys.data(&[key]);
             let mut versions: Vec<Version> = step.store.load(&key)?.unwrap_or_default();
             emit(&versions, -1)?;
-            versions.retain(|it| it.1 != partition);
+            versions.retain(|version| version.1 != partition);
             // A tombstone also hides an older record in a partition that is read later.
             if record.value.is_some() || self.keeps_tombstones || !versions.is_empty() {
                 versions.push((
@@ -89,7 +89,7 @@ impl Source {
             }
             emit(&versions, 1)?;
             step.store
-                .save(key, Some(versions).filter(|it| !it.is_empty()))?;
+                .save(key, Some(versions).filter(|versions| !versions.is_empty()))?;
         }
         output.consolidate().decode(codec, Vec::new(), step.schema)
     }
@@ -97,14 +97,14 @@ impl Source {
 
 impl Operator for Source {
     fn apply(&self, _: &[Changes], step: &mut Step<'_>) -> Result<Changes> {
-        let Some(input) = step.input.filter(|it| it.partition.0 == self.topic) else {
+        let Some(input) = step.input.filter(|input| input.partition.0 == self.topic) else {
             return Ok(Changes::empty(step.schema));
         };
         let columns = Vec::from_iter(
             step.schema
                 .fields()
                 .iter()
-                .map(|it| input.rows[it.name()].clone()),
+                .map(|field| input.rows[field.name()].clone()),
         );
         match &self.latest {
             Some(codec) if input.truncated_keys > 0 => truncate(input, codec, step),

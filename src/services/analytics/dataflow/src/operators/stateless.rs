@@ -29,7 +29,7 @@ pub(crate) struct Filter(pub(crate) PhysicalExprRef);
 impl Operator for Filter {
     fn apply(&self, inputs: &[Changes], _: &mut Step<'_>) -> Result<Changes> {
         let passes = inputs[0].test(Some(&self.0))?;
-        inputs[0].take((0..passes.len()).filter(|it| passes[*it]))
+        inputs[0].take((0..passes.len()).filter(|row| passes[*row]))
     }
 }
 
@@ -37,13 +37,17 @@ pub(crate) struct Union;
 
 impl Operator for Union {
     fn apply(&self, inputs: &[Changes], step: &mut Step<'_>) -> Result<Changes> {
-        let parts = inputs
-            .iter()
-            .map(|it| Ok(Changes::new(step.schema, it.rows.columns(), it.weights.clone())?.rows));
+        let parts = inputs.iter().map(|input| {
+            Ok(Changes::new(step.schema, input.rows.columns(), input.weights.clone())?.rows)
+        });
         let rows = concat_batches(step.schema, &parts.collect::<Result<Vec<_>>>()?)?;
         Ok(Changes {
             rows,
-            weights: inputs.iter().flat_map(|it| &it.weights).copied().collect(),
+            weights: inputs
+                .iter()
+                .flat_map(|input| &input.weights)
+                .copied()
+                .collect(),
         })
     }
 }
@@ -70,20 +74,20 @@ impl Operator for Unnest {
             if lists.is_null(row) {
                 pairs.extend(self.preserves_nulls.then_some((row, None)))
             } else {
-                pairs.extend((bounds[0]..bounds[1]).map(|it| (row, Some(it as u32))))
+                pairs.extend((bounds[0]..bounds[1]).map(|element| (row, Some(element as u32))))
             }
         }
         let bytes: usize = columns
             .iter()
-            .flat_map(|it| it.to_data().get_slice_memory_size())
+            .flat_map(|column| column.to_data().get_slice_memory_size())
             .sum();
         check_size(pairs.len(), bytes / input.len().max(1) * pairs.len())?;
         let repeated = Changes::new(step.schema, &columns, input.weights.clone())?
-            .take(pairs.iter().map(|it| it.0))?;
+            .take(pairs.iter().map(|(row, _)| *row))?;
         let mut columns = repeated.rows.columns().to_vec();
         columns[self.column] = take(
             lists.values(),
-            &UInt32Array::from_iter(pairs.iter().map(|it| it.1)),
+            &UInt32Array::from_iter(pairs.iter().map(|(_, element)| *element)),
             None,
         )?;
         Changes::new(step.schema, &columns, repeated.weights)

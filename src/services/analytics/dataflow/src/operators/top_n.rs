@@ -50,7 +50,9 @@ impl TopN {
                 output.push(
                     &[
                         &key[key.len().saturating_sub(length)..],
-                        self.numbers.as_ref().map_or(&[], |it| it.get(position)),
+                        self.numbers
+                            .as_ref()
+                            .map_or(&[], |numbers| numbers.get(position)),
                     ],
                     weight,
                 )?;
@@ -70,14 +72,22 @@ impl Operator for TopN {
         let order = self.order.encode(input)?;
         let rows = self.input.encode(input.rows.columns())?;
         let mut changed = BTreeMap::<_, Vec<_>>::new();
-        (0..input.len()).for_each(|it| changed.entry(partitions.get(it)).or_default().push(it));
+        for index in 0..input.len() {
+            changed
+                .entry(partitions.get(index))
+                .or_default()
+                .push(index);
+        }
         for (partition, indexes) in changed {
             let prefix = step.keys.data(&[partition]);
             self.emit(&prefix, -1, step.store, &mut output)?;
             for index in indexes {
                 let key = [&prefix, order.get(index), rows.get(index)].concat();
                 let count = input.weights[index]
-                    + step.store.load::<(i64, usize)>(&key)?.map_or(0, |it| it.0);
+                    + step
+                        .store
+                        .load::<(i64, usize)>(&key)?
+                        .map_or(0, |(count, _)| count);
                 step.store
                     .save(key, (count != 0).then_some((count, rows.get(index).len())))?;
             }
