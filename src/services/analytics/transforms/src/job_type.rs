@@ -93,7 +93,7 @@ impl ProcessorType for Transforms {
         let Ok(module) = spec
             .module
             .take()
-            .map(|it| BASE64_STANDARD.decode(it))
+            .map(|encoded| BASE64_STANDARD.decode(encoded))
             .transpose()
         else {
             return invalid("`module` is not Base64");
@@ -111,7 +111,7 @@ impl ProcessorType for Transforms {
                 return invalid("a module is limited to 16 MiB");
             }
             (_, Some(_), None)
-                if old.is_some_and(|it| processor::settings(it).wasm == spec.wasm) =>
+                if old.is_some_and(|old| processor::settings(old).wasm == spec.wasm) =>
             {
                 return Ok(Prepared::default());
             }
@@ -130,7 +130,7 @@ impl ProcessorType for Transforms {
             records: spec
                 .wasm
                 .iter()
-                .flat_map(|it| processor::module_records(it, &module))
+                .flat_map(|digest| processor::module_records(digest, &module))
                 .collect(),
             ..Prepared::default()
         })

@@ -43,9 +43,10 @@ impl JqProgram {
 
     /// Returns a record with JSON in place of a key or value that has a schema.
     fn decode(&mut self, record: &Record) -> Result<Record, SourceError> {
-        let json = |it: Option<DecodedValue<'_>>| {
-            it.filter(|it| it.schema.is_some())
-                .map(|it| Bytes::from(it.bytes.into_owned()))
+        let json = |decoded: Option<DecodedValue<'_>>| {
+            decoded
+                .filter(|value| value.schema.is_some())
+                .map(|value| Bytes::from(value.bytes.into_owned()))
         };
         let key = match self.keys.key(record) {
             // A binary key can look as if it had a schema ID.
@@ -67,10 +68,10 @@ fn to_headers(headers: &Val) -> Result<Vec<Header>, String> {
         Val::Null => Ok(Vec::new()),
         Val::Arr(all) => all
             .iter()
-            .map(|it| {
+            .map(|header| {
                 Ok(Header {
-                    key: field(it, "key")?.ok_or_else(invalid)?,
-                    value: field(it, "value")?,
+                    key: field(header, "key")?.ok_or_else(invalid)?,
+                    value: field(header, "value")?,
                 })
             })
             .collect(),
@@ -82,12 +83,12 @@ fn to_headers(headers: &Val) -> Result<Vec<Header>, String> {
 fn to_record(result: &Val, input: &Val, original: &Record) -> Result<Record, String> {
     let known = FIELDS
         .iter()
-        .filter(|it| member(result, it).is_some())
+        .filter(|name| member(result, name).is_some())
         .count();
     if member(result, "value").is_none() || !matches!(result, Val::Obj(all) if all.len() == known) {
         return Err("each result must be a record, with a value and optionally a key, headers, timestamp and topic; to change the value, write `.value |= ...`".to_owned());
     }
-    let changed = |name| member(result, name).filter(|it| Some(*it) != member(input, name));
+    let changed = |name| member(result, name).filter(|value| Some(*value) != member(input, name));
     if changed("partition").is_some() {
         return Err("a transform cannot set the partition, which follows from the key".to_owned());
     }
@@ -97,27 +98,28 @@ fn to_record(result: &Val, input: &Val, original: &Record) -> Result<Record, Str
         .unwrap_or_default();
     let mut part = |name, bytes: &Option<Bytes>| {
         let new = member(result, name).unwrap_or(&Val::Null);
-        let is_schema_id = |it: &Header| it.key == schema_id_header(name == "key");
+        let is_schema_id = |header: &Header| header.key == schema_id_header(name == "key");
         if Some(new) != member(input, name) {
-            headers.retain(|it| !is_schema_id(it));
+            headers.retain(|header| !is_schema_id(header));
             return to_bytes(new);
         } else if !headers.iter().any(is_schema_id) {
             headers.extend(
                 original
                     .headers
                     .iter()
-                    .rfind(|it| is_schema_id(it))
+                    .rfind(|header| is_schema_id(header))
                     .cloned(),
             );
         }
         Ok(bytes.clone())
     };
-    let timestamp = changed("timestamp").map_or(Ok(original.timestamp), |it| {
-        it.to_string()
+    let timestamp = changed("timestamp").map_or(Ok(original.timestamp), |value| {
+        value
+            .to_string()
             .trim_end_matches(".0")
             .parse()
             .ok()
-            .filter(|it| *it > 0)
+            .filter(|ms| *ms > 0)
             .ok_or("`timestamp` must be a positive whole number of Unix milliseconds")
     })?;
     Ok(Record {
@@ -147,7 +149,7 @@ impl Program for JqProgram {
                 .map(to_bytes)
                 .transpose()?
                 .flatten()
-                .filter(|it| it != topic.as_bytes());
+                .filter(|name| name != topic.as_bytes());
             results.push(
                 &self.outputs,
                 output.as_deref(),

@@ -103,7 +103,7 @@ impl Transform {
             Some(first) => {
                 first
                     .apply(input, record)
-                    .map_err(|it| in_step(1, it))?
+                    .map_err(|error| in_step(1, error))?
                     .records
             }
             None => vec![(0, record.clone())],
@@ -119,7 +119,7 @@ impl Transform {
                             ..result
                         },
                     )
-                    .map_err(|it| in_step(number, it))?
+                    .map_err(|error| in_step(number, error))?
                     .records
                 {
                     results.push(&self.topics, Some(self.topics[index].as_bytes()), next)?;
@@ -183,8 +183,8 @@ impl Processor for Transform {
             let is_current = self
                 .steps
                 .iter()
-                .flat_map(|it| &it.wasm)
-                .any(|it| name.starts_with(it));
+                .flat_map(|step| &step.wasm)
+                .any(|digest| name.starts_with(digest));
             self.chunks.insert(
                 key.into_owned(),
                 (record.offset, record.value.clone().filter(|_| is_current)),
@@ -196,14 +196,17 @@ impl Processor for Transform {
     fn start(&mut self, outputs: &mut Outputs) -> Result<Option<RequestHandler>, JobError> {
         let chunks = std::mem::take(&mut self.chunks);
         for step in &self.steps {
-            let own = chunks
-                .iter()
-                .filter(|(key, _)| step.wasm.as_ref().is_some_and(|it| key.contains(it)));
-            let module = Vec::from_iter(own.filter_map(|(_, it)| it.1.as_deref())).concat();
+            let own = chunks.iter().filter(|(key, _)| {
+                step.wasm
+                    .as_ref()
+                    .is_some_and(|digest| key.contains(digest))
+            });
+            let module =
+                Vec::from_iter(own.filter_map(|(_, (_, bytes))| bytes.as_deref())).concat();
             if step
                 .wasm
                 .as_ref()
-                .is_some_and(|it| *it != module_digest(&module))
+                .is_some_and(|digest| *digest != module_digest(&module))
             {
                 return Err(JobError::Fatal(
                     "the state topic does not have the module; upload it again with `alter`"
@@ -218,16 +221,16 @@ impl Processor for Transform {
         // A later module may be an upgrade in progress.
         let first = chunks
             .values()
-            .filter(|it| it.1.is_some())
-            .map(|it| it.0)
+            .filter(|(_, bytes)| bytes.is_some())
+            .map(|(offset, _)| *offset)
             .min();
         chunks
             .into_iter()
-            .filter(|(_, it)| Some(it.0) < first)
+            .filter(|(_, (offset, _))| Some(*offset) < first)
             .for_each(|(key, _)| outputs.push_state(key.into(), None));
         self.programs
             .iter_mut()
-            .try_for_each(|it| it.start())
+            .try_for_each(|program| program.start())
             .map(|()| None)
     }
 

@@ -50,7 +50,7 @@ impl Results {
             };
             outputs
                 .iter()
-                .position(|it| it.as_bytes() == name)
+                .position(|output| output.as_bytes() == name)
                 .ok_or_else(unknown)
         })?;
         self.bytes += Outputs::size_bytes(&record) + size_of::<Header>() * record.headers.len();
@@ -80,12 +80,17 @@ pub(crate) trait Program {
 
 /// Returns the name and the value of each environment variable.
 pub(crate) fn variables(spec: &TransformSpec) -> Result<Vec<(String, String)>, String> {
-    let variables = spec.env.iter().map(|it| match it.split_once('=') {
-        Some((name, value)) if !name.is_empty() && !it.contains('\0') => {
-            Ok((name.to_owned(), value.to_owned()))
-        }
-        _ => Err(format!("invalid variable {it:?}: expected NAME=VALUE")),
-    });
+    let variables = spec
+        .env
+        .iter()
+        .map(|variable| match variable.split_once('=') {
+            Some((name, value)) if !name.is_empty() && !variable.contains('\0') => {
+                Ok((name.to_owned(), value.to_owned()))
+            }
+            _ => Err(format!(
+                "invalid variable {variable:?}: expected NAME=VALUE"
+            )),
+        });
     variables.collect()
 }
 

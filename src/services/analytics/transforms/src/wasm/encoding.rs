@@ -15,7 +15,7 @@ pub(super) fn put_integer(out: &mut Vec<u8>, value: i64) {
 }
 
 pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
-    put_integer(out, bytes.map_or(-1, |it| it.len() as i64));
+    put_integer(out, bytes.map_or(-1, |bytes| bytes.len() as i64));
     out.extend_from_slice(bytes.unwrap_or_default());
 }
 
@@ -56,7 +56,7 @@ impl Decoder {
     }
 
     pub(super) fn list<T>(&mut self, read: impl Fn(&mut Self) -> Option<T>) -> Option<Vec<T>> {
-        (0..self.integer().filter(|it| *it <= ITEMS_MAX)?)
+        (0..self.integer().filter(|count| *count <= ITEMS_MAX)?)
             .map(|_| read(self))
             .collect()
     }

@@ -78,11 +78,11 @@ impl Host {
         let end = self
             .log
             .iter()
-            .rposition(|it| *it == b'\n' || self.log.len() >= LOG_BYTES_MAX)
-            .map_or(0, |it| it + 1);
+            .rposition(|byte| *byte == b'\n' || self.log.len() >= LOG_BYTES_MAX)
+            .map_or(0, |index| index + 1);
         String::from_utf8_lossy(self.log.drain(..end).as_slice())
             .lines()
-            .map(|it| it.chars().take(LINE_CHARS_MAX).collect())
+            .map(|line| line.chars().take(LINE_CHARS_MAX).collect())
             .collect()
     }
 }
@@ -109,7 +109,7 @@ impl Guest<'_> {
 
     pub(super) fn write(&mut self, address: usize, bytes: &[u8]) -> Result<(), Error> {
         self.bytes(address, bytes.len())
-            .map(|it| it.copy_from_slice(bytes))
+            .map(|target| target.copy_from_slice(bytes))
     }
 
     pub(super) fn write_size(&mut self, address: usize, size: usize) -> Result<(), Error> {
@@ -154,7 +154,7 @@ pub(super) fn define(linker: &mut Linker<Host>, import: &ImportType<'_>) -> Resu
     let signature = import
         .ty()
         .func()
-        .filter(|it| matches!(it.results(), [] | [ValType::I32]))
+        .filter(|signature| matches!(signature.results(), [] | [ValType::I32]))
         .ok_or_else(unknown)?;
     let function = match module {
         "redpanda_transform" => records::function(name),
@@ -163,13 +163,13 @@ pub(super) fn define(linker: &mut Linker<Host>, import: &ImportType<'_>) -> Resu
         _ => None,
     };
     let (_, body) = function
-        .filter(|it| it.0 == signature.params().len())
+        .filter(|(arity, _)| *arity == signature.params().len())
         .ok_or_else(unknown)?;
     let call = move |mut caller: Caller<'_, Host>, parameters: &[Val], results: &mut [Val]| {
         // No function needs the value of a 64-bit parameter.
-        let arguments = std::array::from_fn(|it| {
+        let arguments = std::array::from_fn(|index| {
             parameters
-                .get(it)
+                .get(index)
                 .and_then(Val::i32)
                 .unwrap_or(0)
                 .cast_unsigned() as usize

@@ -58,18 +58,20 @@ impl WasmProgram {
         linker.allow_shadowing(true);
         module
             .imports()
-            .try_for_each(|it| define(&mut linker, &it))?;
-        let has_start = matches!(module.get_export("_start"), Some(ExternType::Func(it)) if it.params().is_empty() && it.results().is_empty());
+            .try_for_each(|import| define(&mut linker, &import))?;
+        let has_start = matches!(module.get_export("_start"), Some(ExternType::Func(start)) if start.params().is_empty() && start.results().is_empty());
         if !has_start
             || !matches!(module.get_export("memory"), Some(ExternType::Memory(_)))
-            || !module.imports().any(|it| it.name() == "read_batch_header")
+            || !module
+                .imports()
+                .any(|import| import.name() == "read_batch_header")
         {
             return Err("invalid module: a transform exports `_start` and `memory`, and reads records through redpanda_transform; see `tailwater transforms init`".to_owned());
         }
         if module
             .get_export("memory")
-            .and_then(|it| it.memory().copied())
-            .is_some_and(|it| it.minimum() > (host::MEMORY_BYTES_MAX >> 16) as u64)
+            .and_then(|export| export.memory().copied())
+            .is_some_and(|memory| memory.minimum() > (host::MEMORY_BYTES_MAX >> 16) as u64)
         {
             return Err(format!(
                 "invalid module: it needs more than {} MiB of memory",
@@ -160,15 +162,15 @@ impl WasmProgram {
             }
             Err(error) => error.to_string(),
         };
-        if host.log.last().is_some_and(|it| *it != b'\n') {
+        if host.log.last().is_some_and(|byte| *byte != b'\n') {
             host.log.push(b'\n');
         }
         let log = String::from_utf8_lossy(&host.log);
         let quoted = log
             .lines()
-            .find(|it| it.contains("panic"))
+            .find(|line| line.contains("panic"))
             .or(log.lines().last())
-            .map(|it| format!(" ({it:.300})"));
+            .map(|line| format!(" ({line:.300})"));
         Err(host.outage.take().map_or_else(
             || {
                 Fault::Record(format!(

@@ -84,7 +84,7 @@ fn read_next_record(
         .host
         .current
         .as_mut()
-        .and_then(|it| Some((it.timestamp, it.offset, it.payload.take()?)));
+        .and_then(|current| Some((current.timestamp, current.offset, current.payload.take()?)));
     let record = unread.ok_or_else(|| Error::new("it read past the end of a batch"))?;
     guest.write(attributes, &[0])?;
     guest.write(timestamp, &record.0.to_le_bytes())?;
@@ -107,19 +107,19 @@ fn write_record(
         [TOPIC_OPTION, name @ ..] => Decoder::parse(name, Decoder::nullable_bytes)?,
         _ => return Err(malformed()),
     };
-    let header = |it: &mut Decoder| {
+    let header = |decoder: &mut Decoder| {
         Some(Header {
-            key: it.nullable_bytes()?.unwrap_or_default(),
-            value: it.nullable_bytes()?,
+            key: decoder.nullable_bytes()?.unwrap_or_default(),
+            value: decoder.nullable_bytes()?,
         })
     };
-    let record = Decoder::parse(guest.bytes(buffer, length)?, |it| {
+    let record = Decoder::parse(guest.bytes(buffer, length)?, |decoder| {
         Some(Record {
             offset: 0,
             timestamp,
-            key: it.nullable_bytes()?,
-            value: it.nullable_bytes()?,
-            headers: it.list(header)?,
+            key: decoder.nullable_bytes()?,
+            value: decoder.nullable_bytes()?,
+            headers: decoder.list(header)?,
         })
     })?;
     guest

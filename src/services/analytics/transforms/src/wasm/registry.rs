@@ -79,7 +79,8 @@ fn fetch(guest: &mut Guest<'_>, (subject, number): &SchemaName) -> Result<Option
         let source = match subject {
             None => registry.source(*number)?,
             Some(subject) => {
-                let found = registry.version(subject, Some(*number).filter(|it| *it >= 0))?;
+                let found =
+                    registry.version(subject, Some(*number).filter(|number| *number >= 0))?;
                 put_integer(&mut out, found.id.into());
                 put_integer(&mut out, found.version.into());
                 found.source
@@ -89,7 +90,7 @@ fn fetch(guest: &mut Guest<'_>, (subject, number): &SchemaName) -> Result<Option
             &mut out,
             TYPES
                 .iter()
-                .take_while(|it| **it != source.schema_type)
+                .take_while(|name| **name != source.schema_type)
                 .count() as i64,
         );
         put_bytes(&mut out, Some(source.schema.as_bytes()));
@@ -122,29 +123,31 @@ fn write_schema(
         Some((cached, schema)) if cached == *name => Some(schema),
         _ => fetch(guest, name)?,
     };
-    schema.map_or(Ok(REJECTED), |it| guest.fill(buffer, capacity, &it))
+    schema.map_or(Ok(REJECTED), |encoded| {
+        guest.fill(buffer, capacity, &encoded)
+    })
 }
 
 fn create(
     guest: &mut Guest<'_>,
     [name, name_length, buffer, length, out, ..]: Arguments,
 ) -> Result<i32, Error> {
-    let reference = |it: &mut Decoder| {
+    let reference = |decoder: &mut Decoder| {
         Some(Reference {
-            name: it.text()?,
-            subject: it.text()?,
-            version: it.integer()?.try_into().ok()?,
+            name: decoder.text()?,
+            subject: decoder.text()?,
+            version: decoder.integer()?.try_into().ok()?,
         })
     };
-    let source = Decoder::parse(guest.bytes(buffer, length)?, |it| {
+    let source = Decoder::parse(guest.bytes(buffer, length)?, |decoder| {
         Some(SchemaSource {
-            schema_type: *TYPES.get(it.integer()? as usize)?,
-            schema: it.text()?,
-            references: it.list(reference)?,
+            schema_type: *TYPES.get(decoder.integer()? as usize)?,
+            schema: decoder.text()?,
+            references: decoder.list(reference)?,
         })
     })?;
     let subject = subject(guest, name, name_length)?;
-    request(guest, |it| it.register(&subject, &source))?.map_or(Ok(REJECTED), |id| {
+    request(guest, |registry| registry.register(&subject, &source))?.map_or(Ok(REJECTED), |id| {
         guest.write(out, &id.to_le_bytes()).map(|()| 0)
     })
 }

@@ -35,9 +35,9 @@ pub(super) fn function(name: &str, parameters: usize) -> Option<HostFunction> {
                 .map(|()| SUCCESS)
         }),
         "random_get" => (2, |guest, [buffer, length, ..]| {
-            guest.bytes(buffer, length)?.chunks_mut(256).for_each(|it| {
-                it.copy_from_slice(&tailwater_security::random_bytes::<256>()[..it.len()])
-            });
+            for chunk in guest.bytes(buffer, length)?.chunks_mut(256) {
+                chunk.copy_from_slice(&tailwater_security::random_bytes::<256>()[..chunk.len()]);
+            }
             Ok(SUCCESS)
         }),
         "fd_write" => (4, write),
@@ -49,7 +49,7 @@ pub(super) fn function(name: &str, parameters: usize) -> Option<HostFunction> {
         "proc_raise" => (1, |_, _| Ok(NOT_IMPLEMENTED)),
         _ if ["fd_", "path_", "sock_"]
             .iter()
-            .any(|it| name.starts_with(it)) =>
+            .any(|prefix| name.starts_with(prefix)) =>
         {
             (parameters, |_, _| Ok(BAD_DESCRIPTOR))
         }
@@ -73,7 +73,10 @@ fn write_sizes(
 ) -> Result<i32, Error> {
     guest.write_size(count, strings.len())?;
     guest
-        .write_size(bytes, strings.iter().map(|it| it.as_ref().len() + 1).sum())
+        .write_size(
+            bytes,
+            strings.iter().map(|string| string.as_ref().len() + 1).sum(),
+        )
         .map(|()| SUCCESS)
 }
 
@@ -84,7 +87,7 @@ fn write_strings(
 ) -> Result<i32, Error> {
     for (index, text) in strings
         .iter()
-        .map(|it| format!("{}\0", it.as_ref()))
+        .map(|string| format!("{}\0", string.as_ref()))
         .enumerate()
     {
         guest.write_size(pointers + 4 * index, buffer)?;
@@ -104,7 +107,7 @@ fn write(
     let mut written = 0;
     for vector in (vectors..).step_by(8).take(count.min(VECTORS_MAX)) {
         let [address, length] = [guest.read(vector)?, guest.read(vector + 4)?]
-            .map(|it| u32::from_le_bytes(it) as usize);
+            .map(|bytes| u32::from_le_bytes(bytes) as usize);
         guest.log(address, length)?;
         written += length;
     }
