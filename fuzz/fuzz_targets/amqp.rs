@@ -5,6 +5,6 @@
 use tailwater_amqp::{FUZZ_SEEDS, check_decoders};
 
 libfuzzer_sys::fuzz_target!(
-    init: tailwater_fuzz::seeds::offer(|| FUZZ_SEEDS.iter().map(|it| it.to_vec()).collect()),
+    init: tailwater_fuzz::seeds::offer(|| FUZZ_SEEDS.iter().map(|seed| seed.to_vec()).collect()),
     |input: &[u8]| check_decoders(input)
 );

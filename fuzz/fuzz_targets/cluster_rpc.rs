@@ -37,7 +37,7 @@ fn check(payload: &[u8]) {
     let limit = FIXED_BYTES + EXPANSION_MAX * payload.len();
     for reencode in [reencode_request, reencode_response] {
         let encoded = bounded("decoding", limit, || reencode(payload));
-        if let Some(encoded) = encoded.filter(|it| it.len() <= ROUND_TRIP_BYTES_MAX) {
+        if let Some(encoded) = encoded.filter(|bytes| bytes.len() <= ROUND_TRIP_BYTES_MAX) {
             assert_eq!(reencode(&encoded), Some(encoded));
         }
     }

@@ -35,7 +35,9 @@ fn apply(snapshot: &[u8], records: &[&[u8]]) -> Option<MetadataState> {
         _ => restore(snapshot).ok()?,
     };
     state.image().cluster()?;
-    let records = records.iter().map(|it| MetadataRecord::decode(it).ok());
+    let records = records
+        .iter()
+        .map(|bytes| MetadataRecord::decode(bytes).ok());
     let records: Vec<_> = records.collect::<Option<_>>()?;
     state.apply_batch(&records).ok()?;
     Some(state)

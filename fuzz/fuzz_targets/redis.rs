@@ -5,6 +5,6 @@ use libfuzzer_sys::fuzz_target;
 use tailwater_fuzz::seeds;
 use tailwater_redis::fuzzing::{SEEDS, check_input};
 
-fuzz_target!(init: seeds::offer(|| SEEDS.iter().map(|it| it.as_bytes().to_vec()).collect()), |input: &[u8]| {
+fuzz_target!(init: seeds::offer(|| SEEDS.iter().map(|seed| seed.as_bytes().to_vec()).collect()), |input: &[u8]| {
     check_input(input);
 });

@@ -207,7 +207,7 @@ fn check_partition(state: &PartitionState, cluster: &ClusterImage) {
             "{state:?}"
         );
     }
-    let is_active = |id: &i32| cluster.broker(*id).is_some_and(|it| it.is_active());
+    let is_active = |id: &i32| cluster.broker(*id).is_some_and(|broker| broker.is_active());
     assert!(state.isr.iter().all(is_active), "{state:?}");
     let is_offline = state.leader == NO_LEADER && state.isr.is_empty();
     assert!(is_offline || state.isr.contains(&state.leader), "{state:?}");

@@ -357,9 +357,9 @@ impl Template {
             let mut all = vec![flags];
             for (index, name) in (0_u8..).zip(self.names(kind)).take(12) {
                 let bytes = &self.files[name];
-                let mut one = vec![flags];
-                image::encode(index, bytes, &mut one);
-                seeds.push(one);
+                let mut seed = vec![flags];
+                image::encode(index, bytes, &mut seed);
+                seeds.push(seed);
                 if bytes.len() <= 64 << 10 {
                     image::encode(index, bytes, &mut all);
                 }

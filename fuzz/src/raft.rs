@@ -101,7 +101,10 @@ impl Link for Route {
             if self.to == NODE {
                 record(REQUEST, &request);
             }
-            let response = member.handle(request).await.map_err(|it| it.to_string())?;
+            let response = member
+                .handle(request)
+                .await
+                .map_err(|error| error.to_string())?;
             if self.from == NODE {
                 record(RESPONSE, &response);
             }
@@ -160,9 +163,9 @@ pub fn run_files(input: &[u8]) {
         return;
     };
     let records = &records[..records.len().min(MESSAGES_MAX)];
-    let frames: Vec<u8> = records.iter().flat_map(|it| frame(it)).collect();
+    let frames: Vec<u8> = records.iter().flat_map(|record| frame(record)).collect();
     let end = (HEADER_BLOCKS * BLOCK_BYTES + frames.len()) as u64;
-    let sum = records.iter().fold(0, |sum, it| checksum(sum, it));
+    let sum = records.iter().fold(0, |sum, record| checksum(sum, record));
     let header = frame(&[header, &end.to_le_bytes()[..], &sum.to_le_bytes()].concat());
     let log = [header.repeat(HEADER_BLOCKS), frames].concat();
     let mut files = Files::from([("log".into(), log.into())]);

@@ -55,13 +55,13 @@ impl Feed<'_> {
         StrBytes::from_string(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    fn few<T>(&mut self, mut one: impl FnMut(&mut Self) -> T) -> Vec<T> {
+    fn few<T>(&mut self, mut generate: impl FnMut(&mut Self) -> T) -> Vec<T> {
         let count = self.u8() % 5;
-        (0..count).map(|_| one(self)).collect()
+        (0..count).map(|_| generate(self)).collect()
     }
 
-    fn maybe<T>(&mut self, one: impl FnOnce(&mut Self) -> T) -> Option<T> {
-        (self.u8() % 2 == 1).then(|| one(self))
+    fn maybe<T>(&mut self, generate: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        (self.u8() % 2 == 1).then(|| generate(self))
     }
 
     fn topic(&mut self, by_id: bool) -> TopicRef {
@@ -216,11 +216,15 @@ pub fn check_fetch(said: &FetchResponse, mut body: Bytes, version: i16) {
             let records = said.records.concat();
             assert_eq!(read.records.clone().unwrap_or_default(), records);
             let aborted = read.aborted_transactions.as_ref().map(|all| {
-                let all = all.iter().map(|one| (one.producer_id.0, one.first_offset));
+                let all = all
+                    .iter()
+                    .map(|aborted| (aborted.producer_id.0, aborted.first_offset));
                 all.collect::<Vec<_>>()
             });
             let expected = said.aborted.as_ref().map(|all| {
-                let all = all.iter().map(|one| (one.producer_id, one.first_offset));
+                let all = all
+                    .iter()
+                    .map(|aborted| (aborted.producer_id, aborted.first_offset));
                 all.collect::<Vec<_>>()
             });
             assert_eq!(aborted, expected);

@@ -81,7 +81,7 @@ impl Corpora {
                 segments.extend(files_in(&partition)?);
             }
         }
-        segments.retain(|file| file.extension().is_some_and(|it| it == "log"));
+        segments.retain(|file| file.extension().is_some_and(|extension| extension == "log"));
         segments.truncate(SEGMENTS_MAX);
         // In the fuzz harness's base directory, file selector 1 is a segment and selector 0 is that segment's index.
         self.files("segment", 1, &segments)
