@@ -260,7 +260,9 @@ fn last_wal_batches(sim: &Simulation, paths: &[PathBuf]) -> Vec<(PathBuf, Range<
     for path in paths {
         let wal = wal_of(path).filter(|wal| wal.starts_with(generation));
         // A power loss may have left an unreadable block.
-        if let (Some(wal), Ok(bytes)) = (wal, sim.read_file(path)) {
+        if let Ok(bytes) = sim.read_file(path)
+            && let Some(wal) = wal
+        {
             wals.entry(wal)
                 .or_default()
                 .extend(wal_batches(path, &bytes));

@@ -209,7 +209,9 @@ pub(crate) async fn read_offsets(
         .into_iter()
         .filter(|(topic, _)| *topic == wanted);
     let found = of_topic.flat_map(|(_, offsets)| offsets);
-    let found: BTreeMap<i32, i64> = found.map(|it| (it.partition, it.offset)).collect();
+    let found: BTreeMap<i32, i64> = found
+        .map(|commit| (commit.partition, commit.offset))
+        .collect();
     let sent = |(partition, offset): (&i32, &i64)| {
         let group_model = world.group_model.borrow();
         !group_model.was_sent(protocol, *partition, *offset)

@@ -320,7 +320,9 @@ impl Model {
                 self.failed_on_corruption = self.mentions_corrupted_file(reason);
             }
             Event::Corrupted(corrupted) => {
-                if let (Some(tp), Kind::Segment) = (corrupted.tp, corrupted.kind) {
+                if let Some(tp) = corrupted.tp
+                    && matches!(corrupted.kind, Kind::Segment)
+                {
                     self.partitions.entry(tp).or_default().maybe_offline = true;
                 }
                 self.corruption.push(corrupted.clone());

@@ -191,9 +191,9 @@ async fn committed(broker: &Broker, world: &World, tp: Tp) -> Option<Committed> 
             let batch = batch.ok()?;
             let header = batch.header;
             from = header.next_offset();
-            let is_aborted = part.aborted.iter().any(|one| {
-                one.producer_id == header.producer_id
-                    && (one.first_offset..=one.last_offset).contains(&header.base_offset)
+            let is_aborted = part.aborted.iter().any(|aborted| {
+                aborted.producer_id == header.producer_id
+                    && (aborted.first_offset..=aborted.last_offset).contains(&header.base_offset)
             });
             if !header.attributes.is_control() && !is_aborted {
                 take(&bytes[batch.range], &header, &mut records)?;

@@ -23,7 +23,7 @@ fn counted(seeds: impl Iterator<Item = u64>) -> (u64, u64) {
     seeds
         .map(stats)
         .map(is_one)
-        .fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
+        .fold((0, 0), |sum, counts| (sum.0 + counts.0, sum.1 + counts.1))
 }
 
 /// Runs this many histories, from seed 0.

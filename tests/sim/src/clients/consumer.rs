@@ -231,7 +231,7 @@ fn to_fetched(
 pub(crate) fn parse(model: &Model, tp: Tp, records: &[Bytes]) -> Result<Vec<FetchedBatch>, String> {
     let bytes: Bytes = match records {
         [] => return Ok(Vec::new()),
-        [one] => one.clone(),
+        [single] => single.clone(),
         many => many.concat().into(),
     };
     let mut all = Vec::new();

@@ -201,7 +201,9 @@ impl StepRunner<'_> {
         let members = joined.members.len();
         for (at, member) in joined.members.iter().enumerate() {
             let all = 0..u8::try_from(self.topic.partitions).expect("value fits");
-            let share: Vec<u8> = all.filter(|it| usize::from(*it) % members == at).collect();
+            let share: Vec<u8> = all
+                .filter(|partition| usize::from(*partition) % members == at)
+                .collect();
             assignments.push((member.member.clone(), Bytes::from(share)));
         }
         let sync = Request::Sync(SyncGroup {
@@ -219,7 +221,11 @@ impl StepRunner<'_> {
             .await
         {
             Ok(Reply::Synced(Ok(synced))) => {
-                let owned = synced.assignment.iter().map(|it| i32::from(*it)).collect();
+                let owned = synced
+                    .assignment
+                    .iter()
+                    .map(|partition| i32::from(*partition))
+                    .collect();
                 self.take(floor, joined.generation, owned);
             }
             Ok(Reply::Synced(Err(GroupError::RebalanceInProgress))) | Err(_) => {}

@@ -38,7 +38,7 @@ impl ShareSession {
         RequestError::check(response.error_code)?;
         let assigned = response
             .assignment
-            .and_then(|mut it| it.topic_partitions.pop());
+            .and_then(|mut assignment| assignment.topic_partitions.pop());
         let assigned = assigned.ok_or(RequestError::Code(
             super::ResponseError::UnknownTopicOrPartition,
         ))?;
@@ -92,11 +92,13 @@ impl ShareSession {
         RequestError::check(found.error_code)?;
         let ranges = found.acquired_records.iter();
         let mut offsets =
-            BTreeSet::from_iter(ranges.flat_map(|it| it.first_offset..=it.last_offset));
+            BTreeSet::from_iter(ranges.flat_map(|range| range.first_offset..=range.last_offset));
         let batches =
             Batch::parse_all(&found.records.0.concat().into()).expect("the batches are valid");
-        let records = batches.into_iter().flat_map(|it| it.records);
-        let records = records.filter(|it| offsets.remove(&it.offset)).collect();
+        let records = batches.into_iter().flat_map(|batch| batch.records);
+        let records = records
+            .filter(|record| offsets.remove(&record.offset))
+            .collect();
         assert!(
             offsets.is_empty(),
             "share groups: {offsets:?} came without records"

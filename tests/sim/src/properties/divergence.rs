@@ -30,8 +30,8 @@ impl Divergence {
             return Ok(());
         }
         // The broker reported no divergence, so the consumer's last batch must match the broker's log as of startup.
-        if let (Some(left), Some((start, end))) =
-            (self.left.get(&fetched.tp), self.ends.get(&fetched.tp))
+        if let Some(left) = self.left.get(&fetched.tp)
+            && let Some((start, end)) = self.ends.get(&fetched.tp)
         {
             let last = log.range(..fetched.from).next_back();
             // Divergence cannot be detected below the log start offset.

@@ -9,7 +9,10 @@ use crate::model::Model;
 pub(crate) struct LogStart;
 
 fn passes_nothing(model: &Model, tp: Tp, log_start: i64) -> Result<(), String> {
-    let (Some(partition), Some(topic)) = (model.partitions.get(&tp), model.topic(tp)) else {
+    let Some(partition) = model.partitions.get(&tp) else {
+        return Ok(());
+    };
+    let Some(topic) = model.topic(tp) else {
         return Ok(());
     };
     if log_start <= partition.log_start_requested || topic.retention_bytes_min >= 0 {

@@ -23,7 +23,9 @@ fn moves_started(cluster: &SimCluster) -> u64 {
 }
 
 fn is_moving(cluster: &SimCluster) -> bool {
-    cluster.newest_image().is_some_and(|it| has_moves(&it))
+    cluster
+        .newest_image()
+        .is_some_and(|image| has_moves(&image))
 }
 
 /// Appends `batches` batches of one record with `bytes` each.

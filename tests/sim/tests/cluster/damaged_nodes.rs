@@ -134,7 +134,7 @@ fn stop_with_segment() -> (SimCluster, PathBuf) {
     cluster.stop(A);
     let mut paths = cluster.machine(A).files().into_iter().map(|(path, _)| path);
     let path = paths
-        .find(|path| path.extension().is_some_and(|it| it == "log"))
+        .find(|path| path.extension().is_some_and(|extension| extension == "log"))
         .unwrap();
     (cluster, path)
 }

@@ -90,11 +90,11 @@ fn acknowledged_records_survive_failures_under_load() {
     cluster.start(3);
     producers[0].wait_for_progress(&mut cluster);
     cluster.start(1);
-    producers
-        .iter()
-        .for_each(|producer| producer.stop(&mut cluster));
+    for producer in &producers {
+        producer.stop(&mut cluster);
+    }
     cluster.check_replicas_agree();
-    producers
-        .iter()
-        .for_each(|producer| producer.check_records(&mut cluster));
+    for producer in &producers {
+        producer.check_records(&mut cluster);
+    }
 }

@@ -154,7 +154,9 @@ fn intact_broker_brings_its_partitions_into_the_recovered_cluster() {
     cluster.cluster_config_mut(4).restored_from_backup = true;
     cluster.start(4);
     // The preferred replica is back too, but empty.
-    [2, 3].into_iter().for_each(|node| cluster.wipe(node));
+    for node in [2, 3] {
+        cluster.wipe(node);
+    }
     cluster.start(2);
     cluster.wait_until_ready();
     cluster.elect(TOPIC, 0, Election::Unclean);

@@ -287,13 +287,18 @@ fn mirror_is_tiered_across_restarts_and_its_promotion() {
                 .cluster
                 .wait_until("the record to leave all disks", WAIT_MAX, |cluster| {
                     let mut stats = Vec::new();
-                    mirror.iter().for_each(|node| {
-                        cluster
-                            .for_each_broker(*node, |broker| stats.extend(broker.partition_stats()))
-                    });
+                    for node in mirror.iter() {
+                        cluster.for_each_broker(*node, |broker| {
+                            stats.extend(broker.partition_stats())
+                        });
+                    }
                     stats
                         .iter()
-                        .filter(|it| it.remote.is_some_and(|it| it.local_log_start > offset))
+                        .filter(|stats| {
+                            stats
+                                .remote
+                                .is_some_and(|remote| remote.local_log_start > offset)
+                        })
                         .count()
                         == mirror.len()
                 });

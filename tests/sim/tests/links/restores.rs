@@ -21,7 +21,7 @@ fn linked(source: Site, mirror: Site) -> Sites {
 
 fn switch_over(sites: &mut Sites, old: Site, new: Site) {
     sites.act(old, &LinkAction::Freeze(topics()));
-    sites.wait_for(old, TopicState::Frozen, |it| it.settled_ends());
+    sites.wait_for(old, TopicState::Frozen, |topic| topic.settled_ends());
     sites.act(new, &LinkAction::Promote(topics()));
     let reversal = sites.reversal(old, new);
     sites.act(new, &LinkAction::Sync);

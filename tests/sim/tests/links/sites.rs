@@ -85,8 +85,8 @@ impl Sites {
     pub fn start_all(&mut self) {
         self.cluster.start_all();
         self.cluster
-            .wait_until("all nodes to start", WAIT_MAX, |it| {
-                it.node_ids().all(|node| it.is_ready(node))
+            .wait_until("all nodes to start", WAIT_MAX, |cluster| {
+                cluster.node_ids().all(|node| cluster.is_ready(node))
             });
     }
 
@@ -119,7 +119,7 @@ impl Sites {
         let config = Config::new(
             self.addresses(site)
                 .iter()
-                .map(|it| it.parse().unwrap())
+                .map(|address| address.parse().unwrap())
                 .collect(),
         );
         self.cluster
@@ -194,7 +194,7 @@ impl Sites {
                 status
                     .topics
                     .into_iter()
-                    .find(|it| it.topic == TOPIC && it.state == state)?,
+                    .find(|topic| topic.topic == TOPIC && topic.state == state)?,
             )
         })
     }
@@ -205,7 +205,11 @@ impl Sites {
         LinkAction::Reverse {
             cluster_id: self.wait_for_link(old, |status| status.source_cluster_id),
             topics: vec![PromotedTopic {
-                ends: copy.handovers.iter().map(|it| it.offset).collect(),
+                ends: copy
+                    .handovers
+                    .iter()
+                    .map(|handover| handover.offset)
+                    .collect(),
                 topic: copy.topic,
                 topic_id: copy.topic_id,
                 source_topic_id: copy.source_topic_id,
@@ -284,15 +288,15 @@ impl Sites {
                 .iter()
                 .filter_map(|node| cluster.replica(*node, TOPIC, 0));
             replicas
-                .filter(|it| it.is_leader)
-                .max_by_key(|it| it.state.leader_epoch)
-                .map(|it| Leader {
-                    node: it.node,
-                    epoch: it.state.leader_epoch,
+                .filter(|replica| replica.is_leader)
+                .max_by_key(|replica| replica.state.leader_epoch)
+                .map(|replica| Leader {
+                    node: replica.node,
+                    epoch: replica.state.leader_epoch,
                 })
         };
-        self.cluster.wait_until("a leader", WAIT_MAX, |it| {
-            site.len() == 1 || find(it).is_some()
+        self.cluster.wait_until("a leader", WAIT_MAX, |cluster| {
+            site.len() == 1 || find(cluster).is_some()
         });
         find(&self.cluster).unwrap_or(Leader {
             node: site[0],
@@ -356,7 +360,7 @@ async fn read(client: &mut KafkaClient, node: i32) -> Result<Vec<String>, Reques
             fetched
                 .records
                 .iter()
-                .map(|it| String::from_utf8_lossy(&it.value).into_owned()),
+                .map(|record| String::from_utf8_lossy(&record.value).into_owned()),
         );
         offset = fetched.next_offset;
         if offset >= fetched.last_stable_offset {

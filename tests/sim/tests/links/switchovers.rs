@@ -74,10 +74,10 @@ fn write_and_switch(sites: &mut Sites, old: Site, new: Site) {
             .filter(|_| commits),
     );
     act(sites, old, &LinkAction::Freeze(topics()));
-    let ends = sites.wait_for(old, TopicState::Frozen, |it| it.settled_ends());
+    let ends = sites.wait_for(old, TopicState::Frozen, |topic| topic.settled_ends());
     disturb(sites);
-    sites.wait_for(new, TopicState::Following, |it| {
-        it.settled_ends().filter(|it| *it == ends)
+    sites.wait_for(new, TopicState::Following, |topic| {
+        topic.settled_ends().filter(|settled| *settled == ends)
     });
     sites.commit(old, offset);
     act(sites, new, &LinkAction::Sync);

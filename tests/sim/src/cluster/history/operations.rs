@@ -57,7 +57,7 @@ impl Run {
         let segments: Vec<_> = files
             .iter()
             .map(|(path, _)| path)
-            .filter(|path| path.extension().is_some_and(|it| it == "log"))
+            .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
             .collect();
         if !segments.is_empty() {
             self.cluster

@@ -23,9 +23,9 @@ fn partitions_share_puts_fences_and_downloads() {
     let sends = Vec::from_iter(
         (0..20).map(|index| begin_send(&mut tiered, BROKER, ("wide", index), "record")),
     );
-    sends
-        .iter()
-        .for_each(|send| assert_eq!(tiered.join(send), Ok(0)));
+    for send in &sends {
+        assert_eq!(tiered.join(send), Ok(0));
+    }
     tiered.run_for(ms(1_000));
     assert!(tiered.counter(BROKER, Counter::DisklessJournalPuts) <= 3);
     tiered.restart(BROKER);
@@ -89,10 +89,14 @@ fn waiting_requests_leave_mesh_credits_to_local_topics() {
     tiered.run_for(ms(500));
     let local =
         [0, 0, 0, 1, 1, 1].map(|index| begin_send(&mut tiered, BROKER, ("local", index), "record"));
-    local.iter().for_each(|send| _ = tiered.join(send).unwrap());
+    for send in &local {
+        tiered.join(send).unwrap();
+    }
     // These would have failed if the local ones had waited for the journal to stall.
     stores[&BROKER].release();
-    sends.iter().for_each(|send| _ = tiered.join(send).unwrap());
+    for send in &sends {
+        tiered.join(send).unwrap();
+    }
 }
 
 #[test]

@@ -39,14 +39,15 @@ fn reports_pending_takeover(tiered: &mut Tiered, node: i32) -> bool {
     let request = DescribeConfigsRequest::default().with_resources(vec![resource]);
     let response = tiered.run(async move |client| client.call(node, 4, &request).await);
     let problems = response.unwrap().results[0].configs[0].value.clone();
-    problems.is_some_and(|it| it.contains(BrokerProblem::TakeoverPending.name()))
+    problems.is_some_and(|problems| problems.contains(BrokerProblem::TakeoverPending.name()))
 }
 
 /// Checks that the takeover on `node` fails, and that the node reports it.
 fn check_takeover_fails(tiered: &mut Tiered, node: i32) {
-    let has_failed = |it: &Tiered| it.counter(node, Counter::DisklessTakeoverErrors) > 0;
-    tiered.wait_for("the takeover", |it| {
-        has_failed(it) || it.inspect(node, |it| it.is_recovering()) == Some(false)
+    let has_failed = |tiered: &Tiered| tiered.counter(node, Counter::DisklessTakeoverErrors) > 0;
+    tiered.wait_for("the takeover", |tiered| {
+        has_failed(tiered)
+            || tiered.inspect(node, |partition| partition.is_recovering()) == Some(false)
     });
     tiered.require(has_failed(tiered), "the takeover fails");
     assert_logged("diskless takeover failed");

@@ -103,8 +103,8 @@ fn end_transaction(tiered: &mut Tiered, producer: ProducerSession, commits: bool
 
 fn wait_for_markers(tiered: &mut Tiered) {
     tiered.wait_for("all markers", |tiered| {
-        tiered.inspect(BROKER, |it| {
-            it.is_leader() && it.last_stable_offset().0 == it.log_end()
+        tiered.inspect(BROKER, |partition| {
+            partition.is_leader() && partition.last_stable_offset().0 == partition.log_end()
         }) == Some(true)
     });
 }

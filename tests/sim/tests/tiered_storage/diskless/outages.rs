@@ -56,16 +56,18 @@ fn partitions_move_once_to_the_only_broker_that_reaches_the_bucket() {
 fn outage_of_all_nodes_moves_nothing_and_keeps_cached_records_readable() {
     let (mut tiered, stores) = cluster();
     let epoch = leader_epoch(&tiered);
-    stores.values().for_each(|it| it.deny(vec![String::new()]));
+    for store in stores.values() {
+        store.deny(vec![String::new()]);
+    }
     assert!(tiered.send(A, -1, "delayed").is_err());
     tiered.run_for(ms(15_000));
     assert_eq!(problems(&mut tiered, A), [BucketFailing, JournalStalled]);
     tiered.check_log();
 
     // The leader is the last to regain access.
-    [1, B, C]
-        .iter()
-        .for_each(|node| stores[node].deny(Vec::new()));
+    for node in [1, B, C] {
+        stores[&node].deny(Vec::new());
+    }
     tiered.run_for(ms(3_000));
     stores[&A].deny(Vec::new());
     tiered.run_for(ms(6_000));

@@ -39,7 +39,9 @@ pub(crate) fn put_that_lands_after_a_takeover_is_void() {
 #[test]
 pub(crate) fn put_just_before_the_fence_is_replayed() {
     let (mut tiered, stores) = start_without_marks(cluster_spec(), A);
-    stores.values().for_each(|store| store.hold("/fences/", 0));
+    for store in stores.values() {
+        store.hold("/fences/", 0);
+    }
     stores[&A].hold("/data/", 0);
     let last = begin_send(&mut tiered, A, PARTITION, "last");
     tiered.wait_for("the put", |_| stores[&A].is_holding());

@@ -112,7 +112,7 @@ impl ShareMember {
                 ));
             }
         }
-        Ok(records.iter().map(|it| it.offset).collect())
+        Ok(records.iter().map(|record| record.offset).collect())
     }
 
     async fn process(&self, context: &mut Context, session: &mut ShareSession) -> Outcome {
@@ -177,7 +177,9 @@ impl ShareMember {
                 .is_none_or(|at| ledger.transactions[*at].decision == Decision::Committed);
             if is_committed
                 && !dead_letters.contains(id)
-                && !deliveries.get(offset).is_some_and(|it| it.may_be_accepted)
+                && !deliveries
+                    .get(offset)
+                    .is_some_and(|delivery| delivery.may_be_accepted)
             {
                 tracing::debug!(partition = ?self.tp, offset, "the share group has not finished a record");
                 return Err(RequestError::Code(ResponseError::OffsetNotAvailable));
