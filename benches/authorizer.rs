@@ -32,9 +32,9 @@ fn decisions(criterion: &mut Criterion) {
         ));
     }
     let topics: Vec<String> = (0..100).map(|number| format!("orders-{number}")).collect();
-    topics
-        .iter()
-        .for_each(|topic| acls.insert(&entry("alice", topic)));
+    for topic in &topics {
+        acls.insert(&entry("alice", topic));
+    }
     let rules = Rules::default();
     let authorizer = || {
         CachingAuthorizer::new(

@@ -23,7 +23,7 @@ pub(crate) struct Fixture {
 impl Fixture {
     pub(crate) fn start() -> Self {
         if let Ok(bootstrap) = std::env::var("TEST_BOOTSTRAP") {
-            let addresses = bootstrap.split(',').map(|it| it.parse().unwrap());
+            let addresses = bootstrap.split(',').map(|address| address.parse().unwrap());
             return Self::external(Config::new(addresses.collect()));
         }
         Self::start_own("127.0.0.1:0", |options| options)

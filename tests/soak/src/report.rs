@@ -138,7 +138,8 @@ fn check_waits(what: &str, times: &Latencies) -> Result<(), Failure> {
 
 /// Checks p50 and p99 against limits derived from the fsync baseline. Applies only if the broker has its own CPUs.
 fn check_latency(what: &str, times: &Latencies, reference: &Latencies) -> Result<(), Failure> {
-    let ([p50, p99, ..], [least50, least99, ..]) = (times.percentiles(), reference.percentiles());
+    let [p50, p99, ..] = times.percentiles();
+    let [least50, least99, ..] = reference.percentiles();
     let judged = [
         ("p50", p50, 2.0 * least50 + LATENCY_ALLOWANCE_MS[0]),
         ("p99", p99, 2.0 * least99 + LATENCY_ALLOWANCE_MS[1]),

@@ -19,7 +19,10 @@ impl SchedulerStats {
         for thread in threads.into_iter().flatten().flatten() {
             let read = |what: &str| fs::read_to_string(thread.path().join(what));
             // Skip threads that have exited in the meantime.
-            let (Ok(name), Ok(stat)) = (read("comm"), read("schedstat")) else {
+            let Ok(name) = read("comm") else {
+                continue;
+            };
+            let Ok(stat) = read("schedstat") else {
                 continue;
             };
             if !name.starts_with(names) {

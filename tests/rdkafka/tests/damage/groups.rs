@@ -37,7 +37,7 @@ fn committed(number: usize) -> Vec<i64> {
     let last = (0..COMMITS).rev().find(|commit| commit % GROUPS == number);
     let last = last.expect("each group has one") as i64;
     (0..i64::from(PARTITIONS))
-        .map(|it| 10 * last + it)
+        .map(|partition| 10 * last + partition)
         .collect()
 }
 
@@ -58,7 +58,8 @@ pub(crate) fn fill(data: &Path) -> PathBuf {
         // Retry while the coordinator is still loading.
         eventually("a commit", || {
             let response = raw::call(&mut stream, &request).expect("a response");
-            let errors = (0..4).map(|it| raw::i16_at(&response, 4 + 4 + 2 + 1 + 4 + 6 * it + 4));
+            let errors =
+                (0..4).map(|index| raw::i16_at(&response, 4 + 4 + 2 + 1 + 4 + 6 * index + 4));
             errors.clone().all(|error| error == 0).then_some(())
         });
     }

@@ -32,8 +32,8 @@ impl Change {
     }
 
     fn touches(&self, directory: u64) -> bool {
-        let (one, other) = self.slots();
-        one.0 == directory || other.0 == directory
+        let (first, second) = self.slots();
+        first.0 == directory || second.0 == directory
     }
 
     /// Returns whether this change depends on `earlier`, because both affect the same inode or directory entry.

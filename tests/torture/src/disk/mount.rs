@@ -193,7 +193,9 @@ impl Filesystem for FuseDisk {
             return reply.error(Errno::EIO);
         };
         let number = disk.arrive();
-        if let (Some(size), Some(content)) = (size, disk.content(ino.0)) {
+        if let Some(content) = disk.content(ino.0)
+            && let Some(size) = size
+        {
             content.resize(number, usize::try_from(size).expect("64 bits"));
         }
         match attr(&disk, ino.0) {

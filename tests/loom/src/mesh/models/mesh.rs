@@ -72,7 +72,7 @@ fn sends_wait_for_credit_and_stay_ordered() {
 #[test]
 fn mutual_calls_with_one_credit_do_not_deadlock() {
     check(1, || {
-        let (zero, one) = two_shards(1);
+        let (first, second) = two_shards(1);
         let ask = |ends: Ends, to: ShardId| {
             run_shard(ends.shard(), async move {
                 let mesh = ends.attach();
@@ -80,9 +80,9 @@ fn mutual_calls_with_one_credit_do_not_deadlock() {
                 mesh.call(to, 1).await
             })
         };
-        let other = loom::thread::spawn(move || ask(one, ZERO));
+        let other = loom::thread::spawn(move || ask(second, ZERO));
         // The shard that finishes first leaves the mesh, so the other may get no reply.
-        let replies = [ask(zero, ONE), other.join().unwrap()];
+        let replies = [ask(first, ONE), other.join().unwrap()];
         assert!(replies.contains(&Ok(101)), "{replies:?}");
         assert!(
             replies

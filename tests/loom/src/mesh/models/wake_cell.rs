@@ -74,9 +74,9 @@ fn sleeper_is_woken_by_concurrent_notifiers() {
         let mut popped = block_on(pop_all(&consumers, &wake_cell, 2));
         popped.sort_unstable();
         assert_eq!(popped, [0, 1]);
-        threads
-            .into_iter()
-            .for_each(|thread| thread.join().unwrap());
+        for thread in threads {
+            thread.join().unwrap();
+        }
         // SAFETY: this is the only sleeper.
         drop(unsafe { wake_cell.take_waker() });
     });
