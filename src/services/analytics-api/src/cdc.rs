@@ -34,8 +34,8 @@ pub struct CdcSpec {
     /// The columns that keep the database's text form, each as `SCHEMA.TABLE.COLUMN`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub text_columns: Vec<String>,
-    /// How often each table's rows were to be replaced with a new snapshot. Raising a count requests one, and the service never
-    /// lowers it.
+    /// The number of new snapshots that have been requested for each table. Raising a count
+    /// requests one more, and the service never lowers a count.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub snapshots: BTreeMap<String, u64>,
     /// Whether deleting the job leaves its replication slot in the database.
@@ -70,14 +70,19 @@ impl CdcSpec {
     #[must_use]
     pub fn verify_interval(&self) -> Option<Duration> {
         let interval = self.verify_interval_ms.map(Duration::from_millis);
-        Some(interval.unwrap_or(DEFAULT_VERIFY_INTERVAL)).filter(|it| !it.is_zero())
+        let interval = interval.unwrap_or(DEFAULT_VERIFY_INTERVAL);
+        if interval.is_zero() {
+            None
+        } else {
+            Some(interval)
+        }
     }
 
     /// Returns the topic of a job's table. As in Debezium, `_` replaces the characters that a topic's name cannot have.
     #[must_use]
     pub fn topic(job: &str, table: &str) -> String {
         format!("{job}.{table}").replace(
-            |it: char| !it.is_ascii_alphanumeric() && !".-".contains(it),
+            |character: char| !character.is_ascii_alphanumeric() && !".-".contains(character),
             "_",
         )
     }
@@ -88,12 +93,17 @@ impl CdcSpec {
         format!("tailwater_{job}")
     }
 
-    /// These settings decide the bytes of keys.
+    /// Returns a setting that differs in `new` and cannot be changed, because it decides the bytes of keys.
     pub(crate) fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
-        (self.encoding != new.encoding)
-            .then_some("encoding")
-            .or((self.decimals != new.decimals).then_some("decimals"))
-            .or((self.mysql.is_some() != new.mysql.is_some()).then_some("mysql"))
+        if self.encoding != new.encoding {
+            Some("encoding")
+        } else if self.decimals != new.decimals {
+            Some("decimals")
+        } else if self.mysql.is_some() != new.mysql.is_some() {
+            Some("mysql")
+        } else {
+            None
+        }
     }
 }
 

@@ -233,6 +233,7 @@ impl QueryEvents {
         }
     }
 
+    /// Reads one line as an event. An error event becomes an `Err`.
     fn read(&mut self) -> Result<QueryEvent> {
         let mut line = Vec::new();
         let limit = self.event_bytes_max;
@@ -245,8 +246,10 @@ impl QueryEvents {
                 "the service closed the connection".to_owned()
             }));
         }
+
         match serde_json::from_slice(&line) {
             Ok(QueryEvent::Error(failure)) => {
+                // An error code is the HTTP status followed by two more digits.
                 let status = u16::try_from(failure.error_code / 100).unwrap_or(500);
                 Err(AnalyticsError::rejected(status, failure))
             }
@@ -259,7 +262,10 @@ impl Iterator for QueryEvents {
     type Item = Result<QueryEvent>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let event = (!self.has_ended).then(|| self.read())?;
+        if self.has_ended {
+            return None;
+        }
+        let event = self.read();
         self.has_ended = matches!(event, Ok(QueryEvent::Done(_)) | Err(_));
         Some(event)
     }

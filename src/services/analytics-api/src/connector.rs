@@ -26,17 +26,17 @@ pub fn connector_config(object: &Value) -> Result<ConnectorConfig, String> {
     let entries = object
         .as_object()
         .ok_or("a connector's configuration must be an object of properties")?;
-    let entries = entries
-        .iter()
-        .filter(|it| !it.1.is_null())
-        .map(|(key, value)| {
-            if value.is_array() || value.is_object() {
-                Err(format!("the value of {key} must be a string"))
-            } else {
-                Ok((key.clone(), setting_text(value)))
-            }
-        });
-    entries.collect()
+
+    let mut config = ConnectorConfig::new();
+    for (key, value) in entries {
+        if value.is_array() || value.is_object() {
+            return Err(format!("the value of {key} must be a string"));
+        }
+        if !value.is_null() {
+            config.insert(key.clone(), setting_text(value));
+        }
+    }
+    Ok(config)
 }
 
 /// The connector from which a job's other settings were derived.
@@ -134,8 +134,12 @@ impl ConnectorStatus {
     /// Returns one state in lower case: `failed` if anything has failed, and `running` only if there are tasks and all run.
     #[must_use]
     pub fn summary(&self) -> String {
-        let others = self.instances().filter(|it| it.state != "RUNNING");
-        match others.min_by_key(|it| it.state != "FAILED") {
+        let others = self
+            .instances()
+            .filter(|instance| instance.state != "RUNNING");
+
+        // Prefer a failed instance, and otherwise take the first that is not running.
+        match others.min_by_key(|instance| instance.state != "FAILED") {
             Some(worst) => worst.state.to_lowercase(),
             None if self.tasks.is_empty() => "no-tasks".to_owned(),
             None => "running".to_owned(),
@@ -145,7 +149,10 @@ impl ConnectorStatus {
     /// Returns the root cause in the last trace.
     #[must_use]
     pub fn error(&self) -> Option<&str> {
-        let trace = self.instances().rev().find_map(|it| it.trace.as_deref())?;
+        let trace = self
+            .instances()
+            .rev()
+            .find_map(|instance| instance.trace.as_deref())?;
         trace.rsplit("\nCaused by: ").next()?.lines().next()
     }
 }
@@ -323,10 +330,11 @@ impl AnalyticsClient {
             ),
             R::Delete => (Method::DELETE, path(name, ""), None),
         };
+
         self.rest.send(
             method,
             &path,
-            body.map(|it| it.to_string()).unwrap_or_default(),
+            body.map(|json| json.to_string()).unwrap_or_default(),
         )?;
         Ok(())
     }

@@ -150,7 +150,10 @@ impl JobSpec {
     /// Returns the settings of a capture, or of a pipeline's database.
     #[must_use]
     pub fn capture(&self) -> Option<&CdcSpec> {
-        match (&self.output, self.pipeline().map(|it| &it.source)) {
+        match (
+            &self.output,
+            self.pipeline().map(|pipeline| &pipeline.source),
+        ) {
             (JobOutput::Cdc(cdc), _) | (_, Some(PipelineSource::Database(cdc))) => Some(cdc),
             _ => None,
         }
@@ -168,9 +171,11 @@ impl JobSpec {
         }
     }
 
-    /// Sets the topics of a pipeline from its source, unless it has some.
+    /// Sets a pipeline's topics from its source, unless they are already set.
     pub fn derive_topics(&mut self) {
-        if let Some(pipeline) = self.pipeline().filter(|_| self.topic.is_empty()) {
+        if self.topic.is_empty()
+            && let Some(pipeline) = self.pipeline()
+        {
             self.topic = pipeline.source.topics();
         }
     }
@@ -178,8 +183,10 @@ impl JobSpec {
     /// Returns the topic in which a pipeline's results wait for an external output. The ACLs of the state topic cover it.
     #[must_use]
     pub fn buffer_topic(&self, id: impl fmt::Display) -> Option<String> {
-        (!matches!(self.pipeline()?.output, PipelineOutput::Topic(_)))
-            .then(|| self.state_topic(id) + "-buffer")
+        match self.pipeline()?.output {
+            PipelineOutput::Topic(_) => None,
+            _ => Some(self.state_topic(id) + "-buffer"),
+        }
     }
 
     /// Returns the topics to which the job writes its results, late records and dead letters.
@@ -195,7 +202,7 @@ impl JobSpec {
             JobOutput::Cdc(cdc) => cdc
                 .tables
                 .iter()
-                .map(|it| CdcSpec::topic(&self.name, it))
+                .map(|table| CdcSpec::topic(&self.name, table))
                 .collect(),
             JobOutput::Pipeline(pipeline) => match &pipeline.output {
                 PipelineOutput::Topic(name) => vec![name.clone()],
@@ -235,14 +242,19 @@ impl JobSpec {
     /// Returns the name of a setting that differs in `new` and cannot be changed in an existing job.
     #[must_use]
     pub fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
+        // The topics of a view or a pipeline follow from its other settings.
+        let has_derived_topics = matches!(self.kind(), JobKind::View | JobKind::Pipeline);
+        if self.name != new.name {
+            return Some("name");
+        }
+        if self.topic != new.topic && !has_derived_topics {
+            return Some("topic");
+        }
+        if self.start != new.start {
+            return Some("start");
+        }
+
         match (&self.output, &new.output) {
-            _ if self.name != new.name => Some("name"),
-            _ if self.topic != new.topic
-                && !matches!(self.kind(), JobKind::View | JobKind::Pipeline) =>
-            {
-                Some("topic")
-            }
-            _ if self.start != new.start => Some("start"),
             (JobOutput::Sink(old), JobOutput::Sink(new)) => old.immutable_difference(new),
             // An index is rebuilt when its settings change.
             (JobOutput::Index(_), JobOutput::Index(_)) => None,
@@ -326,8 +338,8 @@ pub struct JobStatus {
     pub error: Option<String>,
     /// Records that the output lacks, the last rejected record, or a pattern that matches nothing.
     pub warning: Option<String>,
-    /// The warning about lost records, which others must not replace. Only the stored status has this: a response puts it
-    /// first in `warning`.
+    /// The warning about lost records, which is kept apart so that other warnings do not replace
+    /// it. Only the stored status has this field: a response puts it first in `warning`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<String>,
     /// The positions that can no longer be compared with their logs. Only the stored status has this: a response has a warning.
@@ -405,7 +417,7 @@ pub struct PartitionProgress {
     /// The topic, if the job has several.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
-    /// Its ID, likewise.
+    /// The topic's ID, if the job has several topics.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub topic_id: Option<String>,
     /// The partition.

@@ -26,7 +26,7 @@ pub struct PipelineSpec {
 }
 
 impl PipelineSpec {
-    /// Returns whether it names a host or a path.
+    /// Returns whether the source or the output names a host or a path.
     pub(crate) fn is_privileged(&self) -> bool {
         !matches!(
             (&self.source, &self.output),
@@ -37,26 +37,40 @@ impl PipelineSpec {
         )
     }
 
-    /// The stored positions refer to these settings.
+    /// Returns a setting that differs in `new` and cannot be changed, because the stored positions refer to it.
     pub(crate) fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
-        let source = match (&self.source, &new.source) {
-            (PipelineSource::Database(old), PipelineSource::Database(new)) => old
-                .immutable_difference(new)
-                .or((self.output.is_keyed() && old.tables != new.tables).then_some("tables")),
+        self.source_difference(new)
+            .or_else(|| self.output_difference(new))
+    }
+
+    fn source_difference(&self, new: &Self) -> Option<&'static str> {
+        match (&self.source, &new.source) {
+            (PipelineSource::Database(old), PipelineSource::Database(new)) => {
+                if let Some(setting) = old.immutable_difference(new) {
+                    return Some(setting);
+                }
+                (self.output.is_keyed() && old.tables != new.tables).then_some("tables")
+            }
             (PipelineSource::Http(_), PipelineSource::Http(_))
             | (PipelineSource::Generator(_), PipelineSource::Generator(_)) => None,
-            (PipelineSource::Mqtt(old), PipelineSource::Mqtt(new)) => (old.filters != new.filters)
-                .then_some("filters")
-                .or((old.client_id != new.client_id).then_some("client_id")),
+            (PipelineSource::Mqtt(old), PipelineSource::Mqtt(new)) => {
+                if old.filters != new.filters {
+                    return Some("filters");
+                }
+                (old.client_id != new.client_id).then_some("client_id")
+            }
             (old, new) => (old != new).then_some("source"),
-        };
-        source.or(match (&self.output, &new.output) {
+        }
+    }
+
+    fn output_difference(&self, new: &Self) -> Option<&'static str> {
+        match (&self.output, &new.output) {
             (PipelineOutput::Lake(old), PipelineOutput::Lake(new)) => old.immutable_difference(new),
             (PipelineOutput::Postgres(old), PipelineOutput::Postgres(new)) => {
                 (old.table != new.table).then_some("table")
             }
             (old, new) => (discriminant(old) != discriminant(new)).then_some("output"),
-        })
+        }
     }
 }
 
@@ -242,15 +256,10 @@ impl PipelineOutput {
             Self::Lake(sink) => sink.destination(),
             Self::Postgres(table) => format!("{} {}", without_query(&table.url), table.table),
             Self::Mqtt(mqtt) => mqtt.url.clone(),
-            Self::Webhook(hook) => format!(
-                "webhook {}",
-                without_query(
-                    hook.url
-                        .as_deref()
-                        .or(hook.url_secret.as_deref())
-                        .unwrap_or_default()
-                )
-            ),
+            Self::Webhook(hook) => {
+                let url = hook.url.as_deref().or(hook.url_secret.as_deref());
+                format!("webhook {}", without_query(url.unwrap_or_default()))
+            }
         }
     }
 }

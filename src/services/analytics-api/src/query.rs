@@ -116,10 +116,14 @@ impl SqlPosition {
     pub fn excerpt(self, sql: &str) -> String {
         const WIDTH: usize = 74;
         const BEFORE_MAX: usize = 50;
+
         let line = sql
             .lines()
             .nth(self.line.saturating_sub(1))
             .unwrap_or_default();
+
+        // Scroll a long line, so that the position is visible. Control characters become spaces,
+        // which keeps the caret aligned.
         let before = self.column.saturating_sub(1);
         let shown = line
             .chars()

@@ -1,4 +1,8 @@
 //! A job's settings as one flat map, which is how flags, files and forms give them.
+//!
+//! A [`JobSpec`] nests the settings of its kind under the kind's name. For example, the flat
+//! settings `topic` and `vectors.model` of an index are `{"topic": .., "index": {"vectors":
+//! {"model": ..}}}`.
 
 use std::collections::BTreeMap;
 
@@ -42,6 +46,7 @@ impl JobSpec {
         name: &str,
         settings: JobSettings,
     ) -> serde_json::Result<Self> {
+        // Build the spec as JSON: the common keys at the top, and all others in the output.
         let mut spec = json!({ "name": name });
         let mut output = json!({});
         for (key, value) in settings {
@@ -60,13 +65,15 @@ impl JobSpec {
                 None => output[key] = value,
             }
         }
+
         spec[kind.to_string()] = output;
         let mut spec: Self = serde_json::from_value(spec)?;
         spec.derive_topics();
         Ok(spec)
     }
 
-    /// Returns the settings that have a value, without an uploaded module, requests for snapshots and the topics that follow from a query.
+    /// Returns the flat settings that have a value. It omits an uploaded module, requests for
+    /// snapshots, and the settings that the service derives, such as a view's topics.
     #[must_use]
     pub fn settings(&self) -> JobSettings {
         let mut spec = self.clone();
@@ -74,38 +81,39 @@ impl JobSpec {
             cdc.snapshots.clear();
         }
         if let JobOutput::Pipeline(pipeline) = &mut spec.output {
-            pipeline.steps.iter_mut().for_each(|it| it.module = None);
+            for step in &mut pipeline.steps {
+                step.module = None;
+            }
         }
+
         let spec = json!(spec);
         let common = COMMON_KEYS
             .iter()
             .filter_map(|key| Some(((*key).to_owned(), spec.get(key)?.clone())));
         let mut settings: JobSettings = common.collect();
-        for (key, value) in spec[self.kind().to_string()]
-            .as_object()
-            .into_iter()
-            .flatten()
-        {
-            match value
-                .as_object()
-                .filter(|_| self.kind() != JobKind::Pipeline)
+
+        // Flatten the output's nested objects into `parent.child`. A pipeline's source and output stay whole.
+        let kind = self.kind();
+        let output = spec[kind.to_string()].as_object();
+        for (key, value) in output.into_iter().flatten() {
+            if kind != JobKind::Pipeline
+                && let Some(children) = value.as_object()
             {
-                Some(children) => settings.extend(
-                    children
-                        .iter()
-                        .map(|(child, value)| (format!("{key}.{child}"), value.clone())),
-                ),
-                None => _ = settings.insert(key.clone(), value.clone()),
+                for (child, value) in children {
+                    settings.insert(format!("{key}.{child}"), value.clone());
+                }
+            } else {
+                settings.insert(key.clone(), value.clone());
             }
         }
-        settings.retain(|key, _| {
-            !matches!(
-                (key.as_str(), self.kind()),
-                ("module", _)
-                    | ("topic", JobKind::View | JobKind::Pipeline)
-                    | ("topic" | "start", JobKind::Cdc)
-            )
-        });
+
+        settings.remove("module");
+        if matches!(kind, JobKind::View | JobKind::Pipeline | JobKind::Cdc) {
+            settings.remove("topic");
+        }
+        if kind == JobKind::Cdc {
+            settings.remove("start");
+        }
         settings
     }
 

@@ -107,20 +107,20 @@ impl SinkSpec {
         self.compact || !self.mode.is_append()
     }
 
+    /// Returns a setting that differs in `new` and cannot be changed in an existing sink.
     pub(crate) fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
         let settings = [
-            ("iceberg", &self.iceberg, &new.iceberg),
-            ("delta", &self.delta, &new.delta),
-            ("parquet", &self.parquet, &new.parquet),
-            ("table", &self.table, &new.table),
-            ("warehouse", &self.warehouse, &new.warehouse),
-            ("partition_by", &self.partition_by, &new.partition_by),
+            ("iceberg", self.iceberg != new.iceberg),
+            ("delta", self.delta != new.delta),
+            ("parquet", self.parquet != new.parquet),
+            ("table", self.table != new.table),
+            ("warehouse", self.warehouse != new.warehouse),
+            ("partition_by", self.partition_by != new.partition_by),
+            ("decode_keys", self.decode_keys != new.decode_keys),
+            ("mode", self.mode != new.mode),
         ];
-        settings
-            .into_iter()
-            .find_map(|(name, old, new)| (old != new).then_some(name))
-            .or((self.decode_keys != new.decode_keys).then_some("decode_keys"))
-            .or((self.mode != new.mode).then_some("mode"))
+        let (name, _) = settings.into_iter().find(|(_, differs)| *differs)?;
+        Some(name)
     }
 }
 

@@ -5,6 +5,7 @@ use jiff::fmt::strtime;
 use jiff::tz::TimeZone;
 use tailwater_security::random_bytes;
 
+/// A piece of a template: literal text or a placeholder.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Part {
     Literal(String),
@@ -72,9 +73,9 @@ impl ValueTemplate {
                     let number = i128::from(*least) + i128::from(random()) % span;
                     text.push_str(&number.to_string());
                 }
-                Part::Choice(of) => {
-                    let at = random() % of.len() as u64;
-                    text.push_str(usize::try_from(at).map_or("", |at| &of[at]));
+                Part::Choice(choices) => {
+                    let index = random() % choices.len() as u64;
+                    text.push_str(usize::try_from(index).map_or("", |index| &choices[index]));
                 }
             }
         }
@@ -91,6 +92,7 @@ fn random() -> u64 {
     u64::from_ne_bytes(random_bytes())
 }
 
+/// Parses the text between `{{` and `}}`.
 fn part(text: &str) -> Result<Part, String> {
     let words: Vec<&str> = text.split(':').collect();
     Ok(match words.as_slice() {
@@ -117,8 +119,8 @@ fn part(text: &str) -> Result<Part, String> {
                 ));
             }
         },
-        ["choice", of @ ..] if !of.is_empty() => {
-            Part::Choice(of.iter().map(|one| (*one).to_owned()).collect())
+        ["choice", choices @ ..] if !choices.is_empty() => {
+            Part::Choice(choices.iter().map(|choice| (*choice).to_owned()).collect())
         }
         _ => {
             let known = "i, uuid, timestamp, time, now:%Y-%m-%d, random:1:9 and choice:a:b";
