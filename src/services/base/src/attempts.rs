@@ -1,7 +1,11 @@
 //! The rate limit on password guesses.
 //!
-//! An address may be a proxy that many clients share, so failures never lock a user out. They make further attempts for that user
-//! name take turns.
+//! An address may be a proxy that many clients share, so failures never lock a user out. Instead,
+//! after a few failures for one user name, further attempts for that name from that address run one
+//! at a time, with a pause between them.
+//!
+//! A caller awaits [`SignInAttempts::wait_for_turn`], counts its attempt as a failure in advance,
+//! and withdraws it if the password proves right.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -17,11 +21,13 @@ use crate::connections::limit_key;
 use crate::proxies::forwarded_for;
 use crate::{Budget, lock};
 
-/// The failures for one user name from one address per [`FAILURE_WINDOW`] after which guesses are [`GUESS_INTERVAL`] apart.
+/// After this many failures for one user name from one address within [`FAILURE_WINDOW`], further
+/// attempts are [`GUESS_INTERVAL`] apart.
 const BURST_FAILURES: usize = 5;
 const GUESS_INTERVAL: Duration = Duration::from_millis(250);
-/// After this wait, an attempt follows the previous one more closely. The real user may be among those that wait, so none is
-/// rejected. Each has a connection, which limits their number: the 512 of one address take 16 seconds.
+/// An attempt that has waited this long follows the previous one after only [`OVERDUE_INTERVAL`].
+/// Waiting attempts are never rejected, because the real user may be among them. Each needs a
+/// connection, which limits their number: the 512 connections of one address take 16 seconds.
 const OVERDUE_AFTER: Duration = Duration::from_secs(5);
 const OVERDUE_INTERVAL: Duration = Duration::from_micros(31_250);
 pub(crate) const FAILURE_WINDOW: Duration = Duration::from_secs(60);
@@ -34,7 +40,8 @@ const ADDRESSES_MAX: usize = 4096;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SignInSource {
     pub(crate) address: IpAddr,
-    /// The client that a proxy which is not trusted has named. It can be forged, so it only divides the address's turns.
+    /// The client address that an untrusted proxy has reported. It can be forged, so it is only
+    /// used to share the turns of `address` among clients.
     pub(crate) forwarded_for: Option<IpAddr>,
 }
 
@@ -49,13 +56,30 @@ impl SignInSource {
     }
 }
 
-/// The time of an attempt, and the hashes of its user name and its forwarded client.
-type Attempt = (Instant, (u64, u64));
+/// An attempt that has not succeeded.
+struct Attempt {
+    at: Instant,
+    key: AttemptKey,
+}
+
+impl Attempt {
+    fn is_recent(&self, now: Instant) -> bool {
+        now < self.at + FAILURE_WINDOW
+    }
+}
+
+/// The hashes of an attempt's user name and forwarded client.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct AttemptKey {
+    user: u64,
+    client: u64,
+}
 
 /// The recent sign-in attempts that have not succeeded, by client address.
 pub struct SignInAttempts {
     by_address: Mutex<BTreeMap<IpAddr, Vec<Attempt>>>,
     hasher: RandomState,
+    /// A lock for each key: every key's share is one unit.
     turns: Budget,
 }
 
@@ -72,53 +96,63 @@ impl Default for SignInAttempts {
 fn count_recent(
     attempts: &[Attempt],
     now: Instant,
-    is_counted: impl Fn((u64, u64)) -> bool,
+    is_counted: impl Fn(AttemptKey) -> bool,
 ) -> usize {
     attempts
         .iter()
-        .filter(|(at, key)| now < *at + FAILURE_WINDOW && is_counted(*key))
+        .filter(|attempt| attempt.is_recent(now) && is_counted(attempt.key))
         .count()
 }
 
 impl SignInAttempts {
-    fn key(&self, source: SignInSource, user: &str) -> (u64, u64) {
-        (
-            self.hasher.hash_one(user),
-            self.hasher.hash_one(source.forwarded_for),
-        )
+    fn key(&self, source: SignInSource, user: &str) -> AttemptKey {
+        AttemptKey {
+            user: self.hasher.hash_one(user),
+            client: self.hasher.hash_one(source.forwarded_for),
+        }
     }
 
     /// Returns whether a source has had several failures, for any user names.
     pub(crate) fn is_failing(&self, source: SignInSource, now: Instant) -> bool {
-        let (all, (_, client)) = (lock(&self.by_address), self.key(source, ""));
-        all.get(&limit_key(source.address))
-            .is_some_and(|it| count_recent(it, now, |it| it.1 == client) >= BURST_FAILURES)
+        let client = self.key(source, "").client;
+        let all = lock(&self.by_address);
+        let Some(attempts) = all.get(&limit_key(source.address)) else {
+            return false;
+        };
+        count_recent(attempts, now, |key| key.client == client) >= BURST_FAILURES
     }
 
     /// Returns the time of the last guess, if guesses are being limited.
     pub(crate) fn last_guess(&self, source: SignInSource, user: &str) -> Option<Instant> {
-        let (all, (user, _)) = (lock(&self.by_address), self.key(source, user));
+        let user = self.key(source, user).user;
+        let all = lock(&self.by_address);
         let attempts = all.get(&limit_key(source.address))?;
-        let (last, _) = attempts.iter().rfind(|(_, key)| key.0 == user)?;
-        (count_recent(attempts, Instant::now(), |it| it.0 == user) >= BURST_FAILURES)
-            .then_some(*last)
+        let last = attempts.iter().rfind(|attempt| attempt.key.user == user)?;
+        let failures = count_recent(attempts, Instant::now(), |key| key.user == user);
+        (failures >= BURST_FAILURES).then_some(last.at)
     }
 
-    /// Waits until a password may be tested. Hold the result until it has proved right, or has been [counted](Self::count).
+    /// Waits until a password may be tested. Hold the returned guard until the password has proved
+    /// right, or the attempt has been [counted](Self::count).
     pub async fn wait_for_turn(
         &self,
         source: SignInSource,
         user: &str,
     ) -> Option<impl Send + use<>> {
+        // There is no wait unless this name is being guessed.
         self.last_guess(source, user)?;
+
+        // Queue behind the attempts of the same forwarded client, and then behind those of the address. One client of a proxy thus has only one place in the address's queue.
         let address = limit_key(source.address);
-        let (name, client) = self.key(source, user);
+        let AttemptKey { user: name, client } = self.key(source, user);
         let overdue = Instant::now() + OVERDUE_AFTER;
         let of_client = self
             .turns
             .acquire(&format!("{address} {name} {client}"), 1)
             .await;
         let of_address = self.turns.acquire(&format!("{address} {name}"), 1).await;
+
+        // Pause after the previous guess, for a shorter time if this attempt is overdue.
         if let Some(last) = self.last_guess(source, user) {
             sleep_until(overdue.clamp(last + OVERDUE_INTERVAL, last + GUESS_INTERVAL)).await;
         }
@@ -127,33 +161,34 @@ impl SignInAttempts {
 
     /// Counts an attempt before its result is known, so that concurrent attempts are limited too.
     pub fn count(&self, source: SignInSource, user: &str, now: Instant) {
-        let client = limit_key(source.address);
-        let user = self.key(source, user);
+        let address = limit_key(source.address);
+        let key = self.key(source, user);
         let mut all = lock(&self.by_address);
-        all.retain(|_, attempts| {
-            attempts
-                .last()
-                .is_some_and(|(at, _)| now < *at + FAILURE_WINDOW)
-        });
-        if all.len() >= ADDRESSES_MAX && !all.contains_key(&client) {
-            let oldest = all.iter().min_by_key(|(_, attempts)| attempts.last());
-            if let Some(address) = oldest.map(|(address, _)| *address) {
-                all.remove(&address);
+
+        // Forget the addresses without recent failures, and make room for this one.
+        all.retain(|_, attempts| attempts.last().is_some_and(|last| last.is_recent(now)));
+        if all.len() >= ADDRESSES_MAX && !all.contains_key(&address) {
+            let oldest = all
+                .iter()
+                .min_by_key(|(_, attempts)| attempts.last().map(|last| last.at));
+            if let Some((&oldest, _)) = oldest {
+                all.remove(&oldest);
             }
         }
-        let attempts = all.entry(client).or_default();
-        attempts.retain(|(at, _)| now < *at + FAILURE_WINDOW);
+
+        let attempts = all.entry(address).or_default();
+        attempts.retain(|attempt| attempt.is_recent(now));
         if attempts.len() >= FAILURES_PER_ADDRESS_MAX {
             attempts.remove(0);
         }
-        attempts.push((now, user));
+        attempts.push(Attempt { at: now, key });
     }
 
     /// Forgets the latest attempt of this user from this source, because it succeeded or was not checked.
     pub fn withdraw(&self, source: SignInSource, user: &str) {
-        let user = self.key(source, user);
+        let key = self.key(source, user);
         if let Some(attempts) = lock(&self.by_address).get_mut(&limit_key(source.address))
-            && let Some(index) = attempts.iter().rposition(|(_, name)| *name == user)
+            && let Some(index) = attempts.iter().rposition(|attempt| attempt.key == key)
         {
             attempts.remove(index);
         }
@@ -207,7 +242,8 @@ mod tests {
         let later = start + Duration::from_secs(1);
         lock(&attempts.by_address).extend((0..ADDRESSES_MAX).map(|index| {
             let at = if index == 7 { start } else { later };
-            (address(index), vec![(at, (0, 0))])
+            let key = AttemptKey { user: 0, client: 0 };
+            (address(index), vec![Attempt { at, key }])
         }));
         attempts.count(source(1, None), "admin", later);
         let all = lock(&attempts.by_address);

@@ -24,11 +24,13 @@ pub(crate) async fn read(
     budget: &Quota<String>,
     user: String,
 ) -> Result<(Bytes, QuotaPermit<String>), ServiceError> {
+    // Reject a declared length above the limit before reading anything.
     let declared = body.size_hint().exact().map(usize::try_from);
     let capacity_max = declared.unwrap_or(Ok(bytes_max)).unwrap_or(usize::MAX);
     if capacity_max > bytes_max {
         return Err(ServiceError::BodyTooLarge(bytes_max));
     }
+
     let mut bytes = Vec::new();
     let mut permit = budget.try_acquire_many(user, 0).ok_or(FULL)?;
     while let Some(chunk) = next_chunk(body).await {
@@ -38,6 +40,8 @@ pub(crate) async fn read(
         if needed > capacity_max {
             return Err(ServiceError::BodyTooLarge(bytes_max));
         }
+
+        // Double the buffer, and charge the budget before allocating.
         if needed > reserved {
             let capacity = (reserved * 2).clamp(needed, capacity_max);
             if !budget.try_grow(&mut permit, capacity - reserved) {

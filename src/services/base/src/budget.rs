@@ -27,7 +27,8 @@ pub fn with_permit(bytes: Vec<u8>, permit: impl Send + 'static) -> Bytes {
     })
 }
 
-/// A semaphore of which one user can hold only a share, so that no user makes all others wait.
+/// A semaphore of which one user can hold only a share, so that one user cannot make all others
+/// wait.
 pub struct Budget {
     total: Arc<Semaphore>,
     user_max: usize,
@@ -59,14 +60,18 @@ impl Budget {
         [of_user, of_total].map(|permit| permit.expect("the semaphores are never closed"))
     }
 
+    /// Returns the semaphore for a user's share. It exists only while the user holds or awaits a
+    /// permit.
     fn share_of(&self, user: &str) -> Arc<Semaphore> {
         let mut users = lock(&self.users);
-        users.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
-            users.retain(|_, share| share.strong_count() > 0);
-            let share = Arc::new(Semaphore::new(self.user_max));
-            users.insert(user.to_owned(), Arc::downgrade(&share));
-            share
-        })
+        if let Some(share) = users.get(user).and_then(Weak::upgrade) {
+            return share;
+        }
+
+        users.retain(|_, share| share.strong_count() > 0);
+        let share = Arc::new(Semaphore::new(self.user_max));
+        users.insert(user.to_owned(), Arc::downgrade(&share));
+        share
     }
 }
 

@@ -39,8 +39,9 @@ impl Caller {
         &self.login.name
     }
 
-    /// Returns the key of every limit on one user, which the user cannot multiply by logging in again: the user name, or
-    /// the owner of a delegation token. Without authentication, callers are told apart by their addresses.
+    /// Returns the key under which per-user limits count this caller: the user name, or the owner
+    /// of a delegation token. A user therefore cannot multiply a limit by logging in again. Without
+    /// authentication, the key is the caller's address.
     #[must_use]
     pub fn principal(&self) -> String {
         match self.login.authorization {

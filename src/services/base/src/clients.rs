@@ -42,13 +42,14 @@ pub struct ClientList {
     pub service: String,
     /// The number of clients whose ID or user contains the text.
     pub total: usize,
-    /// The newest 1,000 of those.
+    /// The newest 1,000 of the matching clients.
     pub clients: Vec<ClientDescription>,
 }
 
+/// The connected clients of one gateway, with their metrics.
 #[derive(Debug, Default)]
 pub(crate) struct ClientTable {
-    /// By order of arrival. The connection limit also limits this.
+    /// The clients, in order of arrival. The connection limit bounds their number.
     clients: Mutex<BTreeMap<u64, Arc<Mutex<ClientDescription>>>>,
     next_key: AtomicU64,
     count: Gauge,
@@ -90,6 +91,7 @@ impl ClientTable {
             records_in: 0,
             records_out: 0,
         }));
+
         let key = self.next_key.fetch_add(1, Ordering::Relaxed);
         lock(&self.clients).insert(key, Arc::clone(&description));
         self.count.inc();
@@ -100,13 +102,15 @@ impl ClientTable {
         }
     }
 
+    /// Lists the clients whose ID or user contains `search`, newest first.
     pub(crate) fn list(&self, service: &str, search: &str) -> ClientList {
+        // Copy the entries, so that the table is not locked during the search.
         let all = Vec::from_iter(lock(&self.clients).values().rev().cloned());
         let mut found = all
             .iter()
-            .map(|it| lock(it))
-            .filter(|it| it.id.contains(search) || it.user.contains(search));
-        let clients = Vec::from_iter(found.by_ref().take(LISTED_MAX).map(|it| it.clone()));
+            .map(|client| lock(client))
+            .filter(|client| client.id.contains(search) || client.user.contains(search));
+        let clients = Vec::from_iter(found.by_ref().take(LISTED_MAX).map(|client| client.clone()));
         ClientList {
             service: service.to_owned(),
             total: clients.len() + found.count(),

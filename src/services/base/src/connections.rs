@@ -1,4 +1,8 @@
 //! The limits on a listener's connections. At a limit, idle connections make room for new ones.
+//!
+//! [`ConnectionTable::admit`] gives each connection a [`ConnectionPermit`], and keeps a weak
+//! reference to it under the client's address. Closing a connection does not lock the table: the
+//! dead references are swept when the table seems full or has collected too many.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,8 +16,8 @@ use tokio::time::Instant;
 
 use crate::{Caller, Quota, QuotaPermit, ServiceError, lock};
 
-/// The closed connections that a table may remember, beyond one for each open connection. Each keeps its allocation, and
-/// with it a page of the heap.
+/// The number of closed connections that a table may remember, beyond one for each open connection.
+/// A weak reference keeps its allocation, and with it a page of the heap.
 const CLOSED_ALLOWANCE: usize = 16;
 
 /// Returns the address by which a client is limited. For IPv6 that is its /64 prefix, all of which one host can use.
@@ -34,11 +38,12 @@ pub struct ConnectionTable {
     by_user: Arc<Quota<String>>,
 }
 
+/// The connections of a [`ConnectionTable`], by [`limit_key`].
 #[derive(Debug)]
 struct Addresses {
     total_max: usize,
     per_address_max: usize,
-    /// The connections that count, and those that have closed since the last `forget_closed`.
+    /// The open connections, and the connections that have closed since the last `forget_closed`.
     by_address: HashMap<IpAddr, Vec<Weak<CountedConnection>>>,
     /// The sum of the lengths in `by_address`.
     total: usize,
@@ -52,15 +57,17 @@ pub struct ConnectionPermit(Arc<CountedConnection>);
 #[derive(Debug)]
 struct CountedConnection {
     addresses: Arc<Mutex<Addresses>>,
-    /// Its key in `addresses`.
+    /// The connection's key in `addresses`.
     address: Mutex<IpAddr>,
     open: Gauge,
+    /// Set by [`ConnectionPermit::mark_active`], and cleared when the idle timer fires.
     is_active: AtomicBool,
     is_kept_open: AtomicBool,
     /// Since when the connection has had nothing to do, or `None` while it is busy.
     idle_since: Mutex<Option<Instant>>,
     evicted: Notify,
     by_user: Arc<Quota<String>>,
+    /// The connection's place in its user's share of `by_user`, while it is busy.
     user: Mutex<Option<QuotaPermit<String>>>,
 }
 
@@ -109,14 +116,20 @@ impl ConnectionTable {
 }
 
 impl Addresses {
+    /// Adds a connection, and evicts an idle one at a limit. Returns `None` if there is no room.
     fn insert(&mut self, address: IpAddr, connection: &Arc<CountedConnection>) -> Option<()> {
+        // Sweep the closed connections before evicting an open one, and when they have piled up.
         let open = usize::try_from(connection.open.get()).unwrap_or(0);
         if self.is_full_for(address) || self.total >= 2 * open + CLOSED_ALLOWANCE {
             self.forget_closed();
         }
+
+        // An address at its own limit may evict only its own connections.
         if self.is_full_for(address) {
-            self.evict(Some(address).filter(|it| self.count(*it) >= self.per_address_max))?;
+            let is_at_address_limit = self.count(address) >= self.per_address_max;
+            self.evict(is_at_address_limit.then_some(address))?;
         }
+
         self.by_address
             .entry(address)
             .or_default()
@@ -125,12 +138,12 @@ impl Addresses {
         Some(())
     }
 
-    /// Returns `None` if the connection has been evicted.
+    /// Removes a connection. Returns `None` if it has already been evicted.
     fn remove(&mut self, address: IpAddr, connection: &Arc<CountedConnection>) -> Option<()> {
         let all = self.by_address.get_mut(&address)?;
         let index = all
             .iter()
-            .rposition(|it| it.as_ptr() == Arc::as_ptr(connection))?;
+            .rposition(|other| other.as_ptr() == Arc::as_ptr(connection))?;
         all.swap_remove(index);
         if all.is_empty() {
             self.by_address.remove(&address);
@@ -155,10 +168,16 @@ impl Addresses {
         self.total = self.by_address.values().map(Vec::len).sum();
     }
 
-    /// Evicts the longest-idle connection of `only`, or else of the address with the most connections that has one.
+    /// Evicts the longest-idle connection of the address `only`. Without `only`, it chooses the
+    /// address with the most connections among those that have an idle one. Returns `None` if no
+    /// such connection is idle.
     fn evict(&mut self, only: Option<IpAddr>) -> Option<()> {
-        let candidates = self.by_address.iter_mut().filter_map(|(address, all)| {
-            only.is_none_or(|only| only == *address).then_some(())?;
+        // Find each eligible address's longest-idle connection.
+        let eligible = self
+            .by_address
+            .iter_mut()
+            .filter(|(address, _)| only.is_none_or(|only| only == **address));
+        let candidates = eligible.filter_map(|(_, all)| {
             let idle = all.iter().enumerate().filter_map(|(index, connection)| {
                 let since = *lock(&connection.upgrade()?.idle_since);
                 Some((since?, index))
@@ -166,6 +185,7 @@ impl Addresses {
             let (since, index) = idle.min()?;
             Some((all, since, index))
         });
+
         let (all, _, index) =
             candidates.max_by_key(|(all, since, _)| (all.len(), std::cmp::Reverse(*since)))?;
         if let Some(connection) = all.remove(index).upgrade() {
@@ -187,6 +207,7 @@ impl ConnectionPermit {
         if old == new {
             return Ok(());
         }
+
         let mut addresses = lock(&self.0.addresses);
         let moved = addresses
             .remove(old, &self.0)
@@ -194,10 +215,15 @@ impl ConnectionPermit {
         moved.ok_or_else(|| io::Error::other("the client is at its connection limit"))
     }
 
-    /// Says whether the connection is doing something for its client. A busy one is not evicted.
+    /// Records whether the connection is doing something for its client. A busy connection is not
+    /// evicted.
     pub fn set_busy(&self, is_busy: bool) {
-        *lock(&self.0.idle_since) = (!is_busy).then(Instant::now);
-        lock(&self.0.user).take_if(|_| !is_busy);
+        if is_busy {
+            *lock(&self.0.idle_since) = None;
+        } else {
+            *lock(&self.0.idle_since) = Some(Instant::now());
+            *lock(&self.0.user) = None;
+        }
     }
 
     /// Counts the connection in the caller's share until it is idle again. An anonymous caller has only the limit of its
@@ -215,6 +241,8 @@ impl ConnectionPermit {
     /// Counts the connection in the share of a [`Caller::principal`]. Fails like [`Self::assign`].
     pub fn assign_to(&self, principal: String) -> Result<(), ServiceError> {
         let mut user = lock(&self.0.user);
+
+        // Release the previous place first, so that the connection is not counted twice.
         *user = None;
         let permit = self.0.by_user.try_acquire(principal);
         *user = Some(permit.ok_or(ServiceError::Busy("connections for one user"))?);
@@ -236,6 +264,8 @@ impl ConnectionPermit {
         self.0.is_kept_open.store(true, Ordering::Relaxed);
     }
 
+    /// Returns whether the idle timeout should be postponed, and clears the mark of
+    /// [`Self::mark_active`].
     pub(crate) fn take_active(&self) -> bool {
         self.0.is_active.swap(false, Ordering::Relaxed)
             || self.0.is_kept_open.load(Ordering::Relaxed)

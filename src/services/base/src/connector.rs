@@ -1,4 +1,11 @@
 //! Creation of Kafka clients that reach the cluster even if the bootstrap servers are down.
+//!
+//! A [`Connector`] remembers a few brokers from the metadata, and tries them after the bootstrap
+//! servers.
+//!
+//! It also tells the broker for which client address it connects, so that ACLs with hosts apply to
+//! the client and not to the service. All addresses that no ACL names have the same permissions, so
+//! they share one connector, which reports [`UNNAMED_HOST`].
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, Once};
@@ -16,7 +23,8 @@ const KNOWN_BROKERS_MAX: usize = 5;
 pub(crate) const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum time by which that request delays a new client.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The address that stands for all clients whose own is in no ACL. No host has it (RFC 6666).
+/// The address that stands for all clients whose addresses no ACL names. No real host has it (RFC
+/// 6666).
 const UNNAMED_HOST: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0));
 
 /// Some of the brokers in the last metadata response. Clones share them.
@@ -86,7 +94,9 @@ impl Connector {
         }
     }
 
-    /// Returns the addresses whose callers need a connector that names them. Such a connector excludes none.
+    /// Returns the client addresses that must not share this connector, because ACLs name them.
+    /// Before the first connection, that is every address. A connector for one address excludes
+    /// none.
     pub(crate) fn excluded_hosts(&self) -> Arc<AclHosts> {
         if self.config.forwarded_for != Some(UNNAMED_HOST) {
             return Arc::default();
@@ -103,6 +113,7 @@ impl Connector {
             ..self.config.clone()
         };
         let client = Box::pin(Client::connect(Tokio, config)).await?;
+
         let hosts = client.acl_hosts();
         if hosts.is_none() && self.config.forwarded_for.is_some() {
             WARNING.call_once(|| {
@@ -112,9 +123,13 @@ impl Connector {
                 );
             });
         }
+
+        // Notify the subscribers only if the hosts have changed. If this broker reports no hosts,
+        // keep the known ones.
         self.acl_hosts.send_if_modified(|known| {
             let hosts = hosts.or_else(|| known.clone()).unwrap_or_default();
-            known.replace(hosts) != *known
+            let previous = known.replace(hosts);
+            previous != *known
         });
         Ok(client)
     }
@@ -124,8 +139,9 @@ impl Connector {
         self.known.append_to(self.config.clone()).bootstrap
     }
 
-    /// Connects to the first broker that responds. After a rejection, [`Self::connect`] asks the other brokers, in case the
-    /// credentials are new, and so waits for the delay of each.
+    /// Connects to the first broker that responds, and stops if that broker rejects the
+    /// credentials. In contrast, [`Self::connect`] then asks the other brokers, in case the
+    /// credentials are new, and so waits for each broker's delay after a failed authentication.
     pub(crate) async fn connect_unless_rejected(&self) -> Result<Client<Tokio>, ServiceError> {
         let mut connected = Err(ServiceError::Internal);
         for address in self.brokers() {

@@ -40,7 +40,7 @@ pub struct ServiceConfig {
     pub tls: Option<Arc<rustls::ServerConfig>>,
     /// The accepted `Host` names besides IP addresses, `localhost` and the bootstrap servers.
     pub host_names: Vec<String>,
-    /// The proxies that may name their clients.
+    /// The proxies that are trusted to report their clients' addresses.
     pub trusted_proxies: TrustedProxies,
     /// The other origins whose web pages may send requests, such as `https://app.example`. `*` allows all.
     pub allowed_origins: Vec<String>,
@@ -119,6 +119,7 @@ impl ServiceContext {
             has_tls,
             authenticates,
         );
+
         let kafka = client_config(name, config.kafka);
         let logins = Logins::new(name, Connector::new(kafka), mechanisms, config.audit);
         let metrics = Metrics::new(&logins);
@@ -126,6 +127,7 @@ impl ServiceContext {
         if config.is_gateway {
             clients.register_metrics(&mut lock(&metrics.registry));
         }
+
         Ok(Arc::new(Self {
             metrics,
             clients,
@@ -151,7 +153,7 @@ impl ServiceContext {
         &self.logins.kafka.known
     }
 
-    /// Returns the proxies that may name their clients.
+    /// Returns the proxies that are trusted to report their clients' addresses.
     #[must_use]
     pub fn trusted_proxies(&self) -> &TrustedProxies {
         &self.trusted_proxies
@@ -314,12 +316,16 @@ impl ServiceContext {
             write_timeout: timeouts.write,
             idle_timeout: timeouts.idle,
         };
+
         let pipeline = Arc::new(Pipeline::new(Arc::clone(&self), router, options, timeouts));
         let new_handler = move || {
             let pipeline = Arc::clone(&pipeline);
+
+            // Each connection gets its own handler, whose requests share one authentication state.
             let connection = Arc::new(ConnectionAuth::default());
             move |request| Box::pin(Arc::clone(&pipeline).handle(Arc::clone(&connection), request))
         };
+
         let transport = Transport {
             tls: self.tls.clone(),
             proxies: self.trusted_proxies.clone(),
@@ -327,6 +333,7 @@ impl ServiceContext {
         };
         let open = self.metrics.connections.clone();
         let served = server::accept(listener, transport, limits, open, new_handler, shutdown);
+
         Box::pin(async move {
             let expire = async {
                 loop {
@@ -347,12 +354,12 @@ impl ServiceContext {
     async fn discover_brokers(&self) {
         loop {
             let is_connected = self.logins.anonymous.kafka.connect().await.is_ok();
-            sleep(if is_connected {
+            let delay = if is_connected {
                 DISCOVERY_INTERVAL
             } else {
                 DISCOVERY_RETRY_DELAY
-            })
-            .await;
+            };
+            sleep(delay).await;
         }
     }
 }

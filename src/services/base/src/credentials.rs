@@ -57,6 +57,7 @@ pub fn sasl_credentials(mechanism: &str, user: &str, secret: &str) -> Option<Sas
     {
         return None;
     }
+
     let user = user.to_owned();
     let password = Secret(secret.to_owned());
     Some(match Scram::from_name(mechanism) {
@@ -77,6 +78,7 @@ pub fn token_subject(token: &str) -> Option<String> {
     Some(claims(token)?["sub"].as_str()?.to_owned())
 }
 
+/// Decodes the payload of a JSON Web Token, without checking its signature.
 fn claims(token: &str) -> Option<Value> {
     serde_json::from_slice(&from_base64url(token.split('.').nth(1)?)?).ok()
 }
@@ -97,6 +99,8 @@ pub(crate) fn authorization(headers: &HeaderMap) -> Result<Cow<'_, str>, Service
     if let Some(value) = headers.get(header::AUTHORIZATION) {
         return value.to_str().map(Cow::Borrowed).map_err(|_| MALFORMED);
     }
+
+    // A browser cannot set headers on a WebSocket, but it can offer subprotocols.
     let lines = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
     let mut protocols = lines
         .filter_map(|line| line.to_str().ok())
@@ -151,6 +155,8 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
+    /// Decodes the credentials of an `Authorization` header, and prepares them for each of the
+    /// broker's `mechanisms` that fits the scheme.
     pub(crate) fn parse(
         scheme: Scheme,
         encoded: &str,
@@ -159,6 +165,7 @@ impl Credentials {
         if encoded.is_empty() || !encoded.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(MALFORMED);
         }
+
         let (name, secret, expires_ms) = match scheme {
             Scheme::Basic => {
                 let text = from_base64(encoded).and_then(|bytes| String::from_utf8(bytes).ok());
@@ -177,9 +184,13 @@ impl Credentials {
                 )
             }
         };
+
+        // A password that looks like an HMAC may belong to a delegation token, so SCRAM tries it as
+        // a token first and as a password second.
         let may_be_token = from_base64(&secret).is_some_and(|hmac| hmac.len() == TOKEN_HMAC_BYTES);
         let mut candidates = Vec::new();
         for &mechanism in mechanisms {
+            // A bearer token fits only OAUTHBEARER, and a password fits every other mechanism.
             if (mechanism == BEARER) != (scheme == Scheme::Bearer) {
                 continue;
             }
@@ -191,6 +202,7 @@ impl Credentials {
             }
             candidates.push((mechanism, credentials));
         }
+
         if candidates.is_empty() {
             return Err(ServiceError::Unauthenticated(
                 "the broker has no SASL mechanism for this scheme",

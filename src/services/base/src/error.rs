@@ -111,6 +111,7 @@ impl ServiceError {
     }
 }
 
+/// Maps a Kafka client's error to a [`ServiceError::error_code`]. The first matching arm applies.
 fn kafka_error_code(error: &Error) -> i32 {
     use ErrorCode as E;
     match (error.error_code(), error) {

@@ -1,4 +1,8 @@
 //! A login: credentials that the broker has accepted, and the Kafka clients that use them.
+//!
+//! A broker checks credentials only when a connection opens. [`Login::verify`] therefore opens a
+//! new connection about once a minute while the login is in use. Once the broker rejects the
+//! credentials, the login is *revoked* and stays so.
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
@@ -33,11 +37,13 @@ pub(crate) const EXPIRED: ServiceError = ServiceError::Unauthenticated("the toke
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LoginId(pub(crate) [u8; 32]);
 
+/// The producer that a login's requests share.
 struct SharedProducer {
     producer: Arc<BackgroundProducer>,
     used: Instant,
 }
 
+/// The state that all requests with the same credentials share.
 pub(crate) struct Login {
     pub(crate) id: LoginId,
     pub(crate) name: String,
@@ -52,8 +58,9 @@ pub(crate) struct Login {
     pub(crate) clients: Arc<ClientPool>,
     pub(crate) permissions: Permissions,
     verify_interval: Duration,
+    /// When the broker last accepted the credentials.
     verified: Mutex<Instant>,
-    /// Held during a verification. Has the last failure to reach the broker.
+    /// The last failed verification, with its time. The lock is held during a verification.
     verifying: tokio::sync::Mutex<Option<(Instant, ServiceError)>>,
     is_revoked: watch::Sender<bool>,
     producer: tokio::sync::Mutex<Option<SharedProducer>>,
@@ -110,11 +117,13 @@ impl Login {
 
     /// Fails if the credentials are known to be invalid.
     pub(crate) fn check(&self) -> Result<(), ServiceError> {
-        match (*self.is_revoked.borrow(), self.until_expiry().is_zero()) {
-            (_, true) => Err(EXPIRED),
-            (true, _) => Err(ServiceError::REJECTED),
-            _ => Ok(()),
+        if self.until_expiry().is_zero() {
+            return Err(EXPIRED);
         }
+        if *self.is_revoked.borrow() {
+            return Err(ServiceError::REJECTED);
+        }
+        Ok(())
     }
 
     /// Revokes the login if `result` says that the broker has rejected its credentials.
@@ -130,6 +139,8 @@ impl Login {
         if !self.until_verification().is_zero() {
             return self.check();
         }
+
+        // Only one request verifies at a time. The others wait here, and then use its result.
         let mut failure = self.verifying.lock().await;
         self.check()?;
         if !self.until_verification().is_zero() {
@@ -140,6 +151,7 @@ impl Login {
         {
             return Err(error.clone());
         }
+
         let connected = self.kafka.connect().await;
         let verified = self.observe(connected.map(drop).map_err(ServiceError::unverified));
         match &verified {
@@ -154,6 +166,9 @@ impl Login {
         if self.authorization.is_none() {
             return std::future::pending().await;
         }
+
+        // Verify at each interval. Wake early if the token expires, or another request sees a
+        // rejection.
         let mut is_revoked = self.is_revoked.subscribe();
         while self.check().is_ok() {
             let verified = async {
@@ -169,6 +184,7 @@ impl Login {
         }
     }
 
+    /// Returns the shared producer, and starts it if there is none.
     pub(crate) async fn producer(&self) -> Result<Arc<BackgroundProducer>, ServiceError> {
         let started = async {
             let mut slot = self.producer.lock().await;
@@ -176,15 +192,18 @@ impl Login {
                 shared.used = Instant::now();
                 return Ok(Arc::clone(&shared.producer));
             }
+
             let mut kafka = self.kafka.clone();
             kafka.config.timeout = DELIVERY_TIMEOUT;
             let client = kafka.connect().await?;
             let pipeline = PipelineConfig {
                 linger: Duration::ZERO,
-                // A batch in flight behind a rejected one would get the same error, although it may have been written.
+                // Send one batch at a time. A batch in flight behind a rejected one would get the
+                // same error, although it may have been written.
                 in_flight_max: 1,
                 ..PipelineConfig::default()
             };
+
             let producer = BackgroundProducer::start(client, ProducerConfig::default(), pipeline)?;
             let producer = Arc::new(producer);
             *slot = Some(SharedProducer {
@@ -205,7 +224,7 @@ impl Login {
     pub(crate) fn state<T: Send + Sync + 'static>(&self, create: impl FnOnce() -> T) -> Arc<T> {
         let existing = lock(&self.state).get(&TypeId::of::<T>()).cloned();
         let value = existing.unwrap_or_else(|| {
-            // Created without the lock, because `create` may need other state.
+            // Create the value without the lock, because `create` may need other state.
             let created: Arc<dyn Any + Send + Sync> = Arc::new(create());
             Arc::clone(
                 lock(&self.state)

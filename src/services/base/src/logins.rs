@@ -1,4 +1,11 @@
 //! Authentication of requests: the table of logins, and the attempts to add one.
+//!
+//! [`Logins::authenticate`] hashes a request's credentials into a [`LoginId`] and looks for a
+//! cached [`Login`]. If there is none, it starts an *attempt*: a task that connects to the broker
+//! with those credentials. Concurrent requests with the same credentials share one attempt.
+//!
+//! Two limits slow down password guessing. [`SignInAttempts`] spaces the guesses at one name, and
+//! [`SignInQueues`] shares the broker's capacity among the addresses.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::IpAddr;
@@ -35,6 +42,7 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 /// The principal of all delegation tokens whose broker does not name their owner.
 pub(crate) const UNKNOWN_OWNER: &str = "delegation tokens";
 
+/// The result of a running attempt, which several requests can await.
 type Attempt = Shared<BoxFuture<'static, Result<Arc<Login>, ServiceError>>>;
 
 /// Credentials that were rejected within [`FAILURE_WINDOW`]. Repeating them is not a new guess, so a client with an old
@@ -45,50 +53,63 @@ struct Rejection {
     retry: Instant,
 }
 
+/// A login in the table.
+struct CachedLogin {
+    login: Arc<Login>,
+    last_used: Instant,
+}
+
 #[derive(Default)]
 struct Table {
-    /// The logins, with their last use.
-    logins: BTreeMap<LoginId, (Arc<Login>, Instant)>,
+    logins: BTreeMap<LoginId, CachedLogin>,
     attempts: HashMap<LoginId, Attempt>,
     rejections: HashMap<LoginId, Rejection>,
+    /// The names of users that have signed in, most recent first.
     known_names: VecDeque<String>,
 }
 
 impl Table {
+    /// Returns the login with this ID if it is still valid, and marks it as used.
     fn cached(&mut self, id: LoginId) -> Option<Arc<Login>> {
-        let (login, used) = self.logins.get_mut(&id)?;
-        *used = Instant::now();
-        login.check().is_ok().then(|| Arc::clone(login))
+        let cached = self.logins.get_mut(&id)?;
+        cached.last_used = Instant::now();
+        cached.login.check().ok()?;
+        Some(Arc::clone(&cached.login))
     }
 
-    /// Returns whether credentials that are not in the cache have thereby been tested as a guess at a password.
+    /// Returns whether this user has a valid login with another password. The cache miss has then already tested `credentials` as a guess.
     fn has_other_password(&self, credentials: &Credentials) -> bool {
-        let mut logins = self.logins.values();
+        let mut logins = self.logins.values().map(|cached| &cached.login);
         credentials.scheme == Scheme::Basic
-            && logins.any(|(it, _)| it.name == credentials.name && it.check().is_ok())
+            && logins.any(|login| login.name == credentials.name && login.check().is_ok())
     }
 
+    /// Adds a login. Fails at a limit if all logins that could be evicted are in use.
     fn insert(&mut self, login: &Arc<Login>) -> Result<(), ServiceError> {
-        let is_own = |other: &Login| other.principal == login.principal;
-        let of_name = self.logins.values().filter(|(other, _)| is_own(other));
-        let is_at_name_limit = of_name.count() >= LOGINS_PER_NAME_MAX;
+        // Make room by evicting the longest-idle unused login. A principal at its own limit loses one of its own.
+        let is_own = |cached: &CachedLogin| cached.login.principal == login.principal;
+        let own_count = self.logins.values().filter(|cached| is_own(cached)).count();
+        let is_at_name_limit = own_count >= LOGINS_PER_NAME_MAX;
         if is_at_name_limit || self.logins.len() >= LOGINS_MAX {
-            let unused = self
+            let oldest = self
                 .logins
                 .values()
-                .filter(|(other, _)| Arc::strong_count(other) == 1);
-            let candidates = unused.filter(|(other, _)| !is_at_name_limit || is_own(other));
-            let oldest = candidates
-                .min_by_key(|(_, used)| *used)
-                .map(|(other, _)| other.id);
-            self.logins
-                .remove(&oldest.ok_or(ServiceError::Busy("logins"))?);
+                .filter(|cached| Arc::strong_count(&cached.login) == 1)
+                .filter(|cached| !is_at_name_limit || is_own(cached))
+                .min_by_key(|cached| cached.last_used);
+            let evicted = oldest.ok_or(ServiceError::Busy("logins"))?.login.id;
+            self.logins.remove(&evicted);
         }
+
         self.known_names.retain(|name| *name != login.name);
         self.known_names.truncate(KNOWN_NAMES_MAX - 1);
         self.known_names.push_front(login.name.clone());
-        self.logins
-            .insert(login.id, (Arc::clone(login), Instant::now()));
+
+        let cached = CachedLogin {
+            login: Arc::clone(login),
+            last_used: Instant::now(),
+        };
+        self.logins.insert(login.id, cached);
         Ok(())
     }
 }
@@ -100,6 +121,7 @@ pub struct ConnectionAuth {
     last: Mutex<Option<(SignInSource, LoginId)>>,
 }
 
+/// The logins of one service.
 pub(crate) struct Logins {
     pub(crate) service: &'static str,
     pub(crate) kafka: Connector,
@@ -110,6 +132,7 @@ pub(crate) struct Logins {
     pub(crate) verify_interval: Duration,
     /// The login of all callers if the broker requires no authentication.
     pub(crate) anonymous: Arc<Login>,
+    /// The random key with which credentials are hashed into a [`LoginId`].
     key: hmac::Key,
     table: Mutex<Table>,
     limiter: SignInAttempts,
@@ -155,6 +178,7 @@ impl Logins {
         if self.mechanisms.is_empty() {
             return self.at_address(Arc::clone(&self.anonymous), address);
         }
+
         // A request without credentials is not a failure: many clients wait for the challenge.
         let authorization = credentials::authorization(headers)?;
         let malformed = |error: &ServiceError| self.record_failure("", address, "", error);
@@ -163,8 +187,10 @@ impl Logins {
         let source = SignInSource::new(address, headers);
         let parse = || Credentials::parse(scheme, encoded, &self.mechanisms).inspect_err(malformed);
         let cached = lock(&self.table).cached(id);
-        // The limit also applies to cached passwords, because the cache could otherwise be used to test guesses. A
-        // connection that has already presented the password keeps working.
+
+        // Wait for the rate limit. It also applies to cached passwords, because the cache could
+        // otherwise be used to test guesses. A cached token is exempt, and so is a connection that
+        // has already presented the password.
         let is_exempt = cached.is_some()
             && (scheme == Scheme::Bearer || *lock(&connection.last) == Some((source, id)));
         let mut turn = None;
@@ -178,6 +204,7 @@ impl Logins {
                 .wait_for_turn(source, &limiter_name(scheme, &name))
                 .await;
         }
+
         let login = match cached {
             Some(login) => {
                 drop(turn);
@@ -194,21 +221,26 @@ impl Logins {
                 attempt.await?
             }
         };
+
         *lock(&connection.last) = Some((source, id));
         self.at_address(login, address)
     }
 
-    /// Returns `shared`, or a login for `address` alone if an ACL names it. One for every address would share no fetches.
+    /// Returns `shared`, or a separate login for `address` if an ACL names that address. The other
+    /// addresses share one login, so that they can also share fetches.
     fn at_address(&self, shared: Arc<Login>, address: IpAddr) -> Result<Arc<Login>, ServiceError> {
         if !shared.kafka.excluded_hosts().contains(address) {
             return Ok(shared);
         }
-        // The first byte is that of no scheme.
+
+        // The first byte is not that of any scheme, so this ID cannot equal the ID of any
+        // credentials.
         let id = self.id_of(&[&[u8::MAX], &shared.id.0, address.to_string().as_bytes()]);
         let mut table = lock(&self.table);
         if let Some(login) = table.cached(id) {
             return Ok(login);
         }
+
         let mut login = shared.duplicate(id);
         login.kafka.config.forwarded_for = Some(address);
         let login = Arc::new(login);
@@ -218,13 +250,15 @@ impl Logins {
 
     fn id_of(&self, parts: &[&[u8]]) -> LoginId {
         let mut context = hmac::Context::with_key(&self.key);
-        parts.iter().for_each(|part| context.update(part));
+        for part in parts {
+            context.update(part);
+        }
         let tag = context.sign();
         LoginId(tag.as_ref().try_into().expect("SHA-256 has 32 bytes"))
     }
 
-    /// Returns the running attempt with these credentials, or starts one. It outlives its requests, so that a client
-    /// cannot avoid the accounting by disconnecting.
+    /// Returns the running attempt with these credentials, or starts one. The attempt is a task
+    /// that outlives its requests, so that a client cannot avoid the accounting by disconnecting.
     fn join_attempt(
         self: &Arc<Self>,
         id: LoginId,
@@ -236,50 +270,55 @@ impl Logins {
         if let Some(attempt) = table.attempts.get(&id) {
             return Ok(attempt.clone());
         }
-        // An attempt may have ended since the caller looked.
-        if let Some((login, _)) = table
-            .logins
-            .get(&id)
-            .filter(|(login, _)| login.check().is_ok())
+        // An attempt may have succeeded since the caller looked in the cache.
+        if let Some(CachedLogin { login, .. }) = table.logins.get(&id)
+            && login.check().is_ok()
         {
             return Ok(std::future::ready(Ok(Arc::clone(login))).boxed().shared());
         }
+
         let rejection = table.rejections.get(&id);
         let is_repeat = rejection.is_some();
         let is_early = rejection.is_some_and(|rejection| now < rejection.retry);
         let is_expired = credentials.expires_ms.is_some_and(|at| at <= now_ms());
-        // Such a guess counts even if the broker never sees it.
-        let is_tested = !is_repeat && table.has_other_password(&credentials);
         let scheme = credentials.scheme;
         let name = &credentials.name;
-        let count = || self.limiter.count(source, &limiter_name(scheme, name), now);
+        let limited_name = limiter_name(scheme, name);
+
+        // If the cache has already tested this guess, count it now, even if the broker never sees it.
+        let is_tested = !is_repeat && table.has_other_password(&credentials);
         if is_tested {
-            count();
+            self.limiter.count(source, &limited_name, now);
         }
-        let error = if is_expired {
-            Some(EXPIRED)
-        } else {
-            is_early.then_some(ServiceError::REJECTED)
-        };
-        if let Some(error) = error {
+
+        // Reject an expired token, and credentials that were just rejected, without asking the broker.
+        if is_expired || is_early {
+            let error = if is_expired {
+                EXPIRED
+            } else {
+                ServiceError::REJECTED
+            };
             drop(table);
             self.record_failure(name, source.address, scheme_name(scheme), &error);
             return Err(error);
         }
-        let is_guessed = self
-            .limiter
-            .last_guess(source, &limiter_name(scheme, name))
-            .is_some();
-        let kind = match table.known_names.contains(name) {
-            _ if is_guessed => QueueKind::GuessedName,
-            true => QueueKind::KnownName,
-            false if self.limiter.is_failing(source, now) => QueueKind::FailingSource,
-            false => QueueKind::NewName,
+
+        // Queue the attempt apart from those that are more or less likely to be guesses. Any other new guess counts once it has a place in the queue.
+        let kind = if self.limiter.last_guess(source, &limited_name).is_some() {
+            QueueKind::GuessedName
+        } else if table.known_names.contains(name) {
+            QueueKind::KnownName
+        } else if self.limiter.is_failing(source, now) {
+            QueueKind::FailingSource
+        } else {
+            QueueKind::NewName
         };
         let queued = self.queues.push(source, kind)?;
         if !is_repeat && !is_tested {
-            count();
+            self.limiter.count(source, &limited_name, now);
         }
+
+        // The table stays locked until the attempt is in it, so `finish` cannot run before that.
         let logins = Arc::clone(self);
         let task = tokio::spawn(async move {
             let attempt =
@@ -295,6 +334,10 @@ impl Logins {
             .clone())
     }
 
+    /// Waits for its turn, and tries the credentials at the broker with each candidate mechanism.
+    ///
+    /// `was_checked` says whether these credentials have been tested before. If not, an error that
+    /// leaves them untested does not count as a guess.
     async fn attempt(
         &self,
         id: LoginId,
@@ -316,9 +359,12 @@ impl Logins {
             self.record_failure(&name, source.address, scheme_name(scheme), &error);
             error
         };
+
         for (mechanism, sasl) in candidates {
             let is_token = matches!(sasl, SaslCredentials::Scram { by_token: true, .. });
             let kafka = self.kafka.for_callers(Some(sasl));
+
+            // For a likely guess, one broker's rejection is enough.
             let connected = if queued.is_likely_guess() {
                 kafka.connect_unless_rejected().await
             } else {
@@ -337,6 +383,7 @@ impl Logins {
                     }
                     return Ok(login);
                 }
+                // The user may have a credential for the next mechanism.
                 Err(ServiceError::Unauthenticated(_)) => was_checked = true,
                 Err(error) => {
                     if !was_checked {
@@ -349,6 +396,7 @@ impl Logins {
         Err(failed(ServiceError::REJECTED))
     }
 
+    /// Records an attempt's outcome in the table: the new login, or the rejection.
     fn finish(
         &self,
         id: LoginId,
@@ -358,6 +406,8 @@ impl Logins {
         let mut table = lock(&self.table);
         table.attempts.remove(&id);
         table.logins.remove(&id);
+
+        // The delay before the next retry is the time since the first rejection, so it doubles.
         let has_room =
             table.rejections.len() < REJECTIONS_MAX || table.rejections.contains_key(&id);
         if has_room && matches!(outcome, Err(ServiceError::Unauthenticated(_))) {
@@ -367,6 +417,7 @@ impl Logins {
             });
             rejection.retry = now + (now - rejection.first).max(RETRY_DELAY_MIN);
         }
+
         let login = Arc::new(outcome?);
         table.rejections.remove(&id);
         table.insert(&login)?;
@@ -382,32 +433,35 @@ impl Logins {
         }
     }
 
+    /// Counts a failed authentication in the metrics and the audit log.
     fn record_failure(&self, name: &str, address: IpAddr, protocol: &str, error: &ServiceError) {
         self.failures.inc();
         self.audit
             .failed_authentication(&self.actor(name, address), protocol, error);
     }
 
-    /// Drops the logins that are invalid or idle, and what the others no longer need.
+    /// Drops old rejections and the logins that are invalid or idle. Then closes the idle clients
+    /// of the remaining logins.
     pub(crate) fn expire(&self, now: Instant) {
         let mut table = lock(&self.table);
         table
             .rejections
             .retain(|_, rejection| now < rejection.first + FAILURE_WINDOW);
-        table.logins.retain(|_, (login, used)| {
-            login.check().is_ok() && (Arc::strong_count(login) > 1 || now < *used + IDLE_MAX)
+        table.logins.retain(|_, CachedLogin { login, last_used }| {
+            let is_in_use = Arc::strong_count(login) > 1;
+            login.check().is_ok() && (is_in_use || now < *last_used + IDLE_MAX)
         });
         self.count.set(table.logins.len() as i64);
+
         let logins: Vec<_> = table
             .logins
             .values()
-            .map(|(login, _)| Arc::clone(login))
+            .map(|cached| Arc::clone(&cached.login))
             .collect();
         drop(table);
-        logins
-            .iter()
-            .chain([&self.anonymous])
-            .for_each(|login| login.expire(now));
+        for login in logins.iter().chain([&self.anonymous]) {
+            login.expire(now);
+        }
     }
 }
 
@@ -450,7 +504,9 @@ mod tests {
         let held: Vec<_> = (LOGINS_MAX..2 * LOGINS_MAX)
             .map(|number| login(number, &number.to_string()))
             .collect();
-        held.iter().for_each(|login| table.insert(login).unwrap());
+        for login in &held {
+            table.insert(login).unwrap();
+        }
         assert!(table.insert(&login(0, "late")).is_err());
         assert_eq!(table.logins.len(), LOGINS_MAX);
     }

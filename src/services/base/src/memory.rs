@@ -1,9 +1,11 @@
 //! The memory limit of the services process and its worker processes together.
 //!
-//! Memory is measured, not declared, so the limit also covers what libraries allocate. Above it, the principal whose workers
-//! use the most loses its largest. The services' own memory cannot be taken back like that. So what they keep for a client
-//! is [reserved](reserve_memory), and if they still near the limit, each principal gets one request at a time and jobs
-//! commit early.
+//! Memory is measured, not declared, so the limit also covers what libraries allocate. Above the
+//! limit, one worker is stopped: the largest worker of the principal whose workers use the most.
+//!
+//! The services process's own memory cannot be reclaimed in that way. Memory that it keeps for a
+//! client is therefore [reserved](reserve_memory). If the process still nears the limit, each
+//! principal gets one request at a time and jobs commit early.
 
 use std::collections::BTreeMap;
 use std::sync::{LazyLock, Mutex};
@@ -42,6 +44,7 @@ impl MemoryUsage {
         }
     }
 
+    /// Measures this process again, unless the last measurement is recent.
     fn measure(&mut self) -> &Self {
         if self
             .measured
@@ -62,6 +65,7 @@ impl MemoryUsage {
         if self.total_bytes() <= self.limit_bytes {
             return None;
         }
+
         let mut by_principal = BTreeMap::<&str, usize>::new();
         for (principal, bytes) in self.workers.values() {
             *by_principal.entry(principal).or_default() += bytes;
@@ -108,8 +112,10 @@ pub fn admit_request(
     principal: &str,
 ) -> Result<QuotaPermit<String>, ServiceError> {
     let permit = requests.try_acquire(principal.to_owned());
-    let permit = permit.filter(|permit| permit.units_of_key() == 1 || !is_memory_short());
-    permit.ok_or(ServiceError::Busy("memory (--services-memory)"))
+    match permit {
+        Some(permit) if permit.units_of_key() == 1 || !is_memory_short() => Ok(permit),
+        _ => Err(ServiceError::Busy("memory (--services-memory)")),
+    }
 }
 
 /// Returns the resident anonymous memory of a process, or 0 if it has exited.
@@ -135,8 +141,11 @@ impl WorkerMemory {
     pub(crate) fn measure(id: u32) -> Option<usize> {
         let bytes = resident_bytes(id);
         let mut usage = lock(&USAGE);
-        usage.workers.get_mut(&id)?.1 = bytes;
-        (usage.measure().victim() != Some(id)).then_some(bytes)
+        let (_, worker_bytes) = usage.workers.get_mut(&id)?;
+        *worker_bytes = bytes;
+
+        let must_stop = usage.measure().victim() == Some(id);
+        if must_stop { None } else { Some(bytes) }
     }
 }
 

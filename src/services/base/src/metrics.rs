@@ -50,6 +50,7 @@ impl Metrics {
             series: AtomicUsize::new(0),
             duration: Histogram::new(exponential_buckets(0.000_25, 2.0, 18)),
         };
+
         let mut registry = lock(&metrics.registry);
         registry.register("requests", "HTTP requests", metrics.requests.clone());
         registry.register(
@@ -76,6 +77,7 @@ impl Metrics {
         metrics
     }
 
+    /// Counts a request by method, route and status, and records its duration.
     pub(crate) fn record(&self, method: &Method, response: &mut Response, elapsed: Duration) {
         let method = METHODS.into_iter().find(|known| *known == method.as_str());
         let route = response.extensions_mut().remove::<Route>();
@@ -84,9 +86,12 @@ impl Metrics {
             ("route", route.map_or(OTHER.into(), |route| route.0.into())),
             ("status", response.status().as_str().to_owned().into()),
         ];
+
+        // Bound the number of series: beyond the limit, a new label set loses its route.
         let is_new = self.requests.get(&labels).is_none();
         if is_new && self.series.fetch_add(1, Ordering::Relaxed) >= SERIES_MAX {
-            labels[1].1 = OTHER.into();
+            let [_, (_, route), _] = &mut labels;
+            *route = OTHER.into();
         }
         self.requests.get_or_create(&labels).inc();
         self.duration.observe(elapsed.as_secs_f64());
@@ -114,20 +119,25 @@ pub(crate) async fn label_route(request: Request, next: Next) -> Response {
     response
 }
 
-/// Returns a matched path with the names of its parameters in place of their values. Returns `None` unless each
-/// parameter is exactly one segment, so that the result has nothing that the client chose.
+/// Returns a matched path with the names of its parameters in place of their values, such as
+/// `/topics/{name}` for `/topics/orders`. Returns `None` unless each parameter is exactly one
+/// segment, so that the result has nothing that the client chose.
 fn template(path: &str, params: &[(&str, &str)]) -> Option<String> {
     let mut template = String::with_capacity(path.len());
     let mut names = params.iter();
     for segment in path.split('/').skip(1) {
         template.push('/');
+
+        // The values are percent-decoded, so a segment with an escape would not compare equal.
         let is_value = segment.contains('%') || params.iter().any(|(_, value)| *value == segment);
         if is_value {
-            template.extend(["{", names.next()?.0, "}"])
+            let (name, _) = names.next()?;
+            template.extend(["{", *name, "}"]);
         } else {
             template.push_str(segment)
         }
     }
+
     let is_plain = template
         .bytes()
         .all(|byte| byte.is_ascii_graphic() && !b"\"\\".contains(&byte));

@@ -38,8 +38,9 @@ impl HostCheck {
         has_tls: bool,
         authenticates: bool,
     ) -> Self {
-        // A rebound name has neither a matching certificate nor credentials. It can be used to guess passwords, which
-        // on loopback is meant to be impossible from outside.
+        // With TLS or with authentication, any name is safe: a rebound name has no matching
+        // certificate, and the attacker has no credentials. Loopback is the exception, because
+        // rebinding would let an outsider guess passwords there.
         let accepts_any = has_tls || (authenticates && !address.ip().to_canonical().is_loopback());
         let bootstrap = kafka.bootstrap.iter().map(|address| &address.host);
         let names = (!accepts_any).then(|| bootstrap.chain(host_names).cloned().collect());
@@ -77,6 +78,7 @@ pub(crate) fn cross_origin(
     }
 }
 
+/// Returns the response to a CORS preflight request.
 pub(crate) fn preflight() -> Response {
     (StatusCode::NO_CONTENT, PREFLIGHT_HEADERS).into_response()
 }
@@ -101,6 +103,7 @@ pub fn header_text(headers: &HeaderMap, name: HeaderName) -> &str {
 }
 
 fn is_known_host<'a>(host: &str, mut known: impl Iterator<Item = &'a str>) -> bool {
+    // Strip the port, and the brackets of an IPv6 address.
     let name = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((name, _)) => name,
         None => host.split_once(':').map_or(host, |(name, _)| name),

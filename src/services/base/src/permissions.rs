@@ -1,4 +1,7 @@
 //! The cache of what the broker's ACLs allow one login to do.
+//!
+//! The broker reports the authorized operations on topics and on the cluster (KIP-430), and
+//! [`Permissions`] reuses each response for a few seconds.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Mutex;
@@ -25,6 +28,7 @@ const CLIENT_IDLE_MAX: Duration = Duration::from_secs(30);
 const TIMED_OUT: ServiceError =
     ServiceError::Busy("permission checks, or the broker does not respond");
 
+/// The operations that were allowed on one resource at the time `requested`.
 struct Entry {
     operations: Vec<Operation>,
     requested: Instant,
@@ -42,8 +46,9 @@ type ClientSlot = Option<(Client<Tokio>, Instant)>;
 pub(crate) struct Permissions {
     topics: Mutex<HashMap<String, (Entry, SemaphorePermit<'static>)>>,
     cluster: Mutex<Option<Entry>>,
-    /// The client and its last use. The lock makes concurrent misses share one request. It is not from the pool, because
-    /// the requests that wait here may hold all of the pool's clients.
+    /// The client for these requests, and its last use. The lock makes concurrent misses share one
+    /// request. The client is not from the pool, because the requests that wait here may hold all
+    /// of the pool's clients.
     client: tokio::sync::Mutex<ClientSlot>,
 }
 
@@ -54,6 +59,7 @@ pub fn is_legal_topic_name(name: &str) -> bool {
     (1..=249).contains(&name.len()) && name != "." && name != ".." && name.bytes().all(is_legal)
 }
 
+/// Returns the client in `slot`, after connecting if the slot is empty, and marks it as used.
 async fn connected<'a>(
     slot: &'a mut ClientSlot,
     kafka: &Connector,
@@ -62,10 +68,12 @@ async fn connected<'a>(
         Some((client, _)) => client,
         None => kafka.connect().await.map_err(ServiceError::unverified)?,
     };
-    Ok(&mut slot.insert((client, Instant::now())).0)
+    let (client, _) = slot.insert((client, Instant::now()));
+    Ok(client)
 }
 
 impl Permissions {
+    /// Returns the allowed operations on each of `topics`, in the same order.
     pub(crate) async fn topics(
         &self,
         kafka: &Connector,
@@ -85,12 +93,15 @@ impl Permissions {
         Ok(all)
     }
 
+    /// Returns the cached operations of each topic, or `None` for a miss. An illegal name has no
+    /// operations, and never misses.
     fn cached(&self, topics: &[&str]) -> Vec<Option<Vec<Operation>>> {
         let now = Instant::now();
         let cache = lock(&self.topics);
         let get = |topic: &&str| {
             if is_legal_topic_name(topic) {
-                cache.get(*topic)?.0.get(now)
+                let (entry, _) = cache.get(*topic)?;
+                entry.get(now)
             } else {
                 Some(Vec::new())
             }
@@ -98,12 +109,16 @@ impl Permissions {
         topics.iter().map(get).collect()
     }
 
+    /// Requests the operations of the `topics` that are not cached, and returns those of all
+    /// `topics`.
     async fn refresh(
         &self,
         kafka: &Connector,
         topics: &[&str],
     ) -> Result<Vec<Vec<Operation>>, ServiceError> {
         let mut slot = self.client.lock().await;
+
+        // Look in the cache again, because the previous holder of the lock may have filled it.
         let cached = self.cached(topics);
         let requested = Instant::now();
         let missing = topics
@@ -119,28 +134,26 @@ impl Permissions {
                 .await
                 .map_err(ServiceError::unverified)?;
         }
-        let of = |topic: &str| fetched.get(topic).cloned().unwrap_or_default();
+
+        // Cache the results, as far as the limits allow.
+        let operations_of = |topic: &str| fetched.get(topic).cloned().unwrap_or_default();
         let mut cache = lock(&self.topics);
         for topic in missing {
             cache.remove(topic);
             if cache.len() < TOPICS_MAX
                 && let Ok(permit) = CACHED.try_acquire()
             {
-                cache.insert(
-                    topic.to_owned(),
-                    (
-                        Entry {
-                            operations: of(topic),
-                            requested,
-                        },
-                        permit,
-                    ),
-                );
+                let entry = Entry {
+                    operations: operations_of(topic),
+                    requested,
+                };
+                cache.insert(topic.to_owned(), (entry, permit));
             }
         }
+
         let all = topics.iter().zip(cached);
         Ok(all
-            .map(|(topic, cached)| cached.unwrap_or_else(|| of(topic)))
+            .map(|(topic, cached)| cached.unwrap_or_else(|| operations_of(topic)))
             .collect())
     }
 
@@ -149,11 +162,15 @@ impl Permissions {
         if let Some(operations) = cached() {
             return Ok(operations);
         }
+
         let refresh = Box::pin(async {
             let mut slot = self.client.lock().await;
+
+            // The previous holder of the lock may have filled the cache.
             if let Some(operations) = cached() {
                 return Ok(operations);
             }
+
             let requested = Instant::now();
             let client = connected(&mut slot, kafka).await?;
             let operations = client

@@ -1,4 +1,8 @@
 //! The steps that every request passes before and after the service's router.
+//!
+//! [`Pipeline::handle`] checks the Host and Origin headers and calls [`Pipeline::respond`], which
+//! serves the built-in paths, authenticates the caller, applies the caller's limits, reads the body
+//! and calls the router. `handle` then adds the common headers and records the metrics.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -54,6 +58,7 @@ impl Pipeline {
         }
     }
 
+    /// Serves one request. Every error, and a panic, becomes a response.
     pub(crate) async fn handle(
         self: Arc<Self>,
         connection: Arc<ConnectionAuth>,
@@ -67,22 +72,21 @@ impl Pipeline {
         }
         let mut body = Body::new(body);
         let waits_to_send = parts.headers.contains_key(header::EXPECT);
+
         let (origin, outcome) = match self.check_origin(&parts.headers) {
             Ok(origin) => {
                 let responded = AssertUnwindSafe(self.respond(&connection, parts, &mut body));
-                (
-                    origin,
-                    responded
-                        .catch_unwind()
-                        .await
-                        .unwrap_or(Err(ServiceError::Internal)),
-                )
+                let outcome = responded.catch_unwind().await;
+                (origin, outcome.unwrap_or(Err(ServiceError::Internal)))
             }
             Err(error) => (None, Err(error)),
         };
+
+        // Drain an unread body, unless the client waits for `100 Continue` before it sends one.
         if !body.is_end_stream() && !waits_to_send {
             body::discard(body).await;
         }
+
         let mut response = outcome.unwrap_or_else(IntoResponse::into_response);
         self.add_headers(&mut response, origin);
         self.context
@@ -91,6 +95,7 @@ impl Pipeline {
         response
     }
 
+    /// Checks the Host and Origin headers. Returns the origin of an allowed cross-origin request.
     fn check_origin(&self, headers: &HeaderMap) -> Result<Option<HeaderValue>, ServiceError> {
         if !self
             .context
@@ -105,12 +110,16 @@ impl Pipeline {
 
     fn is_public(&self, parts: &Parts) -> bool {
         let is_upgrade = parts.method == Method::GET && parts.headers.contains_key(header::UPGRADE);
-        let mut paths = self.options.public_paths.iter();
-        paths.any(|it| {
-            it.strip_prefix("ws:").filter(|_| is_upgrade).unwrap_or(it) == parts.uri.path()
+        self.options.public_paths.iter().any(|&public| {
+            let path = match public.strip_prefix("ws:") {
+                Some(path) if is_upgrade => path,
+                _ => public,
+            };
+            path == parts.uri.path()
         })
     }
 
+    /// Returns the response to a request. If it does not read `body`, the caller must discard it.
     async fn respond(
         &self,
         connection: &ConnectionAuth,
@@ -119,6 +128,8 @@ impl Pipeline {
     ) -> Result<Response, ServiceError> {
         let context = &self.context;
         let path = parts.uri.path();
+
+        // Serve what needs no authentication: CORS preflights, probes and public paths.
         if parts.method == Method::OPTIONS
             && parts
                 .headers
@@ -137,12 +148,15 @@ impl Pipeline {
                     None => status("ready"),
                 });
             }
-            // Without a body, so that unauthenticated clients cannot use up the memory budget.
+            // Route the request without its body, so that unauthenticated clients cannot use up the
+            // memory budget.
             _ if self.is_public(&parts) => {
                 return self.route(parts, Body::empty()).await;
             }
             _ => {}
         }
+
+        // Authenticate, and serve the built-in paths that need a caller.
         let &Peer(address) = parts.extensions.get().ok_or(ServiceError::Internal)?;
         let caller = context
             .authenticate_headers(&parts.headers, address, connection)
@@ -153,12 +167,16 @@ impl Pipeline {
         if is_get && path == "/clients" && context.is_gateway {
             return labelled(Box::pin(self.list_clients(&caller, &parts.uri)).await?);
         }
+
+        // Count the connection and the request in the caller's limits.
         let user = caller.principal();
         if let Some(permit) = parts.extensions.get::<ConnectionPermit>() {
             permit.assign(&caller)?;
         }
         let _in_progress = memory::admit_request(&self.requests, &user)?;
         parts.extensions.insert(caller);
+
+        // Read the whole body. Its permit is held until the router has responded.
         if body.is_end_stream() {
             return self.route(parts, Body::empty()).await;
         }
@@ -179,6 +197,7 @@ impl Pipeline {
             let message = "listing clients requires the Describe permission on the cluster";
             return Ok(error_response(StatusCode::FORBIDDEN, 40301, message));
         }
+
         let mut query = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
         let (_, search) = query.find(|(name, _)| name == "search").unwrap_or_default();
         Ok(Json(
@@ -189,6 +208,7 @@ impl Pipeline {
         .into_response())
     }
 
+    /// Calls the service's router, within the time limit.
     async fn route(&self, parts: Parts, body: Body) -> Result<Response, ServiceError> {
         let routed = Box::pin(self.router.call(Request::from_parts(parts, body)));
         let routed = timeout(self.timeouts.handler, routed).await;
@@ -210,20 +230,17 @@ impl Pipeline {
         if let Some(origin) = origin {
             origin::allow(headers, origin);
         }
+
+        // A 401 response names the authentication schemes that the broker's mechanisms allow.
         if is_unauthorized && !headers.contains_key(header::WWW_AUTHENTICATE) {
             let mechanisms = &self.context.logins.mechanisms;
-            let challenges = [
-                (
-                    mechanisms != &[BEARER],
-                    r#"Basic realm="Tailwater", charset="UTF-8""#,
-                ),
-                (mechanisms.contains(&BEARER), r#"Bearer realm="Tailwater""#),
-            ];
-            for (_, challenge) in challenges.into_iter().filter(|(is_offered, _)| *is_offered) {
-                headers.append(
-                    header::WWW_AUTHENTICATE,
-                    HeaderValue::from_static(challenge),
-                );
+            if mechanisms != &[BEARER] {
+                let basic = HeaderValue::from_static(r#"Basic realm="Tailwater", charset="UTF-8""#);
+                headers.append(header::WWW_AUTHENTICATE, basic);
+            }
+            if mechanisms.contains(&BEARER) {
+                let bearer = HeaderValue::from_static(r#"Bearer realm="Tailwater""#);
+                headers.append(header::WWW_AUTHENTICATE, bearer);
             }
         }
     }

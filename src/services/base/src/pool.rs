@@ -62,13 +62,13 @@ impl ClientPool {
         busy: fn(&'static str) -> E,
     ) -> Result<PooledClient, E> {
         let permits = async {
-            Some((
-                Arc::clone(&self.in_use).acquire_owned().await.ok()?,
-                self.shared_limit.acquire().await.ok()?,
-            ))
+            let of_pool = Arc::clone(&self.in_use).acquire_owned().await.ok()?;
+            let shared = self.shared_limit.acquire().await.ok()?;
+            Some((of_pool, shared))
         };
         let permits = timeout(QUEUE_TIMEOUT, permits).await.ok().flatten();
         let permits = permits.ok_or_else(|| busy("Kafka clients"))?;
+
         self.expire(Instant::now());
         let idle = lock(&self.idle)
             .pop()
@@ -111,7 +111,8 @@ impl DerefMut for PooledClient {
 
 impl Drop for PooledClient {
     fn drop(&mut self) {
-        // After a cancelled call, the client replaces the affected connection by itself.
+        // The client can be reused even after a cancelled call, because it replaces the affected
+        // connection by itself.
         if let (Some(client), Ok(permit)) = (self.client.take(), IDLE.try_acquire()) {
             lock(&self.pool.idle).push(IdleClient {
                 client,

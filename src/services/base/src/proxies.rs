@@ -15,7 +15,8 @@ const SIGNATURES: [&[u8]; 2] = [b"PROXY ", b"\r\n\r\n\0\r"];
 const PROXY_HEADER_BYTES_MAX: usize = 1500;
 const FORWARDED_FOR: &str = "x-forwarded-for";
 
-/// The proxies that are believed when they name a client. Limits by address then tell their clients apart.
+/// The proxies that are trusted to report their clients' addresses. Limits by address then apply to
+/// each client instead of the proxy.
 #[derive(Debug, Clone, Default)]
 pub struct TrustedProxies(Arc<[IpNet]>);
 
@@ -30,7 +31,7 @@ impl TrustedProxies {
         };
         networks
             .iter()
-            .map(|it| parse(it.as_ref()))
+            .map(|network| parse(network.as_ref()))
             .collect::<Option<_>>()
             .map(Self)
     }
@@ -39,8 +40,8 @@ impl TrustedProxies {
         self.0.iter().any(|network| network.contains(&address))
     }
 
-    /// Returns the client of a new connection from `peer`. If that is trusted, this waits for its first bytes, and consumes
-    /// a header of HAProxy's PROXY protocol.
+    /// Returns the client of a new connection from `peer`. If `peer` is trusted, this waits for the
+    /// first bytes, and consumes a header of HAProxy's PROXY protocol if there is one.
     ///
     /// # Errors
     /// Fails if the connection does, or if the header is invalid or incomplete.
@@ -52,28 +53,34 @@ impl TrustedProxies {
         if !self.contains(peer) {
             return Ok(peer);
         }
+
+        // Peek before reading, so that no byte after the header is consumed.
         let mut buffer = vec![0; PROXY_HEADER_BYTES_MAX];
         let mut consumed = 0;
         loop {
             let end = consumed + stream.peek(&mut buffer[consumed..]).await?;
-            if !SIGNATURES.iter().any(|it| buffer.starts_with(it)) {
+            if !SIGNATURES
+                .iter()
+                .any(|signature| buffer.starts_with(signature))
+            {
                 return Ok(peer);
             }
-            let (client, end) = match ProxyHeader::parse(&buffer[..end], ParseConfig::default()) {
-                Ok((header, len)) => (
-                    Some(header.proxied_address().map_or(peer, |it| it.source.ip())),
-                    len,
-                ),
+
+            match ProxyHeader::parse(&buffer[..end], ParseConfig::default()) {
+                Ok((header, header_len)) => {
+                    let client = header
+                        .proxied_address()
+                        .map_or(peer, |proxied| proxied.source.ip());
+                    stream.read_exact(&mut buffer[consumed..header_len]).await?;
+                    return Ok(client.to_canonical());
+                }
+                // All bytes so far belong to the header. Consume them, so that the next peek waits for more.
                 Err(proxy_header::Error::BufferTooShort)
                     if consumed < end && end < buffer.len() =>
                 {
-                    (None, end)
+                    consumed += stream.read_exact(&mut buffer[consumed..end]).await?;
                 }
                 Err(error) => return Err(io::Error::other(error)),
-            };
-            consumed += stream.read_exact(&mut buffer[consumed..end]).await?;
-            if let Some(client) = client {
-                return Ok(client.to_canonical());
             }
         }
     }
@@ -90,6 +97,9 @@ impl TrustedProxies {
             }
             return peer;
         }
+
+        // Each proxy appends its own peer. Walk back through the list while the reporter is
+        // trusted.
         let mut client = peer;
         for previous in forwarded_for(headers) {
             if !self.contains(client) {
@@ -115,7 +125,7 @@ fn parse_hop(hop: &[u8]) -> Option<IpAddr> {
     let text = str::from_utf8(hop).ok()?.trim();
     let address = text
         .parse()
-        .or_else(|_| text.parse().map(|it: std::net::SocketAddr| it.ip()));
+        .or_else(|_| text.parse().map(|socket: std::net::SocketAddr| socket.ip()));
     Some(address.ok()?.to_canonical())
 }
 

@@ -30,16 +30,23 @@ pub(crate) struct Readiness {
 }
 
 impl Readiness {
+    /// Returns the failure that the service has reported, or else the outcome of a recent or new probe.
     pub(crate) async fn check(&self, logins: &Arc<Logins>) -> Outcome {
-        lock(&self.reported).clone().map_or(Ok(()), Err)?;
+        let reported = lock(&self.reported).clone();
+        if let Some(reason) = reported {
+            return Err(reason);
+        }
+
         let mut last = Arc::clone(&self.last).lock_owned().await;
         if let Some((at, outcome)) = &*last
             && at.elapsed() < RESULT_AGE_MAX
         {
             return outcome.clone();
         }
+
         let probed = probe(Arc::clone(logins), lock(&self.service_check).clone());
-        // A task, so that clients cannot cause more probes by disconnecting.
+        // Run the probe as a task that holds the lock, so that clients cannot cause more probes by
+        // disconnecting.
         let task = tokio::spawn(async move {
             let outcome = probed.await;
             *last = Some((Instant::now(), outcome.clone()));
@@ -60,6 +67,7 @@ async fn probe(logins: Arc<Logins>, service_check: Option<ServiceCheck>) -> Outc
     checked.map_err(|_| "the service's own Kafka requests have timed out")?
 }
 
+/// Probes all brokers at once, and returns at the first success.
 async fn any_broker_responds(logins: &Logins) -> bool {
     let mut probes = FuturesUnordered::new();
     for broker in logins.kafka.brokers() {

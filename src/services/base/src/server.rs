@@ -1,4 +1,8 @@
 //! The server: accepting connections, TLS, HTTP, and the limits of each connection.
+//!
+//! [`accept`] admits each connection to a [`ConnectionTable`] and spawns a task for it. The task
+//! reads a PROXY header, does the TLS handshake and detects the protocol in [`Connection::open`],
+//! and then serves HTTP in [`Connection::serve`].
 
 use std::net::IpAddr;
 use std::pin::pin;
@@ -117,11 +121,14 @@ pub(crate) async fn accept<H, F>(
     let mut connections = JoinSet::new();
     let mut shutdown = pin!(shutdown);
     let stopping = watch::Sender::new(());
+
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             () = &mut shutdown => break,
         };
+
+        // Free the tasks of the connections that have ended.
         while connections.try_join_next().is_some() {}
         let (stream, client) = match accepted {
             Ok(accepted) => accepted,
@@ -131,6 +138,7 @@ pub(crate) async fn accept<H, F>(
                 continue;
             }
         };
+
         let peer = Peer(client.ip().to_canonical());
         let Some(permit) = table.admit(peer.0) else {
             tracing::debug!(%client, "connection rejected at the connection limit");
@@ -151,6 +159,8 @@ pub(crate) async fn accept<H, F>(
             }
         });
     }
+
+    // Stop listening, tell the connections to finish their requests, and wait briefly for them.
     drop((listener, stopping));
     let finished = async { while connections.join_next().await.is_some() {} };
     if timeout(SHUTDOWN_TIMEOUT, finished).await.is_err() {
@@ -175,18 +185,21 @@ struct Connection {
     transport: Transport,
     permit: ConnectionPermit,
     limits: ConnectionLimits,
-    /// Closed at shutdown.
+    /// The sender is dropped at shutdown.
     stopping: watch::Receiver<()>,
 }
 
 impl Connection {
+    /// Sets up a new connection, and serves it as HTTP or as the listener's other protocol.
     async fn open<F: Future<Output = Response> + Send + 'static>(
         mut self,
         mut stream: TcpStream,
         handler: impl Fn(Request<Incoming>) -> F + Send + Sync,
     ) {
-        // Without it, streamed events are only delayed.
+        // Ignore a failure, which would only delay streamed events.
         let _ = stream.set_nodelay(true);
+
+        // If the peer is a trusted proxy, count the connection under its client's address.
         let client = self
             .transport
             .proxies
@@ -196,6 +209,7 @@ impl Connection {
             Ok(Err(error)) => return tracing::debug!(%error, "cannot read a PROXY header"),
             _ => return,
         }
+
         if let Err(error) = enable_keepalive(&stream) {
             tracing::debug!(%error, "cannot enable TCP keepalive");
         }
@@ -207,6 +221,8 @@ impl Connection {
                 Err(error) => return tracing::debug!(%error, "TLS handshake failed"),
             },
         };
+
+        // On a gateway's port, the first bytes tell HTTP from the gateway's own protocol.
         if let Some(serve) = &self.transport.other_protocol {
             match timeout(self.limits.header_timeout, stream.is_http()).await {
                 Ok(Ok(true)) => {}
@@ -226,6 +242,7 @@ impl Connection {
         Box::pin(self.serve(stream, handler)).await;
     }
 
+    /// Serves HTTP/1 requests until the connection ends.
     async fn serve<F: Future<Output = Response> + Send + 'static>(
         self,
         stream: ClientStream,
@@ -238,9 +255,12 @@ impl Connection {
             limits,
             mut stopping,
         } = self;
+
         let request_started = Notify::new();
         let service = service_fn(|mut request: Request<Incoming>| {
             request_started.notify_one();
+
+            // A proxy may send the requests of different clients on one connection.
             let client = transport
                 .proxies
                 .client_of_request(request.headers_mut(), peer.0);
@@ -249,6 +269,9 @@ impl Connection {
             }
             request.extensions_mut().insert(Peer(client));
             request.extensions_mut().insert(permit.clone());
+
+            // The connection is busy until the response is ready. It stays busy for a streamed
+            // response or an upgrade.
             permit.set_busy(true);
             let permit = permit.clone();
             handler(request)
@@ -261,20 +284,25 @@ impl Connection {
                 })
                 .right_future()
         });
+
         let served = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(limits.header_timeout)
             .max_buf_size(HEADER_BYTES_MAX)
-            // Otherwise a body may be copied to a buffer, where a service's memory budget does not count it.
+            // Use vectored writes. Otherwise a body may be copied to a buffer, where a service's
+            // memory budget does not count it.
             .writev(true)
             .serve_connection(TokioIo::new(stream), service)
             .with_upgrades();
+
+        // This completes when no request has started for the exchange timeout.
         let stalled = async {
             let Some(limit) = limits.exchange_timeout else {
                 return std::future::pending().await;
             };
             while timeout(limit, request_started.notified()).await.is_ok() {}
         };
+
         let mut served = pin!(served);
         let ended = tokio::select! {
             ended = &mut served => ended,

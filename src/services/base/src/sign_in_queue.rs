@@ -1,4 +1,7 @@
-//! The order in which the broker checks credentials. Each address takes its turn, and so does each client behind it.
+//! The order in which the broker checks credentials.
+//!
+//! Each address has one queue of each [`QueueKind`], and a queue can use only a share of the
+//! concurrent attempts. Within a queue, each client that a proxy has forwarded is limited too.
 
 use std::time::Duration;
 
@@ -9,8 +12,9 @@ use crate::{Budget, Quota, QuotaPermit, ServiceError, SignInSource, limit_key};
 /// Maximum attempts at the broker at once, in total and from one queue. Others wait for up to [`WAIT_MAX`].
 const RUNNING_MAX: usize = 32;
 const RUNNING_PER_QUEUE_MAX: usize = 8;
-/// The attempts at guessed names that count as one of those. Their rate is already limited, and they must be checked as fast as
-/// they are admitted, although the broker delays each of up to five mechanisms by 100 ms.
+/// This many attempts at guessed names count as one running attempt. Their rate is already limited,
+/// and they must be checked as fast as they are admitted, although the broker delays each of up to
+/// five mechanisms by 100 ms.
 const GUESSES_PER_ATTEMPT: usize = 4;
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Maximum running and waiting attempts: in total, in one queue, and of one forwarded client in it. A queue has room
@@ -18,17 +22,22 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 const ATTEMPTS_MAX: usize = 2048;
 const ATTEMPTS_PER_QUEUE_MAX: usize = 512;
 const ATTEMPTS_PER_CLIENT_MAX: usize = 32;
-/// Further attempts, of which a queue gets only as many as it can run, so that a few full queues do not exclude the others.
+/// The places beyond [`ATTEMPTS_MAX`]. A queue gets only as many of them as it can run, so that a
+/// few full queues do not exclude the others.
 const RESERVED_MAX: usize = 1024;
 const BUSY: ServiceError = ServiceError::Busy("concurrent authentications");
 
-/// The queues of one address. Guesses at names through a proxy thus delay neither its other clients nor the users who have signed
-/// in before. Guesses at their names are soon rate limited.
+/// The queues of one address. They are separate so that guesses through a proxy delay neither the
+/// proxy's other clients nor the users who have signed in before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QueueKind {
+    /// The user name has signed in before.
     KnownName,
+    /// Attempts for the user name are being rate limited.
     GuessedName,
+    /// None of the other kinds applies.
     NewName,
+    /// The user name is new, and its source has had several failures.
     FailingSource,
 }
 
@@ -81,19 +90,27 @@ impl SignInQueues {
     ) -> Result<QueuedAttempt, ServiceError> {
         let queue = format!("{} {kind:?}", limit_key(source.address));
         let client = format!("{queue} {:?}", source.forwarded_for);
-        let of_client = source.forwarded_for.map(|_| {
-            self.attempts_by_client
-                .try_acquire(client.clone())
-                .ok_or(BUSY)
-        });
-        let of_queue = [&self.attempts, &self.reserved]
-            .into_iter()
-            .find_map(|it| it.try_acquire(queue.clone()));
+
+        // Only a forwarded client has its own limit.
+        let mut of_client = None;
+        if source.forwarded_for.is_some() {
+            of_client = Some(
+                self.attempts_by_client
+                    .try_acquire(client.clone())
+                    .ok_or(BUSY)?,
+            );
+        }
+        let of_queue = self
+            .attempts
+            .try_acquire(queue.clone())
+            .or_else(|| self.reserved.try_acquire(queue.clone()))
+            .ok_or(BUSY)?;
+
         Ok(QueuedAttempt {
             queue,
             client,
             kind,
-            _permits: (of_queue.ok_or(BUSY)?, of_client.transpose()?),
+            _permits: (of_queue, of_client),
         })
     }
 
@@ -108,10 +125,9 @@ impl SignInQueues {
             GUESSES_PER_ATTEMPT
         };
         let turn = async {
-            (
-                self.running_by_client.acquire(&attempt.client, units).await,
-                self.running.acquire(&attempt.queue, units).await,
-            )
+            let of_client = self.running_by_client.acquire(&attempt.client, units).await;
+            let of_queue = self.running.acquire(&attempt.queue, units).await;
+            (of_client, of_queue)
         };
         timeout(WAIT_MAX, turn).await.map_err(|_| BUSY)
     }

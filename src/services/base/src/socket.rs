@@ -44,9 +44,13 @@ impl ClientStream {
         }
     }
 
-    /// Waits for as many bytes as tell whether the stream begins with an HTTP `GET` or `DELETE`. They can still be read.
+    /// Returns whether the stream begins with an HTTP `GET` or `DELETE`. It reads only as many
+    /// bytes as it needs, and later reads return those bytes again.
     pub(crate) async fn is_http(&mut self) -> io::Result<bool> {
-        while HTTP_PREFIXES.iter().any(|it| it.starts_with(&self.peeked)) {
+        while HTTP_PREFIXES
+            .iter()
+            .any(|prefix| prefix.starts_with(&self.peeked))
+        {
             if HTTP_PREFIXES.contains(&self.peeked.as_slice()) {
                 return Ok(true);
             }

@@ -33,9 +33,12 @@ pub async fn create_state_topic(
         let code = result.as_ref().err().and_then(Error::error_code);
         code == Some(ErrorCode::InvalidReplicationFactor)
     };
-    // Brokers that are registered but down count for this attempt.
+
+    // Try three replicas first. Brokers that are registered but down count for this attempt.
     let mut created = client.create_topic(&topic, false).await;
     if is_too_few(&created) && brokers < REPLICAS {
+        // If the default replication factor validates, the cluster is small and not just
+        // incomplete. Use all of its brokers.
         topic.replicas = None;
         created = client.create_topic(&topic, true).await;
         if created.is_ok() {
@@ -43,6 +46,7 @@ pub async fn create_state_topic(
             created = client.create_topic(&topic, false).await;
         }
     }
+
     match created {
         Err(error) if error.error_code() != Some(ErrorCode::TopicAlreadyExists) => Err(error),
         _ => Ok(()),
@@ -61,14 +65,16 @@ pub async fn missing_topic_permission(
     let allowed = by_topic.remove(name).unwrap_or_default();
     let missing = [Read, Write, DescribeConfigs]
         .into_iter()
-        .find(|it| !allowed.contains(it));
+        .find(|operation| !allowed.contains(operation));
     if missing.is_some() || allowed.contains(&Create) {
         return Ok(missing);
     }
+
+    // Without Create on the topic, check that the topic exists or can be created.
     let topics = Box::pin(client.describe(Some(&[name]))).await?.topics;
     let unknown = ErrorCode::UnknownTopicOrPartition.code();
-    if topics.get(name).is_none_or(|it| it.error == unknown) {
-        // Create on the cluster also suffices.
+    if topics.get(name).is_none_or(|topic| topic.error == unknown) {
+        // Create on the cluster also suffices, so let the broker validate a creation.
         let topic = NewTopic {
             name: name.to_owned(),
             partitions: None,

@@ -16,7 +16,8 @@ pub(crate) struct TimedStream {
     write_timeout: Duration,
     idle_timeout: Duration,
     last_active: Instant,
-    /// Moved forward only when it fires, so that traffic costs no timer updates.
+    /// The idle timer. It is moved forward only when it fires, so that traffic costs no timer
+    /// updates.
     idle: Pin<Box<Sleep>>,
     /// Set while a write is blocked.
     blocked: Option<Pin<Box<Sleep>>>,
@@ -40,6 +41,8 @@ impl TimedStream {
         }
     }
 
+    /// Passes on the result of a write, or fails once writes have been blocked for the write
+    /// timeout.
     fn limit_write(
         &mut self,
         cx: &mut Context<'_>,
@@ -50,6 +53,7 @@ impl TimedStream {
             self.blocked = None;
             return written;
         }
+
         let limit = self.write_timeout;
         let blocked = self.blocked.get_or_insert_with(|| Box::pin(sleep(limit)));
         ready!(blocked.as_mut().poll(cx));
@@ -71,6 +75,9 @@ impl AsyncRead for TimedStream {
             self.last_active = Instant::now();
             return read;
         }
+
+        // Nothing can be read. When the timer fires, fail if the connection has been idle
+        // throughout, and otherwise move the timer forward.
         loop {
             ready!(self.idle.as_mut().poll(cx));
             if self.permit.take_active() {

@@ -15,10 +15,12 @@ const CALLS_PER_PRINCIPAL_MAX: usize = 16;
 /// The longest wait for a thread.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A principal's share is one thread for each CPU. It can use an idle machine, and more would only delay the others.
+/// A principal's share is one thread for each CPU, from 2 to 16. That is enough to use an idle
+/// machine, and more threads would only delay other principals.
 static COMPUTE: LazyLock<Budget> = LazyLock::new(|| {
-    let share = std::thread::available_parallelism().map_or(1, usize::from);
-    Budget::with_share(PRINCIPALS_PER_POOL * share.clamp(2, 16), share.clamp(2, 16))
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let share = cpus.clamp(2, 16);
+    Budget::with_share(PRINCIPALS_PER_POOL * share, share)
 });
 static CALLS: LazyLock<Budget> = LazyLock::new(|| {
     let share = CALLS_PER_PRINCIPAL_MAX;
@@ -80,9 +82,11 @@ impl WorkerPool {
         };
         let permit = timeout(QUEUE_TIMEOUT, threads.acquire(principal, 1)).await;
         let permit = permit.map_err(|_| ServiceError::Busy("worker threads"))?;
+
         let cancellation = Cancellation::default();
         let _guard = CancelOnDrop(cancellation.clone());
         let job = tokio::task::spawn_blocking(move || {
+            // The work continues if the future is dropped, so it keeps the permit.
             let _permit = permit;
             work(&cancellation)
         });

@@ -1,4 +1,8 @@
 //! The services' audit log: JSON lines in OCSF 1.3, in the shape of the broker's.
+//!
+//! Requests add entries to a queue, and a thread (`writer`) appends them to the file. An *event* is
+//! an authentication or a denial. Anyone can cause events, so equal ones are merged, their number
+//! is limited, and they are written once a second. A *change* is written at once.
 
 mod writer;
 
@@ -40,10 +44,18 @@ pub(crate) struct Actor<'a> {
 /// The unwritten events of one category, which has its own limit so that a flood of one kind cannot displace another.
 #[derive(Debug, Default)]
 struct Events {
-    /// The fields of each distinct event, with its first time, last time and count.
-    merged: BTreeMap<String, (u64, u64, u64)>,
+    /// The distinct events, by their fields as JSON.
+    merged: BTreeMap<String, Occurrences>,
     by_address: BTreeMap<IpAddr, usize>,
     dropped: u64,
+}
+
+/// The repetitions of one event between two writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Occurrences {
+    first_ms: u64,
+    last_ms: u64,
+    count: u64,
 }
 
 /// The entries that wait for the writer.
@@ -55,6 +67,7 @@ struct Queue {
 }
 
 impl Queue {
+    /// Merges an event with an equal one, or adds it. At a limit, it is only counted as dropped.
     fn add_event(
         &mut self,
         category: &'static str,
@@ -64,11 +77,12 @@ impl Queue {
         let events = self.events.entry(category).or_default();
         let fields = fields().to_string();
         let now = now_ms();
-        if let Some((_, last, count)) = events.merged.get_mut(&fields) {
-            *last = now;
-            *count = *count + 1;
+        if let Some(occurrences) = events.merged.get_mut(&fields) {
+            occurrences.last_ms = now;
+            occurrences.count += 1;
             return;
         }
+
         let of_address = events
             .by_address
             .get(&limit_key(address))
@@ -79,7 +93,14 @@ impl Queue {
             return;
         }
         events.by_address.insert(limit_key(address), of_address + 1);
-        events.merged.insert(fields, (now, now, 1));
+        events.merged.insert(
+            fields,
+            Occurrences {
+                first_ms: now,
+                last_ms: now,
+                count: 1,
+            },
+        );
     }
 }
 
@@ -88,13 +109,23 @@ fn event_lines(all: BTreeMap<&'static str, Events>) -> String {
     let mut text = String::new();
     for (category, events) in all {
         let mut merged = Vec::from_iter(events.merged);
-        merged.sort_by_key(|(_, times)| *times);
-        for (fields, (first, last, count)) in merged {
+        merged.sort_by_key(|(_, occurrences)| *occurrences);
+        for (
+            fields,
+            Occurrences {
+                first_ms,
+                last_ms,
+                count,
+            },
+        ) in merged
+        {
             let mut fields: Value =
                 serde_json::from_str(&fields).expect("the key is serialized JSON");
-            (fields["start_time"], fields["end_time"]) = (first.into(), last.into());
-            text += &line(fields, category, first, count);
+            fields["start_time"] = first_ms.into();
+            fields["end_time"] = last_ms.into();
+            text += &line(fields, category, first_ms, count);
         }
+
         if events.dropped > 0 {
             let fields = json!({
                 "class_uid": 0, "class_name": "Base Event", "category_uid": 0, "activity_id": 99, "type_uid": 99,
@@ -106,6 +137,7 @@ fn event_lines(all: BTreeMap<&'static str, Events>) -> String {
     text
 }
 
+/// Adds the fields that all entries have, and returns the entry as a line.
 fn line(mut fields: Value, message: &str, time_ms: u64, count: u64) -> String {
     let (id, status) = match message {
         "authentication" | "change" => (1, "Success"),
@@ -115,10 +147,12 @@ fn line(mut fields: Value, message: &str, time_ms: u64, count: u64) -> String {
         "version": "1.3.0",
         "product": {"name": "Tailwater", "version": env!("CARGO_PKG_VERSION")},
     });
-    (fields["message"], fields["time"], fields["count"]) =
-        (message.into(), time_ms.into(), count.into());
-    (fields["severity_id"], fields["status_id"], fields["status"]) =
-        (id.into(), id.into(), status.into());
+    fields["message"] = message.into();
+    fields["time"] = time_ms.into();
+    fields["count"] = count.into();
+    fields["severity_id"] = id.into();
+    fields["status_id"] = id.into();
+    fields["status"] = status.into();
     one_line(&fields.to_string()) + "\n"
 }
 
@@ -126,6 +160,7 @@ fn truncate(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
 }
 
+/// Returns the fields of OCSF's class Authentication.
 fn logon(actor: &Actor<'_>, protocol: &str) -> Value {
     json!({
         "class_uid": 3002, "class_name": "Authentication", "category_uid": 3,
@@ -135,15 +170,20 @@ fn logon(actor: &Actor<'_>, protocol: &str) -> Value {
     })
 }
 
+/// Returns the fields of OCSF's class API Activity. The operation's verb selects the activity.
 fn api_activity(actor: &Actor<'_>, operation: &str, resource_type: &str, resource: &str) -> Value {
     let lower = operation.to_ascii_lowercase();
     let starts_with = |verbs: &[&str]| verbs.iter().any(|verb| lower.starts_with(verb));
-    let (activity_id, activity) = match () {
-        () if starts_with(&["create", "register"]) => (1, "Create"),
-        () if starts_with(&["read", "describe", "get", "list"]) => (2, "Read"),
-        () if starts_with(&["delete"]) => (4, "Delete"),
-        () => (3, "Update"),
+    let (activity_id, activity) = if starts_with(&["create", "register"]) {
+        (1, "Create")
+    } else if starts_with(&["read", "describe", "get", "list"]) {
+        (2, "Read")
+    } else if starts_with(&["delete"]) {
+        (4, "Delete")
+    } else {
+        (3, "Update")
     };
+
     json!({
         "class_uid": 6003, "class_name": "API Activity", "category_uid": 6,
         "activity_id": activity_id, "activity_name": activity, "type_uid": 600_300 + activity_id,
@@ -208,8 +248,11 @@ impl AuditLog {
             kind,
             truncate(name, CHANGED_NAME_BYTES_MAX),
         );
+
         fields["resources"][0]["data"] = details;
         let line = line(fields, "change", now_ms(), 1);
+
+        // A change is never dropped. If the queue is full, it goes to the process's log.
         let mut queue = lock(&writer.queue);
         if queue.changes.len() + line.len() > CHANGE_BYTES_MAX {
             drop(queue);

@@ -56,11 +56,15 @@ impl Drop for Writer {
     }
 }
 
+/// Writes the queue to the file until the [`Writer`] is dropped.
 fn run(mut file: AuditFile, queue: &Mutex<Queue>, woken: &Receiver<()>) {
     let mut due = Instant::now() + EVENT_INTERVAL;
     loop {
         let received = woken.recv_timeout(due.saturating_duration_since(Instant::now()));
         let is_last = received == Err(RecvTimeoutError::Disconnected);
+
+        // Take the events only at their interval, so that they can merge. Take the changes every
+        // time.
         let mut text = String::new();
         if is_last || Instant::now() >= due {
             let events = take(&mut lock(queue).events);
@@ -69,6 +73,7 @@ fn run(mut file: AuditFile, queue: &Mutex<Queue>, woken: &Receiver<()>) {
         }
         let changes = take(&mut lock(queue).changes);
         text += &changes;
+
         if !text.is_empty()
             && let Err(error) = file.append(text.as_bytes())
         {
@@ -120,23 +125,24 @@ impl AuditFile {
         path.into()
     }
 
+    /// Appends to the file, after rotating it if it is full.
     fn append(&mut self, lines: &[u8]) -> io::Result<()> {
         let current = std::fs::metadata(&self.path).ok();
         let is_full = current
             .as_ref()
-            .is_some_and(|of| of.len() >= self.bytes_max);
+            .is_some_and(|metadata| metadata.len() >= self.bytes_max);
         if is_full {
             self.rotate()?;
         }
-        // Another program may have moved the file.
-        if is_full || current.map(|of| of.ino()) != Some(self.file.metadata()?.ino()) {
+        // Reopen the path after a rotation, or if another program has moved the file.
+        if is_full || current.map(|metadata| metadata.ino()) != Some(self.file.metadata()?.ino()) {
             self.file = open_private(&self.path)?;
         }
         self.file.write_all(lines)
     }
 
-    /// Renames the files. The changes of the oldest move to `FILE.changes`, so that a flood of failed authentications
-    /// cannot push them off the disk.
+    /// Shifts the files: `FILE` becomes `FILE.1`, and so on. The changes in the oldest file move to
+    /// `FILE.changes`, so that a flood of failed authentications cannot push them off the disk.
     fn rotate(&self) -> io::Result<()> {
         if !self.is_archive
             && let Ok(oldest) = File::open(self.with_suffix(OLD_FILES_MAX))
@@ -156,6 +162,7 @@ impl AuditFile {
             };
             archive.append(changes.as_bytes())?;
         }
+
         for number in (1..OLD_FILES_MAX).rev() {
             // Ignore rotated files that do not exist yet.
             let _ = std::fs::rename(self.with_suffix(number), self.with_suffix(number + 1));

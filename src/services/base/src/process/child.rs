@@ -28,15 +28,20 @@ impl WorkerChannel {
     /// # Errors
     /// Fails if standard input cannot be used.
     pub fn open(name: &CStr) -> io::Result<Self> {
-        // A sandbox may forbid these, and the worker is limited without them.
+        // Make this process the OOM killer's first choice, and name it. A sandbox may forbid both,
+        // and the worker is limited without them.
         let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
         let _ = rustix::thread::set_name(name);
+
         // A panic in any task must fail the work, and never look like the end of that task's output.
         let report = panic::take_hook();
         panic::set_hook(Box::new(move |panic| {
             report(panic);
             process::exit(1);
         }));
+
+        // Standard input is a socket to the service. A thread reads it all the time, so that the
+        // worker exits when the service closes it, even during a computation.
         let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         let reader = socket.try_clone()?;
         let (sender, received) = sync_channel(1);
@@ -58,9 +63,13 @@ impl WorkerChannel {
         for (resource, limit) in [(Resource::Data, bytes as u64), (Resource::Core, 0)] {
             let inherited = getrlimit(resource).current;
             let limit = Some(inherited.map_or(limit, |inherited| inherited.min(limit)));
-            let current = limit;
-            let maximum = limit;
-            setrlimit(resource, Rlimit { current, maximum })?;
+            setrlimit(
+                resource,
+                Rlimit {
+                    current: limit,
+                    maximum: limit,
+                },
+            )?;
         }
         Ok(())
     }

@@ -1,8 +1,11 @@
 //! Worker processes, for untrusted work that cannot be bounded in the services' own process.
 //!
-//! A library can allocate without limit, overflow the stack, or compute without ever checking for cancellation. In a
-//! process of its own the kernel limits the first, and killing it ends the last. `pool` is the service's side, and `child`
-//! the worker's. Both are the same binary. A message is a 32-bit big-endian length and a CBOR value.
+//! A library can allocate without limit, overflow the stack, or compute without ever checking for
+//! cancellation. In a separate process, the kernel limits its memory, a crash harms nothing else,
+//! and a kill ends the computation.
+//!
+//! `pool` is the service's side, and `child` the worker's. Both are the same binary. A message
+//! between them is a 32-bit big-endian length and a CBOR value.
 
 mod child;
 mod credentials;

@@ -1,4 +1,8 @@
 //! The service's side of its workers.
+//!
+//! A service takes a [`WorkerProcess`] from a [`ProcessPool`], exchanges messages with it while
+//! polling [`WorkerProcess::watch`], and releases it for reuse. A worker that fails or is dropped
+//! is killed.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -34,8 +38,14 @@ const FOREGROUND_TICKS_MAX: u64 = 20;
 /// The worker processes of one service. A worker serves only one principal, so nothing leaks from one to another.
 pub struct ProcessPool {
     service: &'static str,
-    /// Oldest first, each with the task that ends it.
-    idle: Mutex<Vec<(WorkerProcess, JoinSet<()>)>>,
+    /// The workers without a task, oldest first.
+    idle: Mutex<Vec<IdleWorker>>,
+}
+
+struct IdleWorker {
+    worker: WorkerProcess,
+    /// The task that ends the worker after [`IDLE_TIMEOUT`]. Dropping the set cancels it.
+    _expiry: JoinSet<()>,
 }
 
 impl ProcessPool {
@@ -54,14 +64,15 @@ impl ProcessPool {
     /// Fails if no process can be started.
     pub fn take(&self, principal: &str, is_background: bool) -> io::Result<WorkerProcess> {
         let mut idle = lock(&self.idle);
-        idle.retain_mut(|(worker, _)| worker.is_running());
-        let found = idle.iter().rposition(|(worker, _)| {
+        idle.retain_mut(|idle| idle.worker.is_running());
+        let found = idle.iter().rposition(|IdleWorker { worker, .. }| {
             worker.principal == principal && worker.is_background() == is_background
         });
         if let Some(index) = found {
-            return Ok(idle.remove(index).0);
+            return Ok(idle.remove(index).worker);
         }
         drop(idle);
+
         let worker = WorkerProcess::spawn(self.service, principal)?;
         if is_background {
             lower_priority(worker.id);
@@ -74,20 +85,25 @@ impl ProcessPool {
         if WorkerMemory::measure(worker.id).is_none_or(|bytes| bytes > IDLE_BYTES_MAX) {
             return;
         }
+
         let pool = Arc::downgrade(self);
         let id = worker.id;
         let mut expiry = JoinSet::new();
         expiry.spawn(async move {
             sleep(IDLE_TIMEOUT).await;
             if let Some(pool) = pool.upgrade() {
-                lock(&pool.idle).retain(|(worker, _)| worker.id != id);
+                lock(&pool.idle).retain(|idle| idle.worker.id != id);
             }
         });
+
         let mut idle = lock(&self.idle);
         if idle.len() == IDLE_WORKERS_MAX {
             idle.remove(0);
         }
-        idle.push((worker, expiry));
+        idle.push(IdleWorker {
+            worker,
+            _expiry: expiry,
+        });
     }
 }
 
@@ -113,6 +129,9 @@ fn socket_pair() -> io::Result<(UnixStream, OwnedFd)> {
 /// starting: it has only one thread until it opens its channel.
 fn cpu_ticks(id: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
+
+    // The second field is the command in parentheses, which may contain spaces. The fields after it
+    // are numbered from 3.
     let fields = stat.rsplit(')').next()?.split_whitespace();
     let field = |number: usize| fields.clone().nth(number - 3)?.parse::<u64>().ok();
     let user = field(14)?;
@@ -134,7 +153,8 @@ impl WorkerProcess {
     /// # Errors
     /// Fails if no process can be started.
     pub fn for_job(service: &str, role: &str, principal: &str) -> io::Result<Self> {
-        Self::spawn(&format!("{service}/{role}"), principal).inspect(|it| lower_priority(it.id))
+        Self::spawn(&format!("{service}/{role}"), principal)
+            .inspect(|worker| lower_priority(worker.id))
     }
 
     fn spawn(service: &str, principal: &str) -> io::Result<Self> {
@@ -151,6 +171,7 @@ impl WorkerProcess {
             .stdout(Stdio::null())
             .stderr(stderr)
             .spawn()?;
+
         let stderr = tokio::spawn(async move {
             let mut text = Vec::new();
             // After an error, the text so far is all there is.
@@ -186,7 +207,8 @@ impl WorkerProcess {
     /// # Errors
     /// Fails if it exceeds 64 MiB, or the worker has ended.
     pub async fn send(&mut self, message: &(impl Serialize + Sync)) -> io::Result<()> {
-        self.split().0.send(message).await
+        let (mut sender, _) = self.split();
+        sender.send(message).await
     }
 
     /// Waits for a message, and returns it with its memory. After a cancelled call the worker must not be used again.
@@ -195,7 +217,8 @@ impl WorkerProcess {
     /// [`io::ErrorKind::OutOfMemory`] if the principal's share cannot hold it. Otherwise the worker has ended, and
     /// [`WorkerProcess::stop`] tells why.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<(T, MemoryReservation)> {
-        self.split().1.receive().await
+        let (_, mut receiver) = self.split();
+        receiver.receive().await
     }
 
     /// Returns the two directions of the connection, to use them concurrently.
@@ -215,24 +238,26 @@ impl WorkerProcess {
     pub fn usage(&self) -> impl Fn() -> Option<Duration> + use<> {
         let id = self.id;
         move || {
-            WorkerMemory::measure(id)
-                .map(|_| Duration::from_millis(10 * cpu_ticks(id).unwrap_or(0)))
+            WorkerMemory::measure(id)?;
+            Some(Duration::from_millis(10 * cpu_ticks(id).unwrap_or(0)))
         }
     }
 
     /// Returns a future to poll while the worker has a task. It lowers the priority of a long task, and completes if the
     /// worker must be stopped because the services are at their memory limit.
     pub fn watch(&self) -> impl Future<Output = ()> + use<> {
-        // If startup counted, a slow machine would lower the priority of every new worker, and reuse none.
+        // Count CPU time only from the end of the worker's startup. Otherwise a slow machine would
+        // lower the priority of every new worker, and reuse none.
         let id = self.id;
         let mut ticks_at_start = cpu_ticks(self.id);
         async move {
             loop {
                 sleep(MEASUREMENT_INTERVAL).await;
-                if cpu_ticks(id).is_some_and(|now| {
-                    now >= *ticks_at_start.get_or_insert(now) + FOREGROUND_TICKS_MAX
-                }) {
-                    lower_priority(id);
+                if let Some(ticks) = cpu_ticks(id) {
+                    let start = *ticks_at_start.get_or_insert(ticks);
+                    if ticks >= start + FOREGROUND_TICKS_MAX {
+                        lower_priority(id);
+                    }
                 }
                 if WorkerMemory::measure(id).is_none() {
                     break;
@@ -248,7 +273,9 @@ impl WorkerProcess {
         let signal = status.ok().and_then(|status| status?.signal());
         let stderr = (&mut self.stderr).await.unwrap_or_default();
         let stderr = String::from_utf8_lossy(&stderr);
-        // Rust aborts with the same signal for a failed allocation and for a stack overflow.
+
+        // Classify the exit by the error output, because Rust aborts with the same signal for a
+        // failed allocation and for a stack overflow.
         let texts = [
             "memory allocation of",
             "allocate memory",
