@@ -22,7 +22,7 @@ impl Catalog {
     /// Returns whether a key of `serve` configures the services.
     pub fn is_services_key(&self, key: &str) -> bool {
         let prefix = key.split('-').next().unwrap_or_default();
-        prefix == "services" || self.keys.iter().any(|it| it.name == key)
+        prefix == "services" || self.keys.iter().any(|known| known.name == key)
     }
 
     /// Returns the service `name`. The error is a message for the user.
@@ -52,12 +52,15 @@ impl Catalog {
                 .map(|name| self.find(name).map(Service::name))
                 .collect()
         })?;
+
         let mut enabled = self.built.to_vec();
         enabled.retain(|service| {
             named
                 .as_ref()
                 .map_or(has_default, |names| names.contains(&service.name()))
         });
+
+        // Warn about an address that is set for a service that does not run.
         for name in self.names {
             if settings.is_set(name) && enabled.iter().all(|service| service.name() != *name) {
                 settings.warn(name, &format!("has no effect without --services {name}"));

@@ -11,7 +11,7 @@ use tailwater_terminal::{print_banner, service_lines, to_message, version};
 use crate::Catalog;
 use crate::plan::ServicesPlan;
 use crate::process::{self, Stop};
-use crate::service_client::service_client;
+use crate::service_client::{ServiceClient, service_client};
 use crate::settings::KafkaSecurity;
 
 /// Returns the keys of `serve` that `services` also accepts, as flags and as environment variables.
@@ -42,6 +42,7 @@ pub fn run(
     matches: &ArgMatches,
     load: fn(&CommandLine) -> Result<Settings, SettingsError>,
 ) -> Result<(), String> {
+    // Two hidden flags select the internal modes: the broker's child, and a service's worker.
     if matches.get_flag("supervised") {
         return process::run_supervised(catalog);
     }
@@ -49,6 +50,7 @@ pub fn run(
         let (name, role) = name.split_once('/').unwrap_or((name, ""));
         return catalog.find(name)?.run_worker(role).map_err(to_message);
     }
+
     let target = Target::from_arg_matches(matches).map_err(to_message)?;
     let given = |key: &Key| Some((key.name, matches.get_one::<String>(key.name)?.clone()));
     let settings = load(&CommandLine {
@@ -60,18 +62,26 @@ pub fn run(
     if services.is_empty() {
         return Err("no service is enabled: use --services console,registry,http".to_owned());
     }
-    let (kafka, properties, sasl_mechanisms) =
-        service_client(&target).map_err(|error| format!("{error:#}"))?;
+
+    let ServiceClient {
+        kafka,
+        properties,
+        sasl_mechanisms,
+    } = service_client(&target).map_err(|error| format!("{error:#}"))?;
     let is_local =
         |host: &str| host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     let security = KafkaSecurity {
         sasl_mechanisms,
-        is_exposed: kafka.tls.is_none() && !kafka.bootstrap.iter().all(|one| is_local(&one.host)),
+        is_exposed: kafka.tls.is_none()
+            && !kafka.bootstrap.iter().all(|server| is_local(&server.host)),
     };
+
+    // Validate the settings and bind the ports before anything is logged or printed.
     let mut plan = ServicesPlan::new(&settings, &services, &security, None, false)?;
     logging::start(&plan.handoff.log)?;
     logging::log_warnings(&settings);
     let stop = Stop::on_signals(&[SIGINT, SIGTERM]).map_err(to_message)?;
+
     let bootstrap: Vec<String> = kafka.bootstrap.iter().map(ToString::to_string).collect();
     let version = version();
     print_banner(&format!(
@@ -79,6 +89,7 @@ pub fn run(
         bootstrap.join(",")
     ));
     print_banner(&service_lines(&plan.urls()));
+
     plan.handoff.peers.kafka.bootstrap = bootstrap;
     plan.handoff.peers.kafka.properties = Some(properties);
     process::run(catalog, plan.handoff, &kafka, &stop)

@@ -81,7 +81,8 @@ pub struct KafkaEndpoint {
     /// Each `HOST:PORT`.
     pub(crate) bootstrap: Vec<String>,
     pub(crate) tls: Option<Trust>,
-    /// The client properties of `tailwater services`, each `KEY=VALUE`. They take the place of `tls`.
+    /// The client properties of `tailwater services`, each `KEY=VALUE`. If they are present, `tls`
+    /// is ignored.
     pub(crate) properties: Option<Vec<String>>,
 }
 
@@ -162,6 +163,7 @@ impl KafkaEndpoint {
             return client_config(&self.bootstrap.join(","), properties)
                 .map_err(|error| format!("{error:#}"));
         }
+
         let bootstrap = self.bootstrap.iter().map(|address| address.parse());
         let mut config = Config::new(bootstrap.collect::<Result<_, String>>()?);
         config.tls = self.tls.as_ref().map(Trust::load).transpose()?;

@@ -29,10 +29,12 @@ const GENERAL: &[&str] = &[
 /// The variables that may hold a cloud provider's credentials.
 const CLOUD: &[&str] = &["AWS_", "AZURE_", "GOOGLE_", "IDENTITY_"];
 
-/// Returns the names of this process's variables that the services get. That includes those that their own client
-/// properties files name.
+/// Returns the names of this process's variables that the services process inherits. They include
+/// the variables that the services' own client properties files refer to.
 pub(crate) fn inherited_variables(services: &[EnabledService], has_cloud: bool) -> Vec<String> {
-    let files = services.iter().filter_map(|one| one.client_config.as_ref());
+    let files = services
+        .iter()
+        .filter_map(|service| service.client_config.as_ref());
     let properties: String = files.flat_map(std::fs::read_to_string).collect();
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     names
@@ -40,16 +42,20 @@ pub(crate) fn inherited_variables(services: &[EnabledService], has_cloud: bool) 
         .collect()
 }
 
+/// Returns whether a variable is well known, or `properties` refers to it.
 fn is_inherited(name: &str, has_cloud: bool, properties: &str) -> bool {
     let upper_case = name.to_uppercase();
     let matches = |known: &&str| {
         upper_case == *known || known.ends_with('_') && upper_case.starts_with(known)
     };
+    if GENERAL.iter().any(matches) || has_cloud && CLOUD.iter().any(matches) {
+        return true;
+    }
+
+    // Any word after a colon counts as a reference, as in `env:NAME`.
     let is_name_character = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    let mut referenced = properties.split(':').skip(1);
-    GENERAL.iter().any(matches)
-        || has_cloud && CLOUD.iter().any(matches)
-        || referenced.any(|rest| rest.split(|c| !is_name_character(c)).next() == Some(name))
+    let mut after_colons = properties.split(':').skip(1);
+    after_colons.any(|rest| rest.split(|c| !is_name_character(c)).next() == Some(name))
 }
 
 #[cfg(test)]

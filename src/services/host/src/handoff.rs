@@ -31,7 +31,8 @@ pub(crate) struct Handoff {
     pub(crate) audit_log: Option<PathBuf>,
     pub(crate) memory_bytes: usize,
     pub(crate) services: Vec<EnabledService>,
-    /// The listening sockets, by the key that has their address. The broker keeps them open across restarts.
+    /// The listening sockets, by the configuration key of their address. The broker keeps them open
+    /// across restarts.
     #[serde(skip)]
     pub(crate) listeners: BTreeMap<String, TcpListener>,
 }
@@ -39,8 +40,12 @@ pub(crate) struct Handoff {
 impl Handoff {
     /// Sends this to the child.
     pub(crate) fn send(&self, mut socket: &UnixStream) -> io::Result<()> {
-        let listeners: Vec<BorrowedFd<'_>> =
-            self.listeners.values().map(|one| one.as_fd()).collect();
+        // Send the sockets as ancillary data of one byte.
+        let listeners: Vec<BorrowedFd<'_>> = self
+            .listeners
+            .values()
+            .map(|listener| listener.as_fd())
+            .collect();
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(LISTENERS_MAX))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         let fits = control.push(SendAncillaryMessage::ScmRights(&listeners));
@@ -51,6 +56,8 @@ impl Handoff {
             &mut control,
             SendFlags::NOSIGNAL,
         )?;
+
+        // Send the configuration, with the sockets' keys in the same order as the sockets.
         let mut line = serde_json::to_vec(&(self, Vec::from_iter(self.listeners.keys())))?;
         line.push(b'\n');
         socket.write_all(&line)
@@ -66,9 +73,12 @@ impl Handoff {
             &mut control,
             RecvFlags::CMSG_CLOEXEC,
         )?;
+
         let mut line = String::new();
         BufReader::new(socket).read_line(&mut line)?;
         let (mut handoff, keys): (Self, Vec<String>) = serde_json::from_str(&line)?;
+
+        // Pair the received sockets with their keys.
         let mut listeners = Vec::new();
         for message in control.drain() {
             if let RecvAncillaryMessage::ScmRights(sockets) = message {

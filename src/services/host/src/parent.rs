@@ -48,46 +48,57 @@ pub(crate) fn choose_listener<'a>(
     settings: &Settings,
     listeners: &'a [BrokerListener<'a>],
 ) -> Result<&'a BrokerListener<'a>, String> {
-    let is_mutual = |one: &BrokerListener<'_>| {
-        one.tls
-            .as_ref()
-            .is_some_and(|tls| tls.client_auth == ClientAuth::Required)
+    if let Some(named) =
+        settings.parse("services-listener", |name| named_listener(listeners, name))?
+    {
+        return Ok(named);
+    }
+
+    let with_sasl = listeners
+        .iter()
+        .filter(|listener| listener.sasl.is_some() && !is_mutual(listener))
+        .min_by_key(|listener| listener.tls.is_none());
+    if let Some(listener) = with_sasl {
+        return Ok(listener);
+    }
+
+    // No usable listener has SASL. Take the first, unless the broker authenticates by certificate.
+    match listeners.first() {
+    Some(first) if !listeners.iter().any(is_mutual) => Ok(first),
+    _ => Err("the broker requires client certificates, and services cannot present their users' certificates: add a SASL \
+                 listener without ssl.client.auth=required, or name another listener with --services-listener".to_owned()),
+    }
+}
+
+/// Returns the listener that `services-listener` names. The error says why that value is invalid.
+fn named_listener<'a>(
+    listeners: &'a [BrokerListener<'a>],
+    name: &str,
+) -> Result<&'a BrokerListener<'a>, String> {
+    let found = listeners
+        .iter()
+        .find(|listener| listener.name.eq_ignore_ascii_case(name));
+    let Some(listener) = found else {
+        let names: Vec<&str> = listeners.iter().map(|listener| listener.name).collect();
+        return Err(format!(
+            "expected one of the listeners: {}",
+            names.join(", ")
+        ));
     };
-    let named = settings.parse("services-listener", |name| {
-        match listeners
-            .iter()
-            .find(|one| one.name.eq_ignore_ascii_case(name))
-        {
-            Some(one) if is_mutual(one) => Err(
-                "this listener requires a client certificate, which services do not have"
-                    .to_owned(),
-            ),
-            Some(one) => Ok(one),
-            None => {
-                let names: Vec<&str> = listeners.iter().map(|one| one.name).collect();
-                Err(format!(
-                    "expected one of the listeners: {}",
-                    names.join(", ")
-                ))
-            }
-        }
-    });
-    let with_sasl = || {
-        listeners
-            .iter()
-            .filter(|one| one.sasl.is_some() && !is_mutual(one))
-            .min_by_key(|one| one.tls.is_none())
-    };
-    let unprotected = || {
-        listeners
-            .first()
-            .filter(|_| !listeners.iter().any(is_mutual))
-    };
-    named?.or_else(with_sasl).or_else(unprotected).ok_or_else(|| {
-        "the broker requires client certificates, and services cannot present their users' certificates: add a SASL \
-         listener without ssl.client.auth=required, or name another listener with --services-listener"
-            .to_owned()
-    })
+
+    if is_mutual(listener) {
+        return Err(
+            "this listener requires a client certificate, which services do not have".to_owned(),
+        );
+    }
+    Ok(listener)
+}
+
+/// Returns whether a listener requires a client certificate.
+fn is_mutual(listener: &BrokerListener<'_>) -> bool {
+    listener
+        .tls
+        .is_some_and(|tls| tls.client_auth == ClientAuth::Required)
 }
 
 /// Returns the first truststore that accepts the listener's certificate for its advertised host. Users' passwords travel
@@ -101,16 +112,21 @@ pub(crate) fn broker_trust(
     let host = listener
         .advertised_host
         .map_or_else(|| listener.listen.ip().to_string(), str::to_owned);
-    let candidates = services_ca(settings).map_or_else(
-        || {
-            let configured = [broker.cluster_trust.cloned(), tls.trust.clone()];
-            // Other nodes have other certificates, so only a standalone broker can trust its own.
-            let own = broker.is_standalone.then(|| tls.chain.clone().into());
-            let configured = configured.into_iter().flatten().map(Trust::from);
-            configured.chain([Trust::System]).chain(own).collect()
-        },
-        |given| vec![given],
-    );
+
+    let mut candidates = Vec::new();
+    if let Some(given) = services_ca(settings) {
+        candidates.push(given);
+    } else {
+        candidates.extend(broker.cluster_trust.cloned().map(Trust::from));
+        candidates.extend(tls.trust.clone().map(Trust::from));
+        candidates.push(Trust::System);
+        // Other nodes have other certificates, so only a standalone broker can trust its own.
+        if broker.is_standalone {
+            candidates.push(tls.chain.clone().into());
+        }
+    }
+
+    // Try a handshake with each candidate, and keep the last failure for the error message.
     let server = tls.load()?;
     let mut reason = String::new();
     for trust in candidates {

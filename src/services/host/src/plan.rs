@@ -1,4 +1,8 @@
 //! Turns settings into validated services with bound ports, before the broker starts.
+//!
+//! A [`ServicesPlan`] is built first, so that a wrong setting or a port in use fails the broker's
+//! startup. Once the broker knows its own addresses, [`ServicesPlan::start`] adds them and starts
+//! the services process.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -23,6 +27,7 @@ use crate::{Catalog, Service, Supervisor, ValidationContext};
 /// Services that are ready to start.
 pub struct ServicesPlan {
     pub(crate) handoff: Handoff,
+    /// The label and URL of each listener, for the startup banner.
     urls: Vec<(String, String)>,
     listener_name: String,
     /// The broker's own admin API, without its address, if the services can use it.
@@ -46,16 +51,21 @@ impl ServicesPlan {
         if services.is_empty() {
             return Ok(None);
         }
+
+        // Choose the Kafka listener, and the truststore with which the services verify it.
         let listener = choose_listener(settings, &broker.listeners)?;
         let mechanisms = listener.sasl.into_iter().flatten();
         let security = KafkaSecurity {
-            sasl_mechanisms: mechanisms.map(|one| one.name().to_owned()).collect(),
+            sasl_mechanisms: mechanisms
+                .map(|mechanism| mechanism.name().to_owned())
+                .collect(),
             is_exposed: listener.tls.is_none() && !is_loopback(listener.listen),
         };
         let tls = listener
             .tls
             .map(|tls| broker_trust(settings, broker, listener, tls))
             .transpose()?;
+
         let mut plan = Self::new(
             settings,
             &services,
@@ -65,6 +75,8 @@ impl ServicesPlan {
         )?;
         plan.handoff.peers.kafka.tls = tls;
         listener.name.clone_into(&mut plan.listener_name);
+
+        // The services reach the broker's admin API with a new random token.
         if broker.admin_is_mutual {
             let reason = "services have no client certificate, so the console shows no latency or metrics of this broker";
             settings.warn("admin-client-ca", reason);
@@ -88,16 +100,17 @@ impl ServicesPlan {
         dir: &Path,
     ) -> Result<Option<Self>, String> {
         let services = catalog.enabled(settings, true)?;
-        let plan = || {
-            Self::new(
-                settings,
-                &services,
-                &KafkaSecurity::default(),
-                Some(dir),
-                true,
-            )
-        };
-        (!services.is_empty()).then(plan).transpose()
+        if services.is_empty() {
+            return Ok(None);
+        }
+        Self::new(
+            settings,
+            &services,
+            &KafkaSecurity::default(),
+            Some(dir),
+            true,
+        )
+        .map(Some)
     }
 
     /// Validates the settings of the services and binds their ports.
@@ -128,12 +141,15 @@ impl ServicesPlan {
             own_admin: None,
             variables: Vec::new(),
         };
+
         let mut added = Vec::new();
         for service in services {
             if plan.add(*service, &context, security)? {
                 added.push(*service);
             }
         }
+
+        // Find the services that other services call.
         plan.handoff.peers.registry =
             plan.peer("registry", settings, security, ServiceUrl::registry_client)?;
         plan.handoff.peers.analytics = plan.peer(
@@ -145,9 +161,11 @@ impl ServicesPlan {
         if added.iter().any(|service| service.name() == "console") {
             plan.handoff.peers.gateways = plan.gateways(&added, settings, security)?;
         }
+
         if added.iter().any(|service| service.is_audited()) {
             plan.handoff.audit_log = audit_log(settings)?;
         }
+
         // No service gets the environment's cloud credentials if those also give access to tiered storage.
         let has_cloud = !settings.is_set("remote-storage")
             && added.iter().any(|service| service.uses_cloud_credentials());
@@ -167,6 +185,9 @@ impl ServicesPlan {
         };
         let name = service.name();
         let settings = context.settings;
+
+        // Collect the service's own listener and its enabled extra listeners, which are validated
+        // like its own.
         let (plain, secure) = service.gateway_scheme().unwrap_or(("http", "https"));
         let scheme = if enabled.endpoint.certificate.is_some() {
             secure
@@ -180,6 +201,8 @@ impl ServicesPlan {
                 listeners.push((extra.key, extra.label, extra.scheme, ""));
             }
         }
+
+        // Bind them, and note their URLs for the banner.
         for (key, label, scheme, path) in listeners {
             let listener = bind(key, settings, context.is_playground)?;
             let address = listener.local_addr().map_err(to_message)?;
@@ -187,6 +210,7 @@ impl ServicesPlan {
                 .push((label.to_owned(), format!("{scheme}://{address}{path}")));
             self.handoff.listeners.insert(key.to_owned(), listener);
         }
+
         if service.needs_own_url() {
             enabled.own_url = Some(local_url(
                 settings,
@@ -206,13 +230,17 @@ impl ServicesPlan {
         security: &KafkaSecurity,
         client: fn(&ServiceUrl) -> Result<T, String>,
     ) -> Result<Option<ServiceUrl>, String> {
+        if let Some(configured) = configured_url(name, settings, security, client)? {
+            return Ok(Some(configured));
+        }
+
+        // A service that runs alone has no callers in this process.
         let services = &self.handoff.services;
-        let local = services.iter().find(|service| service.name == name);
-        match (configured_url(name, settings, security, client)?, local) {
-            (None, Some(local)) if services.len() > 1 => {
+        match services.iter().find(|service| service.name == name) {
+            Some(local) if services.len() > 1 => {
                 local_url(settings, local, &self.handoff.listeners[name]).map(Some)
             }
-            (configured, _) => Ok(configured),
+            _ => Ok(None),
         }
     }
 
@@ -237,6 +265,7 @@ impl ServicesPlan {
             };
             return urls.split(',').map(check).collect();
         }
+
         let local = added.iter().zip(&self.handoff.services);
         local
             .filter(|(service, _)| service.gateway_scheme().is_some())
@@ -268,7 +297,8 @@ impl ServicesPlan {
         self
     }
 
-    /// Starts the services of a running broker, given its listener's advertised address and its admin API's bound one.
+    /// Starts the services of a running broker. `bootstrap` has its listener's advertised address,
+    /// and `admin` is the address that its admin API has bound.
     ///
     /// # Errors
     /// The supervisor's thread cannot be started. The error is a message for the user.
@@ -278,15 +308,14 @@ impl ServicesPlan {
         admin: Option<SocketAddr>,
         shard_cpus: Vec<usize>,
     ) -> Result<Supervisor, String> {
-        let admin = self
-            .own_admin
-            .take()
-            .zip(admin)
-            .map(|(api, address)| AdminApi {
-                address: connectable(address).to_string(),
-                ..api
-            });
-        self.supervise(bootstrap, admin.into_iter().collect(), shard_cpus)
+        let mut admin_apis = Vec::new();
+        if let Some(mut api) = self.own_admin.take()
+            && let Some(address) = admin
+        {
+            api.address = connectable(address).to_string();
+            admin_apis.push(api);
+        }
+        self.supervise(bootstrap, admin_apis, shard_cpus)
     }
 
     /// Starts the services of a playground cluster, given each node's client address, admin address and CPU.

@@ -43,7 +43,7 @@ type ServiceFuture = BoxFuture<Result<(), String>>;
 pub(crate) struct Stop(watch::Sender<bool>);
 
 impl Stop {
-    /// Returns a request that is made when one of `signals` arrives.
+    /// Returns a `Stop` that is requested when one of `signals` arrives.
     pub(crate) fn on_signals(signals: &[i32]) -> io::Result<Self> {
         let stop = Self::default();
         let mut signals = Signals::new(signals)?;
@@ -53,7 +53,8 @@ impl Stop {
         Ok(stop)
     }
 
-    /// Starts a thread that requests the shutdown when `wait` returns.
+    /// Starts a thread that requests the shutdown when `wait` returns, and exits the process after
+    /// [`SHUTDOWN_TIMEOUT`].
     fn after(&self, wait: impl FnOnce() + Send + 'static) -> io::Result<()> {
         let stop = self.clone();
         let run = move || {
@@ -80,10 +81,12 @@ impl Stop {
 
 /// Runs as the child of a broker, until the broker closes the socket on standard input or exits.
 pub(crate) fn run_supervised(catalog: Catalog) -> Result<(), String> {
-    // A terminal sends its signals to the whole process group. The broker handles them, and then stops this process.
+    // Ignore the signals that a terminal sends to the whole process group. The broker handles them,
+    // and then stops this process.
     for signal in [SIGHUP, SIGINT, SIGUSR1] {
         signal_hook::flag::register(signal, Arc::default()).map_err(to_message)?;
     }
+
     let no_handoff = |error: io::Error| {
         format!("cannot read the services' configuration from the broker: {error}")
     };
@@ -91,14 +94,18 @@ pub(crate) fn run_supervised(catalog: Catalog) -> Result<(), String> {
     let socket = UnixStream::from(socket.map_err(no_handoff)?);
     let handoff = Handoff::receive(&socket).map_err(no_handoff)?;
     logging::start(&handoff.log)?;
-    // Otherwise `top` shows the name of the link /proc/self/exe.
+
+    // Name the process. Otherwise `top` shows the name of the link /proc/self/exe.
     let _cosmetic = rustix::thread::set_name(c"tailwater-svc");
     if let Err(error) = raise_oom_score() {
         tracing::warn!(%error, "cannot raise the oom_score_adj of the services process");
     }
+
+    // Stop on SIGTERM, or when the broker closes the socket.
     let stop = Stop::on_signals(&[SIGTERM]).map_err(to_message)?;
     stop.after(move || wait_until_closed(&socket))
         .map_err(to_message)?;
+
     let kafka = handoff.peers.kafka.load()?;
     run(catalog, handoff, &kafka, &stop)
 }
@@ -121,7 +128,7 @@ pub(crate) fn run(
     kafka: &Config,
     stop: &Stop,
 ) -> Result<(), String> {
-    // Users' passwords pass through this process.
+    // Users' passwords pass through this process, so keep its memory out of core dumps.
     secrets::exclude_memory_from_core_dump();
     // Unlike in the broker, a panic unwinds: it ends only the task of the request that caused it.
     std::panic::set_hook(Box::new(|panic| {
@@ -130,31 +137,32 @@ pub(crate) fn run(
     }));
     raise_open_files_limit();
     tailwater_service::set_memory_limit(handoff.memory_bytes);
+
+    let registry = handoff
+        .peers
+        .registry
+        .as_ref()
+        .map(ServiceUrl::registry_client)
+        .transpose()?;
+    let audit = match &handoff.audit_log {
+        Some(path) => open_audit_log(path)?,
+        None => AuditLog::default(),
+    };
     let mut shared = Shared {
         kafka,
-        registry: handoff
-            .peers
-            .registry
-            .as_ref()
-            .map(ServiceUrl::registry_client)
-            .transpose()?,
+        registry,
         peers: handoff.peers,
         listeners: handoff.listeners,
-        audit: handoff
-            .audit_log
-            .as_deref()
-            .map(open_audit_log)
-            .transpose()?
-            .unwrap_or_default(),
+        audit,
     };
-    let services = handoff.services.into_iter().map(|enabled| {
+
+    let mut services = Vec::new();
+    for enabled in handoff.services {
         let service = catalog.find(&enabled.name)?;
-        Ok((
-            enabled.name.clone(),
-            start(service, enabled, &mut shared, stop)?,
-        ))
-    });
-    run_all(services.collect::<Result<_, String>>()?)
+        let name = enabled.name.clone();
+        services.push((name, start(service, enabled, &mut shared, stop)?));
+    }
+    run_all(services)
 }
 
 /// Allows as many connections as the hard limit does. If this fails, connections beyond the soft limit have to wait.
@@ -186,14 +194,17 @@ fn start(
     let shutdown = Box::pin(stop.clone().requested());
     let peers = shared.peers.clone();
     let registry = shared.registry.clone();
+
+    // Take the service's sockets. An extra listener that is disabled has none.
     let listener = shared
         .listeners
         .remove(service.name())
         .ok_or("a listening socket is missing")?;
     let extra = service.extra_listeners().iter();
     let extra: Vec<_> = extra
-        .filter_map(|one| shared.listeners.remove_entry(one.key))
+        .filter_map(|extra| shared.listeners.remove_entry(extra.key))
         .collect();
+
     let identity = enabled.load_identity(shared.kafka.clone())?;
     let config = ServiceConfig {
         kafka: shared.kafka.clone(),
@@ -206,7 +217,9 @@ fn start(
         audit: shared.audit.clone(),
         is_gateway: service.gateway_scheme().is_some(),
     };
+
     Ok(Box::pin(async move {
+        // The sockets can be registered only here, inside the runtime.
         let mut extra_listeners = BTreeMap::new();
         for (key, listener) in extra {
             extra_listeners.insert(key, register(listener)?);
@@ -234,17 +247,14 @@ fn register(listener: TcpListener) -> Result<tokio::net::TcpListener, String> {
 
 /// Runs the named services until all have finished, or one fails or panics outside a request.
 fn run_all(services: Vec<(String, ServiceFuture)>) -> Result<(), String> {
+    let cpu_count = usable_cpus().unwrap_or_default().len();
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(
-            usable_cpus()
-                .unwrap_or_default()
-                .len()
-                .clamp(2, WORKER_THREADS_MAX),
-        )
+        .worker_threads(cpu_count.clamp(2, WORKER_THREADS_MAX))
         .thread_name("services")
         .enable_all()
         .build()
         .map_err(to_message)?;
+
     let ended = runtime.block_on(async {
         let mut tasks = JoinSet::new();
         for (name, service) in services {
@@ -259,6 +269,8 @@ fn run_all(services: Vec<(String, ServiceFuture)>) -> Result<(), String> {
         }
         Ok(())
     });
+
+    // Do not wait for blocking work that is still running.
     runtime.shutdown_background();
     ended
 }

@@ -26,12 +26,22 @@ pub fn service_credentials(file: &Path) -> Result<SaslCredentials, String> {
     })
 }
 
-/// Returns a client configuration without SASL credentials, the properties from which it was built, and the SASL
-/// mechanisms with which users sign in.
-pub(crate) fn service_client(
-    target: &Target,
-) -> anyhow::Result<(Config, Vec<String>, Vec<String>)> {
+/// The Kafka client settings of `tailwater services`.
+pub(crate) struct ServiceClient {
+    /// The client configuration, without SASL credentials.
+    pub(crate) kafka: Config,
+    /// The properties from which `kafka` was built, each `KEY=VALUE`.
+    pub(crate) properties: Vec<String>,
+    /// The mechanisms with which users sign in. Empty without SASL.
+    pub(crate) sasl_mechanisms: Vec<String>,
+}
+
+/// Resolves the command line's client settings for the services, whose users bring their own credentials.
+pub(crate) fn service_client(target: &Target) -> anyhow::Result<ServiceClient> {
     let (bootstrap, given) = target.resolved()?;
+
+    // Remove SASL from the properties, and remember whether it was enabled and with which
+    // mechanisms.
     let mut settings = Vec::new();
     let mut uses_sasl = false;
     let mut mechanisms = MECHANISMS_DEFAULT;
@@ -49,6 +59,7 @@ pub(crate) fn service_client(
             _ => settings.push(setting.clone()),
         }
     }
+
     let config = client_config(&bootstrap, &settings)?;
     if !uses_sasl {
         if config
@@ -60,8 +71,13 @@ pub(crate) fn service_client(
                 "every user would act as the owner of the client certificate: use a SASL listener, or remove the certificate"
             );
         }
-        return Ok((config, settings, Vec::new()));
+        return Ok(ServiceClient {
+            kafka: config,
+            properties: settings,
+            sasl_mechanisms: Vec::new(),
+        });
     }
+
     let mechanisms: Vec<String> = mechanisms
         .split(',')
         .map(|name| name.trim().to_uppercase())
@@ -74,5 +90,9 @@ pub(crate) fn service_client(
             "unsupported sasl.mechanism {unknown}: expected SCRAM-SHA-256, SCRAM-SHA-512, PLAIN or OAUTHBEARER"
         );
     }
-    Ok((config, settings, mechanisms))
+    Ok(ServiceClient {
+        kafka: config,
+        properties: settings,
+        sasl_mechanisms: mechanisms,
+    })
 }

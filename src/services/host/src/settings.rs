@@ -41,11 +41,14 @@ pub(crate) fn validate(
     let Some(own_settings) = service.validate(context)? else {
         return Ok(None);
     };
+
     let settings = context.settings;
     let prefix = key_prefix(service);
     let endpoint = endpoint(service.name(), prefix, settings, security)?;
-    // Each `load` fails now on a file that the child could not load.
+    // Load the certificate and, below, the credentials only as a check. A file that the child could
+    // not load then fails the startup.
     endpoint.load_tls(prefix)?;
+
     let origins = declared_key(service, "origins").map(|key| origins(settings, &key));
     let client_config = declared_key(service, "client-config").and_then(|key| settings.path(&key));
     let enabled = EnabledService {
@@ -92,6 +95,9 @@ pub(crate) fn endpoint(
         (None, Some(_)) => return Err(format!("{prefix}-tls-key requires {prefix}-tls-cert")),
         (chain, key) => chain.map(|chain| (chain.clone(), key.unwrap_or(chain))),
     };
+
+    // An address that other hosts can reach needs TLS and sign-in, unless the user accepts the
+    // risk.
     let allows_insecure = settings.switch(&format!("{prefix}-allow-insecure"))?;
     if !is_loopback(address(name, settings)?) {
         if let Some(risk) = remote_access_risk(security, certificate.is_some(), prefix)
@@ -109,6 +115,7 @@ pub(crate) fn endpoint(
             settings.warn(name, &reason);
         }
     }
+
     Ok(Endpoint {
         certificate,
         sasl_mechanisms: offered_mechanisms(security, allows_insecure, prefix)?,
@@ -131,6 +138,7 @@ pub(crate) fn bind(
     let address = address(name, settings)?;
     let may_move = is_playground && !settings.is_set(name);
     let deadline = Instant::now() + BIND_RETRY_MAX;
+
     let listener = loop {
         match TcpListener::bind(address) {
             Err(error) if error.kind() == ErrorKind::AddrInUse && may_move => {
@@ -142,6 +150,7 @@ pub(crate) fn bind(
             bound => break bound,
         }
     };
+
     let listener = listener.and_then(|listener| {
         // The standard library's backlog of 128 overflows when thousands of subscribers reconnect.
         rustix::net::listen(&listener, LISTEN_BACKLOG)?;
@@ -154,19 +163,19 @@ pub(crate) fn bind(
 
 /// Returns why a service must not be reachable from other hosts, and the proper fix.
 fn remote_access_risk(security: &KafkaSecurity, has_tls: bool, prefix: &str) -> Option<String> {
-    match security.sasl_mechanisms.is_empty() {
-        false if !has_tls => Some(format!(
-            "users would send their passwords to the {prefix} unencrypted: set --{prefix}-tls-cert"
-        )),
-        true => Some(
-            "other hosts would get access to the cluster without signing in: enable SASL on the Kafka listener"
-                .to_owned(),
-        ),
-        false => None,
+    if security.sasl_mechanisms.is_empty() {
+        return Some("other hosts would get access to the cluster without signing in: enable SASL on the Kafka listener".to_owned());
     }
+    if !has_tls {
+        return Some(format!(
+            "users would send their passwords to the {prefix} unencrypted: set --{prefix}-tls-cert"
+        ));
+    }
+    None
 }
 
-/// Returns the mechanisms with which users may sign in. All but SCRAM send the secret itself to the broker.
+/// Returns the mechanisms with which users may sign in. If the Kafka traffic can be read on the
+/// network, only SCRAM is offered, because the other mechanisms send the secret itself.
 fn offered_mechanisms(
     security: &KafkaSecurity,
     allows_insecure: bool,
@@ -213,6 +222,7 @@ pub(crate) fn checked_url<T>(
         trust: services_ca(settings).unwrap_or(Trust::System),
     };
     client(&service).map_err(|reason| format!("{key}: {reason}"))?;
+
     if !security.sasl_mechanisms.is_empty()
         && !tailwater_schema::is_confidential(url)
         && !settings.switch("services-allow-insecure")?
@@ -242,9 +252,15 @@ pub(crate) fn local_url(
             trust: Trust::System,
         });
     };
+
+    // The certificate may name the IP address, localhost or a configured host name.
     let mut hosts = vec![address.ip().to_string()];
-    hosts.extend(is_loopback(address).then(|| "localhost".to_owned()));
+    if is_loopback(address) {
+        hosts.push("localhost".to_owned());
+    }
     hosts.extend(endpoint.host_names.iter().cloned());
+
+    // Find the first truststore and host with which a handshake succeeds.
     let others = [Trust::System, Keystore::file(chain).into()];
     for trust in services_ca(settings).into_iter().chain(others) {
         let Ok(client) = trust.load() else { continue };
@@ -258,6 +274,7 @@ pub(crate) fn local_url(
             return Ok(ServiceUrl { url, trust });
         }
     }
+
     Err(format!(
         "the other services cannot verify the {name} service's certificate for any of the hosts {}: set --services-ca to the \
          CA that issued it, and name its host in --services-hosts",
@@ -265,7 +282,8 @@ pub(crate) fn local_url(
     ))
 }
 
-/// Returns the file for the services' audit log. A broker that has an audit log does not run them without one.
+/// Returns the file for the services' audit log. If the broker has an audit log, the services need
+/// one too, which by default is beside the broker's.
 pub(crate) fn audit_log(settings: &Settings) -> Result<Option<PathBuf>, String> {
     let given = settings.path("services-audit-log");
     let path = match (given, settings.value("audit-log")) {
@@ -276,6 +294,7 @@ pub(crate) fn audit_log(settings: &Settings) -> Result<Option<PathBuf>, String> 
         }
         (None, Some((path, _))) => PathBuf::from(format!("{path}.services")),
     };
+
     open_audit_log(&path)?;
     Ok(Some(path))
 }

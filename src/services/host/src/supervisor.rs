@@ -1,4 +1,8 @@
 //! Keeps the services process running: starts it, restarts it with backoff, and stops it.
+//!
+//! A thread of the broker runs one child at a time, and holds one end of a socket whose other end
+//! is the child's standard input. The thread learns of the child's exit when the socket closes, and
+//! dropping the [`Supervisor`] shuts the socket down to make the child exit.
 
 use std::io;
 use std::net::Shutdown;
@@ -81,6 +85,7 @@ impl Drop for Supervisor {
             // The child may have exited already.
             let _closed = socket.shutdown(Shutdown::Both);
         }
+
         drop(state);
         self.shared.stopping.notify_all();
         // A panic of the thread has already been printed.
@@ -93,6 +98,7 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Runs one child after another, until the supervisor is dropped.
     fn supervise(&self, handoff: &Handoff) {
         let mut delay = Duration::ZERO;
         loop {
@@ -101,6 +107,7 @@ impl Shared {
             if self.state().is_stopping {
                 return;
             }
+
             delay = next_delay(delay, began.elapsed());
             let restart_in_ms = delay.as_millis() as u64;
             match ended {
@@ -109,10 +116,13 @@ impl Shared {
                     tracing::warn!(%error, restart_in_ms, "cannot run the services process")
                 }
             }
+
+            // Wait for the delay, or until the supervisor is dropped.
             let waited = self
                 .stopping
                 .wait_timeout_while(self.state(), delay, |state| !state.is_stopping);
-            if waited.unwrap_or_else(PoisonError::into_inner).0.is_stopping {
+            let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+            if state.is_stopping {
                 return;
             }
         }
@@ -123,6 +133,9 @@ impl Shared {
         let (socket, child_socket) = UnixStream::pair()?;
         socket.set_write_timeout(Some(HANDOFF_TIMEOUT))?;
         let socket = Arc::new(socket);
+
+        // Publish the socket under the lock, so that a concurrent drop either closes it or is
+        // noticed here.
         {
             let mut state = self.state();
             if state.is_stopping {
@@ -130,6 +143,7 @@ impl Shared {
             }
             state.socket = Some(Arc::clone(&socket));
         }
+
         // This path is the running binary even after an upgrade has replaced its file.
         let mut command = Command::new("/proc/self/exe");
         let variables = self.variables.iter();
@@ -141,8 +155,10 @@ impl Shared {
             .args(["services", "--supervised"])
             .stdin(OwnedFd::from(child_socket))
             .spawn()?;
-        // It holds the child's end of the socket, which must close when the child exits.
+        // Drop the command, which holds the child's end of the socket. That end must close when the
+        // child exits.
         drop(command);
+
         let sent = handoff.send(&socket);
         if sent.is_ok() {
             wait_until_closed(&socket);
@@ -184,6 +200,7 @@ fn lower_priority(shard_cpus: &[usize]) {
     if let Err(error) = lower_thread_priority() {
         tracing::warn!(%error, "cannot lower the priority of the services process");
     }
+
     let mut free = CpuSet::new();
     for cpu in usable_cpus().unwrap_or_default() {
         if !shard_cpus.contains(&cpu) {
