@@ -1,4 +1,8 @@
-//! Enrolling, configuring and revoking sites. Each writes the config topic last, so it can be repeated after a failure.
+//! Enrolling, configuring and revoking sites.
+//!
+//! Each operation reads the site's revision, changes the cluster's topics, users, ACLs and quotas,
+//! and writes the config topic last. It can therefore be repeated after a failure. The last write
+//! is a compare-and-swap, which detects a concurrent change.
 
 use tailwater_client::{
     Client, Codec, Compression, ConfigChange, ErrorCode, NewTopic, Producer, ProducerConfig,
@@ -14,7 +18,8 @@ use crate::revisions::{NO_REVISION, replace_config};
 use crate::topic_configs::{LocalTopic, parse_limit};
 use crate::{Enrollment, FleetError, Labels, Result, SiteConfig, SiteFile, SiteName, read_config};
 
-/// A full topic rejects records, and only their age deletes them. That frees a day's records at a time.
+/// A full data topic rejects new records, and records are deleted only by age. With daily segments,
+/// that frees a day's records at a time.
 const DATA_CONFIGS: &[(&str, &str)] = &[
     ("cleanup.policy", "delete"),
     ("retention.bytes", "-1"),
@@ -85,6 +90,8 @@ impl<R: Runtime> FleetAdmin<R> {
             acls,
         } = enrollment;
         Box::pin(check_isolation(self.producer.client())).await?;
+
+        // Only a new or revoked site can be enrolled.
         let (revision, mut config) = match read_config(self.producer.client(), site).await {
             Err(FleetError::NotFound(_)) => (NO_REVISION, SiteConfig::default()),
             found => found?,
@@ -94,6 +101,8 @@ impl<R: Runtime> FleetAdmin<R> {
                 "site {site} is already enrolled; revoke it first to replace its credentials"
             )));
         }
+
+        // Create the topics and quotas before the user gets access.
         self.create_topic(site.config_topic(), 1, HISTORY_CONFIGS)
             .await?;
         self.create_topic(site.positions_topic(), 1, CONTROL_CONFIGS)
@@ -105,14 +114,18 @@ impl<R: Runtime> FleetAdmin<R> {
         )
         .await?;
         Box::pin(self.prepare(site, update, &mut config)).await?;
+
         let client = self.producer.client();
         client.add_acls(acls).await?;
         client
             .set_password(user, password, &[MECHANISM], ITERATIONS_DEFAULT)
             .await?;
+
         if replace_config(&mut self.producer, site, revision, config).await? {
             return Ok(());
         }
+
+        // Another change came first, so withdraw the new user's access.
         Box::pin(self.remove_users(|name| name == user)).await?;
         Err(changed_meanwhile(site))
     }
@@ -128,9 +141,13 @@ impl<R: Runtime> FleetAdmin<R> {
                 "site {site} is revoked; enroll it again"
             )));
         }
-        if update.if_revision.is_some_and(|it| it != revision) {
+        if update
+            .if_revision
+            .is_some_and(|expected| expected != revision)
+        {
             return Err(changed_meanwhile(site));
         }
+
         Box::pin(self.prepare(site, update, &mut config)).await?;
         if replace_config(&mut self.producer, site, revision, config).await? {
             Ok(())
@@ -147,7 +164,9 @@ impl<R: Runtime> FleetAdmin<R> {
         // This includes the users of interrupted enrollments.
         let is_own = |user: &str| SiteName::of_user(user).as_ref() == Some(site);
         for _ in 0..REVOKE_ATTEMPTS_MAX {
-            // Reading first reveals a simultaneous enrollment. Access ends even if the topic is unavailable.
+            // Read the revision before removing the users, so that the write below detects a
+            // simultaneous enrollment. Report a failed read only afterwards, so that access ends
+            // even if the topic is unavailable.
             let found = read_config(self.producer.client(), site).await;
             Box::pin(self.remove_users(is_own)).await?;
             let (revision, mut config) = found?;
@@ -159,6 +178,7 @@ impl<R: Runtime> FleetAdmin<R> {
         Err(changed_meanwhile(site))
     }
 
+    /// Removes the allowing ACLs and the credentials of the users for which `is_own` is true.
     async fn remove_users(&mut self, is_own: impl Fn(&str) -> bool + Copy) -> Result<()> {
         let client = self.producer.client();
         let mut acls = client.acls().await?;
@@ -167,6 +187,7 @@ impl<R: Runtime> FleetAdmin<R> {
             .filter(|acl| &*acl.principal == EVERYONE)
             .cloned()
             .collect();
+
         acls.retain(|acl| {
             acl.permission == Permission::Allow
                 && acl.principal.strip_prefix("User:").is_some_and(is_own)
@@ -174,9 +195,11 @@ impl<R: Runtime> FleetAdmin<R> {
         if !acls.is_empty() {
             client.remove_acls(&acls).await?;
         }
+
         for credential in client.credentials().await? {
             if is_own(&credential.user) {
-                // Otherwise a connection or delegation token would keep what all users may do.
+                // Deny the user what everyone is allowed. Otherwise an open connection or a
+                // delegation token would keep those permissions.
                 for mut acl in public.clone() {
                     acl.principal = format!("User:{}", credential.user).into();
                     acl.permission = Permission::Deny;
@@ -201,11 +224,13 @@ impl<R: Runtime> FleetAdmin<R> {
             check_labels(labels)?;
             config.labels.clone_from(labels);
         }
+
         let file = match &update.file {
             Some(file) => file.clone(),
             None => SiteFile::parse(&config.file)?,
         };
         config.file.clone_from(&file.text);
+
         Box::pin(self.prepare_topics(site, &file)).await?;
         if let Some(user) = &config.user {
             let quotas = file.edge.quota.client_quotas();
@@ -218,14 +243,18 @@ impl<R: Runtime> FleetAdmin<R> {
         Ok(())
     }
 
-    /// Creates and configures the topics that a file needs. Sites cannot, or one could use up the partitions.
+    /// Creates and configures the topics that a file needs. Sites may not create topics themselves,
+    /// because one site could then use up the cluster's partitions.
     async fn prepare_topics(&mut self, site: &SiteName, file: &SiteFile) -> Result<()> {
         let client = self.producer.client();
-        // The positions topic has the cluster's default.
+        // Read the cluster's default retention from the positions topic, which does not override
+        // it.
         let retention = client
             .topic_config_value(&site.positions_topic(), "retention.ms")
             .await?;
         let retention_ms = parse_limit(&retention.unwrap_or_default());
+
+        // Divide the site's storage quota among its existing and new partitions.
         let existing = partition_counts(&client.describe(None).await?, site);
         let mut counts = existing.clone();
         for name in file.edge.forward.keys() {
@@ -233,20 +262,27 @@ impl<R: Runtime> FleetAdmin<R> {
             counts.entry(site.data_topic(name)).or_insert(partitions);
         }
         let mut limits = file.edge.quota.partition_limits(site, &counts);
+
+        // Create each missing topic with its limit, and raise the settings of the existing ones.
         for name in file.edge.forward.keys() {
             let local = LocalTopic::new(file, name);
             let topic = site.data_topic(name);
             let minimums = local.upstream_minimums(retention_ms);
-            let minimums = minimums.each_ref().map(|(key, it)| (*key, it.as_str()));
+            let minimums = minimums
+                .each_ref()
+                .map(|(key, value)| (*key, value.as_str()));
             if existing.contains_key(&topic) {
                 self.raise_configs(&topic, &minimums).await?;
-            } else if let Some(limit) = limits.remove(&topic).map(|it| it.to_string()) {
+            } else if let Some(limit) = limits.remove(&topic).map(|bytes| bytes.to_string()) {
                 let configs = [DATA_CONFIGS, &minimums, &[(PARTITION_LIMIT, &limit)]].concat();
                 self.create_topic(topic, local.partitions().into(), &configs)
                     .await?;
             }
         }
+
         for (topic, limit) in limits {
+            // This topic existed already. If it is not a data topic, it is the status or the
+            // positions topic.
             let mut changes = vec![set((PARTITION_LIMIT, &limit.to_string()))];
             if !counts.contains_key(&topic) {
                 changes.extend(COMPACTION_CONFIGS.map(set));
@@ -273,6 +309,7 @@ impl<R: Runtime> FleetAdmin<R> {
         Ok(())
     }
 
+    /// Creates a topic, unless it exists.
     async fn create_topic(
         &mut self,
         name: String,

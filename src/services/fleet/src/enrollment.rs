@@ -28,7 +28,7 @@ pub struct Enrollment {
     pub(crate) acls: Vec<Acl>,
 }
 
-/// Returns an ACL that allows an operation on a topic, or on a prefix if the name has a `*` after it.
+/// Returns an ACL that allows an operation on a topic, or on a prefix if `name` ends with `*`.
 fn topic_acl(user: &str, operation: Operation, name: &str) -> Acl {
     let prefix = name.strip_suffix('*').filter(|prefix| !prefix.is_empty());
     Acl {
@@ -53,16 +53,19 @@ pub(crate) fn exposes_sites(acl: &Acl) -> bool {
         acl.operation,
         Operation::Describe | Operation::DescribeConfigs
     );
-    acl.permission == Permission::Allow
-        && match acl.resource {
-            ResourceType::Topic | ResourceType::TransactionalId => {
-                !only_describes && (overlaps(DATA_PREFIX) || overlaps(CONTROL_PREFIX))
-            }
-            ResourceType::Cluster => !only_describes && acl.operation != Operation::IdempotentWrite,
-            // These give access to the delegation tokens of other users.
-            ResourceType::User | ResourceType::DelegationToken => true,
-            ResourceType::Group => false,
+
+    if acl.permission != Permission::Allow {
+        return false;
+    }
+    match acl.resource {
+        ResourceType::Topic | ResourceType::TransactionalId => {
+            !only_describes && (overlaps(DATA_PREFIX) || overlaps(CONTROL_PREFIX))
         }
+        ResourceType::Cluster => !only_describes && acl.operation != Operation::IdempotentWrite,
+        // These give access to the delegation tokens of other users.
+        ResourceType::User | ResourceType::DelegationToken => true,
+        ResourceType::Group => false,
+    }
 }
 
 impl Enrollment {
@@ -76,6 +79,8 @@ impl Enrollment {
                 "a site can read at most {READABLE_MAX} topics or prefixes"
             )));
         }
+
+        // Allow the site its own topics and its transactional ID.
         let user = site.user(u32::from_be_bytes(random_bytes()));
         let allow = |operation, name: &str| topic_acl(&user, operation, name);
         let mut acls = vec![
@@ -89,6 +94,8 @@ impl Enrollment {
                 ..allow(Operation::Write, &site.transactional_id())
             },
         ];
+
+        // Allow the downloads, none of which may cover a site's topics.
         for name in readable {
             let read = allow(Operation::Read, name);
             if !is_word(&read.name, TOPIC_BYTES_MAX) || exposes_sites(&read) {
@@ -98,6 +105,7 @@ impl Enrollment {
             }
             acls.extend([read, allow(Operation::DescribeConfigs, name)]);
         }
+
         Ok(Self {
             site,
             user,
@@ -118,9 +126,10 @@ impl Enrollment {
         let brokers: Vec<_> = cluster
             .brokers
             .values()
-            .map(|it| it.addr.to_string())
+            .map(|broker| broker.addr.to_string())
             .collect();
         let brokers = brokers.join(",");
+
         let entries = [
             ("bootstrap.servers", bootstrap.unwrap_or(&brokers)),
             (

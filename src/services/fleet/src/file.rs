@@ -134,8 +134,8 @@ fn invalid(reason: impl std::fmt::Display) -> FleetError {
     FleetError::Invalid(format!("invalid site file: {reason}"))
 }
 
-/// Rejects text whose aliases or nesting could make the YAML parser use much memory or time. It counts characters
-/// wherever they are, and so overestimates.
+/// Rejects text whose aliases or nesting could make the YAML parser use much memory or time. It
+/// also counts special characters in strings and comments, and so overestimates.
 fn check_cost(text: &str) -> Result<()> {
     const EXPANDED_BYTES_MAX: usize = 4 << 20;
     const BRACKETS_MAX: usize = 4096;
@@ -144,8 +144,12 @@ fn check_cost(text: &str) -> Result<()> {
             "it exceeds {FILE_BYTES_MAX} bytes or {BRACKETS_MAX} pairs of brackets"
         )));
     }
+
+    // An anchor `&a` with n aliases `*a` can multiply the size by up to n + 1, and nested anchors
+    // multiply each other.
     let names_after = |sign: char| {
-        let is_end = |it: char| !it.is_ascii_alphanumeric() && !"-_".contains(it);
+        let is_end =
+            |character: char| !character.is_ascii_alphanumeric() && !"-_".contains(character);
         let names = text
             .split(sign)
             .skip(1)
@@ -175,20 +179,24 @@ impl SiteFile {
             #[serde(default)]
             edge: EdgeSettings,
         }
+
         check_cost(text)?;
         let EdgeSection { edge } = serde_yaml_ng::from_str(text).map_err(invalid)?;
-        // Unlike a JSON map, this rejects repeated keys.
+        // Parse the other sections as a YAML mapping first, which unlike a JSON map rejects
+        // repeated keys.
         let all: serde_yaml_ng::Mapping = serde_yaml_ng::from_str(text).map_err(invalid)?;
         let mut sections: Map<_, _> = serde_json::to_value(all)
             .and_then(serde_json::from_value)
             .map_err(invalid)?;
         sections.remove("edge");
+
         let file = Self {
             text: text.to_owned(),
             edge,
             sections,
         };
-        file.validate().map(|()| file)
+        file.validate()?;
+        Ok(file)
     }
 
     fn validate(&self) -> Result<()> {
@@ -207,29 +215,26 @@ impl SiteFile {
                 "`{name}` is not a topic name of at most {TOPIC_BYTES_MAX} characters"
             )));
         }
-        if !self
-            .edge
-            .registry
-            .as_deref()
-            .is_none_or(tailwater_schema::is_confidential)
+
+        if let Some(registry) = &self.edge.registry
+            && !tailwater_schema::is_confidential(registry)
         {
             return Err(invalid(
                 "`registry` is sent the site's password, so it must be https:// or on loopback",
             ));
         }
+
         if self.sections.contains_key("users") {
             return Err(invalid(
                 "it cannot have `users`, whose passwords would be read from the site's host",
             ));
         }
-        // `apply` would read them from the site's host.
+
+        // Reject paths, because `apply` would read those files from the site's host.
         let schemas = self.sections.get("schemas").and_then(Value::as_object);
-        if schemas
-            .into_iter()
-            .flatten()
-            .any(|(_, entry)| entry.get("file").is_some())
-            || self.sections.values().any(has_module_path)
-        {
+        let has_schema_path = schemas
+            .is_some_and(|schemas| schemas.values().any(|entry| entry.get("file").is_some()));
+        if has_schema_path || self.sections.values().any(has_module_path) {
             return Err(invalid(
                 "it cannot refer to other files with `file` or `wasm`",
             ));
@@ -238,14 +243,14 @@ impl SiteFile {
     }
 }
 
+/// Returns whether `value` has, at any depth, a `wasm` that is a path instead of a digest.
 fn has_module_path(value: &Value) -> bool {
+    if let Some(module) = value["wasm"].as_str()
+        && !module.starts_with("sha256:")
+    {
+        return true;
+    }
     match value {
-        _ if value["wasm"]
-            .as_str()
-            .is_some_and(|it| !it.starts_with("sha256:")) =>
-        {
-            true
-        }
         Value::Object(members) => members.values().any(has_module_path),
         Value::Array(items) => items.iter().any(has_module_path),
         _ => false,

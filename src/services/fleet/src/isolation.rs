@@ -15,35 +15,38 @@ const AUTHORIZER: &str = "authorizer.class.name";
 
 /// Fails with [`FleetError::Conflict`] if the sites' topics are open to all clients.
 pub(crate) async fn check_isolation<R: Runtime>(client: &mut Client<R>) -> Result<()> {
-    let refuse = |reason: &str| {
+    let reject = |reason: &str| {
         Err(FleetError::Conflict(format!(
             "other clients could read or forge the sites' data, because {reason}"
         )))
     };
+
     let acls = client.acls().await?;
     if let Some(acl) = acls
         .iter()
         .find(|acl| &*acl.principal == EVERYONE && exposes_sites(acl))
     {
-        return refuse(&format!(
+        return reject(&format!(
             "an ACL allows User:* to {} `{}`; remove it",
             acl.operation.name(),
             acl.name
         ));
     }
+
+    // Every broker must enforce ACLs, and deny what no ACL allows.
     for broker in client.describe(Some(&[])).await?.brokers.into_keys() {
         let configs = client
             .broker_configs(broker, &[ALLOW_EVERYONE, AUTHORIZER])
             .await?;
         if configs.get(AUTHORIZER).is_none_or(String::is_empty) {
-            return refuse(&format!("broker {broker} has no authorizer"));
+            return reject(&format!("broker {broker} has no authorizer"));
         }
         match configs.get(ALLOW_EVERYONE) {
             Some(value) if value.eq_ignore_ascii_case("false") => {}
-            Some(_) => return refuse(&format!("broker {broker} has {ALLOW_EVERYONE}=true")),
-            // Such a broker also lets `topic:*` write the sites' files.
+            Some(_) => return reject(&format!("broker {broker} has {ALLOW_EVERYONE}=true")),
+            // A broker that does not report this key also lets `topic:*` write the sites' files.
             None => {
-                return refuse(&format!(
+                return reject(&format!(
                     "broker {broker} is not a version of Tailwater that supports fleets"
                 ));
             }
@@ -103,24 +106,35 @@ impl UpstreamCheck {
                 "{limit} is not set or exceeds `edge.quota`; assign the site's file again"
             )))
         };
+
         let quotas = self.quotas.as_ref().map_err(Finding::clone)?;
         let quota = SiteFile::parse(file)?.edge.quota;
         let entity = quota_entity(user);
-        // The quota of a user with a client ID takes precedence, and the site chooses its client IDs.
+
+        // Reject a quota for this user with a client ID. It would take precedence, and the site
+        // chooses its client IDs.
         if quotas
             .iter()
-            .any(|(it, _)| it.len() > 1 && it.contains(&entity[0]))
+            .any(|(other, _)| other.len() > 1 && other.contains(&entity[0]))
         {
             return Err(Finding::Violated(format!(
                 "a quota of {user} with a client ID overrides `edge.quota`; remove it"
             )));
         }
-        let own = quotas.iter().find(|(it, _)| *it == entity);
+
+        // Check the user's client quotas.
+        let own = quotas.iter().find(|(other, _)| *other == entity);
+        let own = own.map_or(&[][..], |(_, values)| values);
         for (key, limit) in quota.client_quotas() {
-            if !own.is_some_and(|(_, all)| all.iter().any(|it| it.0 == key && it.1 <= limit)) {
+            if !own
+                .iter()
+                .any(|(name, value)| name == key && *value <= limit)
+            {
                 return lifted(format!("{key} of {user}"));
             }
         }
+
+        // Check the size limit of each topic that the site can write.
         let limits = quota.partition_limits(site, &partition_counts(&self.cluster, site));
         let names = Vec::from_iter(limits.keys().map(String::as_str));
         let values = client.topic_config_values(&names, PARTITION_LIMIT).await;

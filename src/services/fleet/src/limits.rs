@@ -12,7 +12,8 @@ use tailwater_settings::size;
 use crate::SiteName;
 
 pub(crate) const PARTITION_LIMIT: &str = "max.partition.bytes";
-/// The limit of the status topic and of the positions topic. Compaction keeps those of an honest site far below it.
+/// The size limit of the status topic and of the positions topic. Compaction keeps an honest site's
+/// topics far below it.
 const CONTROL_BYTES_MAX: u64 = 128 << 20;
 
 /// The section `edge.quota` of a site's file.
@@ -70,14 +71,15 @@ impl SiteQuota {
     }
 }
 
-/// Returns the partition counts of a site's data topics. It can also write those that its file no longer names.
+/// Returns the partition counts of a site's data topics. They include the topics that its file no
+/// longer names, because the site can still write them.
 pub(crate) fn partition_counts(cluster: &Cluster, site: &SiteName) -> BTreeMap<String, u64> {
     let prefix = site.data_topic("");
     let own = cluster
         .topics
         .values()
-        .filter(|it| it.name.starts_with(&prefix));
-    own.map(|it| (it.name.to_string(), it.partitions.len() as u64))
+        .filter(|topic| topic.name.starts_with(&prefix));
+    own.map(|topic| (topic.name.to_string(), topic.partitions.len() as u64))
         .collect()
 }
 

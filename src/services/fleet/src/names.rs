@@ -11,7 +11,8 @@ use crate::{FleetError, Result};
 const NAME_BYTES_MAX: usize = 63;
 const LABELS_MAX: usize = 32;
 
-/// Up to 63 lowercase letters, digits and hyphens. Without `.` and `_`, no site's prefix covers or collides with another's.
+/// A site's name: up to 63 lowercase letters, digits and hyphens. It has no `.` or `_`, so no
+/// site's topic prefix covers or collides with another's.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SiteName(String);
 
@@ -100,7 +101,9 @@ pub fn parse_labels(text: &str) -> Result<Labels> {
             )));
         }
     }
-    check_labels(&labels).map(|()| labels)
+
+    check_labels(&labels)?;
+    Ok(labels)
 }
 
 /// Formats labels as [`parse_labels`] reads them.

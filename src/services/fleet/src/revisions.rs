@@ -1,7 +1,16 @@
 //! A site's config topic, which is changed by compare-and-swap.
 //!
-//! **Invariant:** each record names the revision that it replaces, and only the first to name one takes effect. Its
-//! offset is the next revision. The topic is not compacted, which could leave only a record without effect.
+//! **Invariant:** each record names the revision that it replaces, and only the first record to
+//! name a revision takes effect. That record's offset is the next revision:
+//!
+//! ```text
+//! offset 0  replaces -1  takes effect: revision 0
+//! offset 1  replaces  0  takes effect: revision 1
+//! offset 2  replaces  0  has no effect, because offset 1 came first
+//! offset 3  replaces  1  takes effect: revision 3
+//! ```
+//!
+//! The topic is not compacted, because compaction could leave only a record without effect.
 
 use serde::{Deserialize, Serialize};
 use tailwater_client::{Client, Producer, Record, Runtime};
@@ -41,6 +50,8 @@ pub async fn read_config<R: Runtime>(
     let (record, last): (_, ConfigRecord) = Box::pin(read_last(client, &topic))
         .await?
         .ok_or_else(|| FleetError::NotFound(format!("site {name} is not enrolled")))?;
+
+    // The last record is the current revision, unless an earlier record replaced the same revision.
     let newer = latest_between(client, &topic, last.replaces, record.offset).await?;
     Ok(newer.unwrap_or((record.offset, last.config)))
 }
@@ -59,18 +70,21 @@ pub(crate) async fn replace_config<R: Runtime>(
     let delivered = Box::pin(producer.flush()).await?;
     let offset = delivered
         .iter()
-        .map(|it| it.base_offset)
-        .find(|it| *it >= 0);
+        .map(|delivery| delivery.base_offset)
+        .find(|offset| *offset >= 0);
     let offset = offset.ok_or_else(|| {
         FleetError::Conflict(format!(
             "the change to site {name} may not have taken effect; repeat it"
         ))
     })?;
+
+    // The new record has taken effect unless another one replaced the same revision before it.
     let newer = latest_between(producer.client(), &topic, replaces, offset).await?;
     Ok(newer.is_none())
 }
 
-/// Returns the latest revision after `revision` and before the offset `end`. Without a race, no record is between them.
+/// Follows the records that took effect after `revision` and before the offset `end`, and returns
+/// the last with its revision. Without a race, there are no records in that range.
 async fn latest_between<R: Runtime>(
     client: &mut Client<R>,
     topic: &str,

@@ -43,7 +43,10 @@ impl SiteStatus {
         const MESSAGE_BYTES_MAX: usize = 600;
         let truncate = |text: &mut String, bytes| text.truncate(text.floor_char_boundary(bytes));
         truncate(&mut self.version, VERSION_BYTES_MAX);
-        let recent = self.incidents.iter_mut().map(|it| &mut it.recent);
+        let recent = self
+            .incidents
+            .iter_mut()
+            .map(|incidents| &mut incidents.recent);
         for messages in recent.chain([&mut self.errors]) {
             messages.truncate(MESSAGES_MAX);
             for message in messages {
@@ -139,7 +142,10 @@ impl Site {
     /// Returns the current problems, and then the recent incidents.
     pub fn messages(&self) -> Vec<&str> {
         let errors = self.status.iter().flat_map(|status| &status.errors);
-        let recent = self.incidents().into_iter().flat_map(|it| &it.recent);
+        let recent = self
+            .incidents()
+            .into_iter()
+            .flat_map(|incidents| &incidents.recent);
         self.error
             .iter()
             .chain(errors)
@@ -153,6 +159,8 @@ impl Site {
         self.status.as_ref()?.incidents.as_ref()
     }
 
+    /// Records a problem with the site's isolation or limits. A violation makes the site `Failing`,
+    /// and a check that failed makes an online site `Unknown`.
     fn add_finding(&mut self, finding: Finding) {
         let (state, message) = match (finding, self.state) {
             (Finding::Violated(message), _) => (SiteState::Failing, message),
@@ -166,6 +174,7 @@ impl Site {
         });
     }
 
+    /// Derives the state from the site's last report. The first matching arm applies.
     fn current_state(&self) -> SiteState {
         let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
         let age_ms = now_ms.saturating_sub(self.last_seen_ms.unwrap_or(0).unsigned_abs().into());
@@ -173,14 +182,17 @@ impl Site {
             INTERVAL_MAX.as_millis().min(status.heartbeat_ms.into()) * MISSED_HEARTBEATS
                 + ALLOWANCE_MS
         };
+
         match &self.status {
             _ if self.user.is_none() => SiteState::Revoked,
             _ if self.error.is_some() => SiteState::Unknown,
             None => SiteState::Enrolled,
-            Some(it) if age_ms > timeout_ms(it) => SiteState::Offline,
-            Some(it) if it.has_conflict => SiteState::Conflict,
-            Some(it) if !it.errors.is_empty() => SiteState::Failing,
-            Some(it) if it.revision != self.revision || it.lag.is_none() => SiteState::Updating,
+            Some(status) if age_ms > timeout_ms(status) => SiteState::Offline,
+            Some(status) if status.has_conflict => SiteState::Conflict,
+            Some(status) if !status.errors.is_empty() => SiteState::Failing,
+            Some(status) if status.revision != self.revision || status.lag.is_none() => {
+                SiteState::Updating
+            }
             Some(_) => SiteState::Online,
         }
     }
@@ -200,10 +212,15 @@ pub(crate) async fn read_last<R: Runtime, T: DeserializeOwned>(
         return Ok(None);
     }
     Error::check(found.error, None, || format!("describing {topic}"))?;
-    // Waiting for a leader would delay the list of all sites.
-    if found.partition(0).is_none_or(|it| it.leader.is_none()) {
+
+    // Fail at once without a leader, because waiting for one would delay the list of all sites.
+    if found
+        .partition(0)
+        .is_none_or(|partition| partition.leader.is_none())
+    {
         return Err(unreadable(topic, "it has no leader"));
     }
+
     let end = client
         .offsets_or_end(&[(Arc::from(topic), 0, OffsetQuery::HighWatermark)])
         .await?[0];
@@ -219,12 +236,8 @@ pub(crate) async fn read_at<R: Runtime, T: DeserializeOwned>(
     topic: &str,
     offset: i64,
 ) -> Result<(Record, T)> {
-    let record = client
-        .records_at(topic, 0, &[offset], 1)
-        .await?
-        .0
-        .pop()
-        .unwrap_or_default();
+    let (mut records, ..) = client.records_at(topic, 0, &[offset], 1).await?;
+    let record = records.pop().unwrap_or_default();
     let parsed = serde_json::from_slice(record.value.as_deref().unwrap_or_default())
         .map_err(|_| unreadable(topic, &format!("offset {offset} has no valid record")))?;
     Ok((record, parsed))
@@ -243,6 +256,7 @@ pub async fn describe_site<R: Runtime>(client: &mut Client<R>, name: &SiteName) 
     read_site(client, name, &upstream).await
 }
 
+/// Reads a site's configuration and last status, and checks its isolation and limits.
 async fn read_site<R: Runtime>(
     client: &mut Client<R>,
     name: &SiteName,
@@ -253,6 +267,7 @@ async fn read_site<R: Runtime>(
         Some(user) => Box::pin(upstream.check(client, name, user, &config.file)).await,
         None => Ok(()),
     };
+
     let mut site = Site {
         labels: config.labels,
         user: config.user,
@@ -260,6 +275,8 @@ async fn read_site<R: Runtime>(
         file: Some(config.file),
         ..Site::unknown(name, None)
     };
+
+    // An unreadable status is reported in the site, and does not fail the call.
     match Box::pin(read_last(client, &name.status_topic())).await {
         Ok(Some((record, status))) => {
             site.last_seen_ms = Some(record.timestamp);
@@ -268,6 +285,7 @@ async fn read_site<R: Runtime>(
         Ok(None) => {}
         Err(error) => site.error = Some(error.to_string()),
     }
+
     site.state = site.current_state();
     if let Err(finding) = checked {
         site.add_finding(finding);
@@ -290,6 +308,7 @@ pub async fn list_sites<R: Runtime>(
         .filter_map(|topic| SiteName::of_config_topic(topic))
         .collect();
     names.sort();
+
     let mut sites = Vec::new();
     for name in names {
         match read_site(client, &name, &upstream).await {
@@ -301,6 +320,7 @@ pub async fn list_sites<R: Runtime>(
                 sites.push(Site { file: None, ..site })
             }
             Ok(_) | Err(FleetError::NotFound(_)) => {}
+            // Without a connection, the remaining sites would fail too.
             Err(FleetError::Kafka(error)) if error.is_connection_failure() => {
                 return Err(FleetError::Kafka(error));
             }
@@ -323,8 +343,10 @@ pub async fn select_sites<R: Runtime>(
             "name a site, or select sites with labels KEY=VALUE".to_owned(),
         ));
     }
+
     let mut names = Vec::new();
     for site in list_sites(client, selector).await? {
+        // Without a revision, the site's labels are unknown, so the selection might be incomplete.
         if site.revision.is_none() {
             return Err(FleetError::Conflict(site.error.unwrap_or_default()));
         }

@@ -7,7 +7,8 @@ use crate::SiteFile;
 const RETENTION_MS_DEFAULT: u64 = 7 * 24 * 3_600_000;
 const MESSAGE_BYTES_DEFAULT: u64 = 1 << 20;
 
-/// Parses a limit. One that is negative or no number counts as unlimited, which is `u64::MAX`.
+/// Parses a limit. A negative number, or text that is not a number, counts as unlimited and gives
+/// `u64::MAX`.
 pub(crate) fn parse_limit(text: &str) -> u64 {
     text.trim().parse().unwrap_or(u64::MAX)
 }
@@ -29,7 +30,7 @@ impl<'a> LocalTopic<'a> {
 
     pub(crate) fn partitions(&self) -> u16 {
         let count = self.entry["partitions"].as_u64();
-        count.and_then(|it| it.try_into().ok()).unwrap_or(1)
+        count.and_then(|count| count.try_into().ok()).unwrap_or(1)
     }
 
     /// Returns the topic's value of a key, or else the brokers' values of the key that provides its default.
@@ -43,34 +44,40 @@ impl<'a> LocalTopic<'a> {
         match text(&self.entry["configs"][key]) {
             Some(own) => vec![own],
             None => brokers
-                .filter_map(|(_, it)| text(&it[broker_key]))
+                .filter_map(|(_, configs)| text(&configs[broker_key]))
                 .collect(),
         }
     }
 
+    /// Returns the largest of the [`Self::values`] of a limit.
     fn limit(&self, key: &str, broker_key: &str) -> Option<u64> {
         self.values(key, broker_key)
             .iter()
-            .map(|it| parse_limit(it))
+            .map(|value| parse_limit(value))
             .max()
     }
 
-    /// Returns the least values of the upstream topic, given the cluster's default retention.
+    /// Returns the lowest `retention.ms` and `max.message.bytes` that the upstream topic may have.
+    /// `retention_ms` is the upstream cluster's default.
     ///
-    /// Records keep their timestamps, so the retentions add up. Otherwise a backlog could expire as it arrives.
+    /// Records keep their timestamps, so the site's retention is added to that default. Otherwise a
+    /// backlog could expire as it arrives.
     pub(crate) fn upstream_minimums(&self, retention_ms: u64) -> [(&'static str, String); 2] {
+        // A topic that is only compacted keeps its records for ever.
         let policies = self.values("cleanup.policy", "log.cleanup.policy");
-        let local_ms = if policies.iter().all(|it| it.contains("delete")) {
+        let local_ms = if policies.iter().all(|policy| policy.contains("delete")) {
             self.limit("retention.ms", "log.retention.ms")
                 .unwrap_or(RETENTION_MS_DEFAULT)
         } else {
             u64::MAX
         };
         let total_ms = i64::try_from(local_ms.saturating_add(retention_ms)).unwrap_or(-1);
-        // The largest record must still fit with the added headers.
+
+        // Double the size limit, so that the largest record still fits with the added headers.
         let bytes = self.limit("max.message.bytes", "message.max.bytes");
         let bytes = bytes.unwrap_or(0).max(MESSAGE_BYTES_DEFAULT);
         let bytes = i32::try_from(bytes.saturating_mul(2)).unwrap_or(i32::MAX);
+
         [
             ("retention.ms", total_ms.to_string()),
             ("max.message.bytes", bytes.to_string()),
