@@ -25,6 +25,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum connections to one broker, which leaves most of its admin connections to others.
 const CONNECTIONS_MAX: usize = 4;
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
+/// How much of an error response's body is quoted in the error message.
+const ERROR_BODY_BYTES_MAX: usize = 300;
 
 type Fallible<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -136,10 +138,12 @@ impl AdminApi {
         self.endpoint.address.to_string()
     }
 
+    /// Sends a GET request for `path`, and parses the response as JSON.
     pub(crate) async fn json<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         serde_json::from_slice(&self.get(path).await?).map_err(|error| self.failed(&error))
     }
 
+    /// Sends a GET request for `path` on a new connection, and returns the response's body.
     pub(crate) async fn get(&self, path: &str) -> Result<Bytes> {
         let response = timeout(TIMEOUT, Box::pin(self.connect_and_get(path))).await;
         response
@@ -156,16 +160,19 @@ impl AdminApi {
 
     async fn connect_and_get(&self, path: &str) -> Fallible<Bytes> {
         let _permit = self.connections.acquire().await?;
+
         let mut request = Request::get(path).header(header::HOST, self.address());
         if let Some(token) = &self.endpoint.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
         }
         let request = request.body(Body::empty())?;
+
         let address = &self.endpoint.address;
         let stream = TcpStream::connect((address.host.as_str(), address.port)).await?;
         let Some(tls) = &self.endpoint.tls else {
             return exchange(stream, request).await;
         };
+
         let name = address.host.clone().try_into()?;
         let stream = TlsConnector::from(Arc::clone(tls))
             .connect(name, stream)
@@ -174,12 +181,14 @@ impl AdminApi {
     }
 }
 
+/// Sends one HTTP/1 request on `stream`, and returns the body of a successful response.
 async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send,
     request: Request<Body>,
 ) -> Fallible<Bytes> {
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+
     // The connection ends when this future completes and drops the sender.
     let response = async move {
         let response = sender.send_request(request).await?;
@@ -187,11 +196,14 @@ async fn exchange(
         let body =
             axum::body::to_bytes(Body::new(response.into_body()), RESPONSE_BYTES_MAX).await?;
         if !status.is_success() {
-            let start = String::from_utf8_lossy(&body[..body.len().min(300)]);
+            let start = String::from_utf8_lossy(&body[..body.len().min(ERROR_BODY_BYTES_MAX)]);
             return Err(format!("{status}: {}", start.trim()).into());
         }
         Ok(body)
     };
-    // A connection error also fails the response.
-    tokio::join!(response, connection).0
+
+    // Polling `connection` does the I/O. Its result is not needed, because a connection error also
+    // fails the response.
+    let (body, _) = tokio::join!(response, connection);
+    body
 }

@@ -27,7 +27,7 @@ pub struct ConsoleConfig {
     pub tls: Option<Arc<rustls::ServerConfig>>,
     /// Further names to accept in the `Host` header, such as that of a reverse proxy.
     pub host_names: Vec<String>,
-    /// The proxies that may name their clients.
+    /// The proxies that are trusted to report their clients' addresses.
     pub trusted_proxies: tailwater_service::TrustedProxies,
     /// Whether users can read and produce records.
     pub shows_messages: bool,
@@ -38,7 +38,7 @@ pub struct ConsoleConfig {
 /// The settings for admin APIs that are found through the Kafka protocol.
 #[derive(Debug, Clone)]
 pub struct AdminDiscovery {
-    /// The TLS configuration for those that use HTTPS. Without it, they are skipped.
+    /// The TLS configuration for admin APIs that use HTTPS. If it is `None`, such APIs are skipped.
     pub tls: Option<Arc<rustls::ClientConfig>>,
     /// The bearer token.
     pub token: Option<Secret>,

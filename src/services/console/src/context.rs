@@ -46,7 +46,8 @@ const TAIL_POLLS_MAX: usize = 2;
 /// Maximum requests to the analytics service, in total and of one user. Further ones are rejected.
 const ANALYTICS_REQUESTS_MAX: usize = 8;
 const ANALYTICS_REQUESTS_PER_USER_MAX: usize = 4;
-/// Time allowed for one of them. It is below [`REQUEST_TIMEOUT`], so that the error names the service.
+/// Time allowed for one request to the analytics service. It is below [`REQUEST_TIMEOUT`], so that
+/// the error names the service.
 const ANALYTICS_TIMEOUT: Duration = Duration::from_secs(19);
 /// The memory at which a poll stops decoding records.
 const POLL_BYTES_MAX: usize = 16 << 20;
@@ -59,17 +60,21 @@ pub(crate) struct Console {
     pub(crate) config: ConsoleConfig,
     /// The SASL mechanisms that both the broker and the console support.
     pub(crate) mechanisms: Vec<&'static str>,
-    /// Includes the port, because browsers share cookies among all ports of a host.
+    /// The name of the session cookie. It includes the port, because browsers share cookies among
+    /// all ports of a host.
     pub(crate) cookie_name: String,
     pub(crate) sessions: Sessions,
     pub(crate) sign_in_attempts: SignInAttempts,
-    /// The sign-ins that the broker is checking, by address. They take nothing from the users who have signed in.
+    /// The sign-ins that the broker is checking, by address. This budget is separate from
+    /// `requests`, so that sign-in attempts cannot delay the users who have signed in.
     pub(crate) sign_ins: Budget,
     pub(crate) admin_apis: AdminApis,
     pub(crate) history: History,
     pub(crate) host_check: HostCheck,
     pub(crate) tails: Quota<Option<String>>,
+    /// Enforces [`TAIL_POLLS_MAX`].
     pub(crate) tail_polls: Arc<Semaphore>,
+    /// Counts running and waiting scans by user.
     scans: Quota<Option<String>>,
     running_scans: Semaphore,
     analytics_requests: Quota<Option<String>>,
@@ -88,12 +93,15 @@ impl Console {
             has_tls,
             authenticates,
         );
+
+        // A user is waiting for each page, so the timeouts are short.
         let kafka = &mut config.kafka;
         "tailwater-console".clone_into(&mut kafka.client_id);
         kafka.connect_timeout = Duration::from_secs(3);
         kafka.request_timeout = Duration::from_secs(5);
         kafka.timeout = Duration::from_secs(2);
         kafka.response_bytes_max = 64 << 20;
+
         Ok(Self {
             sessions: Sessions::new(!mechanisms.is_empty()),
             mechanisms,
@@ -176,6 +184,7 @@ impl Console {
         let client = client
             .with_authorization(session.credentials.as_ref().and_then(authorization))
             .with_timeout(Some(ANALYTICS_TIMEOUT));
+
         let busy = || ConsoleError::Busy("requests to the analytics service");
         let permit = self
             .analytics_requests
@@ -183,6 +192,7 @@ impl Console {
             .ok_or_else(busy)?;
         let called =
             WorkerPool::Calls.run(session.user.as_deref().unwrap_or_default(), move |_| {
+                // The call continues if the HTTP request is cancelled, so it keeps the permit.
                 let _permit = permit;
                 call(&client)
             });
@@ -196,7 +206,8 @@ impl Console {
         Ok(consumer)
     }
 
-    /// Waits until a scan may run, or fails at once if too many are waiting.
+    /// Waits until a scan may run, or fails at once if too many are waiting. The caller holds both
+    /// permits during the scan.
     pub(crate) async fn admit_scan(
         &self,
         session: &Session,
@@ -246,7 +257,8 @@ impl Context {
         })
     }
 
-    /// Returns the admin APIs, if the user may see their data. That also applies to what was sampled from them.
+    /// Returns the admin APIs, if the user may see their data. Pages also call this before they
+    /// show the history, which was sampled from those APIs.
     pub(crate) fn admin_apis(&self) -> Result<Vec<Arc<AdminApi>>> {
         let apis = self.console.admin_apis.all();
         if apis.is_empty() {

@@ -1,7 +1,8 @@
 //! Finds the admin APIs of all brokers.
 //!
-//! That takes Kafka requests, and the console has no credentials of its own. Where users sign in, it therefore happens
-//! when one who has DescribeConfigs on the cluster views a page.
+//! [`refresh`] asks each broker for the address of its admin API over the Kafka protocol. The
+//! console has no credentials of its own for such requests. If users sign in, discovery therefore
+//! happens when a user with DescribeConfigs on the cluster views a page.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -21,9 +22,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The admin APIs that the console knows.
 pub(crate) struct AdminApis {
     configured: Vec<Arc<AdminApi>>,
-    /// The others, by broker ID.
+    /// The APIs that were found in addition to the configured ones, by broker ID.
     discovered: Mutex<BTreeMap<i32, Arc<AdminApi>>>,
-    /// The time of the last attempt. It is locked during one.
+    /// The time of the last discovery attempt. The lock is held during an attempt, so that only one
+    /// runs at a time.
     last_attempt: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -53,17 +55,19 @@ impl AdminApis {
 
 /// Looks for admin APIs as the session's user, if the last poll lacked a broker.
 pub(crate) async fn refresh(console: &Console, session: &Session) {
-    let (Some(settings), Ok(mut last_attempt)) = (
-        &console.config.discovery,
-        console.admin_apis.last_attempt.try_lock(),
-    ) else {
+    let Some(settings) = &console.config.discovery else {
         return;
     };
+    let Ok(mut last_attempt) = console.admin_apis.last_attempt.try_lock() else {
+        return; // Another attempt is running.
+    };
+
     let is_complete = lock(&console.history.coverage).is_complete()
         && lock(&console.history.admin_errors).is_empty();
     if is_complete || last_attempt.is_some_and(|at| at.elapsed() < RETRY_INTERVAL) {
         return;
     }
+
     match Box::pin(discover(console, session, settings)).await {
         Ok(found) => *lock(&console.admin_apis.discovered) = found,
         Err(error) => tracing::debug!(%error, "cannot discover the admin APIs"),
@@ -71,27 +75,29 @@ pub(crate) async fn refresh(console: &Console, session: &Session) {
     *last_attempt = Some(Instant::now());
 }
 
+/// Returns the reachable admin APIs that are not configured, by broker ID.
 async fn discover(
     console: &Console,
     session: &Session,
     settings: &AdminDiscovery,
 ) -> Result<BTreeMap<i32, Arc<AdminApi>>> {
-    let mut found = BTreeMap::new();
+    // Identify the brokers behind the configured APIs, so that no broker is polled twice.
     let mut instances = BTreeSet::new();
     for api in &console.admin_apis.configured {
         instances.insert(api.json::<NodeIdentity>("/v1/node").await?.instance);
     }
+
+    let mut found = BTreeMap::new();
     let mut client = console.connect(session).await?;
     for (id, broker) in client.describe(Some(&[])).await?.brokers {
         match client.admin_listener(id).await {
             Ok(Some(listener)) if instances.insert(listener.instance.to_string()) => {
-                found.extend(
-                    connect(listener, &broker.addr, settings)
-                        .await
-                        .map(|api| (id, api)),
-                );
+                if let Some(api) = connect(listener, &broker.addr, settings).await {
+                    found.insert(id, api);
+                }
             }
-            // Keep what another user has found.
+            // Fail if this user lacks permission, so that the caller keeps the APIs that another
+            // user has found.
             Err(error) if error.is_unauthorized() => return Err(error.into()),
             _ => {}
         }
@@ -114,6 +120,8 @@ async fn connect(
         },
         token: settings.token.clone().map(|secret| secret.0),
     });
+
+    // The address may lead to another process from here, such as when it is a loopback address.
     let identity: NodeIdentity = api.json("/v1/node").await.ok()?;
     (identity.instance.parse().ok() == Some(listener.instance)).then(|| Arc::new(api))
 }

@@ -83,9 +83,21 @@ pub(crate) struct Explanation {
     pub(crate) advice: &'static str,
 }
 
+impl Explanation {
+    fn new(status: StatusCode, title: &'static str, advice: &'static str) -> Self {
+        Self {
+            status,
+            title,
+            advice,
+        }
+    }
+}
+
+/// The advice for errors that suggest that no broker responds.
 const CHECK_BROKERS: &str = "Check that the brokers are running and reachable from the console.";
 
 impl ConsoleError {
+    /// Returns the Kafka error code, if a broker responded with one.
     fn response_error(&self) -> Option<ResponseError> {
         match self {
             Self::Kafka(error) => ResponseError::try_from_code(error.code()?),
@@ -107,6 +119,7 @@ impl ConsoleError {
             {
                 true
             }
+            // The service rejects a request with 4xx or 501 before it changes anything.
             Self::Analytics(AnalyticsError::Rejected {
                 status: ..=499 | 501,
                 ..
@@ -116,16 +129,22 @@ impl ConsoleError {
         }
     }
 
+    /// Returns how to present this error to the user.
     pub(crate) fn explain(&self) -> Explanation {
         use StatusCode as S;
+        use tailwater_client::Error as KafkaError;
+
+        if let Some(code) = self.response_error() {
+            return explain_code(code);
+        }
+
         let (status, title, advice) = match self {
-            Self::Kafka(error) => match (self.response_error(), &**error) {
-                (Some(code), _) => explain_code(code),
-                (_, tailwater_client::Error::Usage(_)) => (S::BAD_REQUEST, "Invalid input", ""),
-                (_, tailwater_client::Error::Unsupported { .. }) => {
+            Self::Kafka(error) => match **error {
+                KafkaError::Usage(_) => (S::BAD_REQUEST, "Invalid input", ""),
+                KafkaError::Unsupported { .. } => {
                     (S::NOT_IMPLEMENTED, "Not supported by this broker", "")
                 }
-                (_, tailwater_client::Error::Records { .. }) => (
+                KafkaError::Records { .. } => (
                     S::BAD_GATEWAY,
                     "Cannot decode records",
                     "Start from a later offset.",
@@ -173,45 +192,42 @@ impl ConsoleError {
                 "Check the current state before you repeat it.",
             ),
         };
-        Explanation {
-            status,
-            title,
-            advice,
-        }
+        Explanation::new(status, title, advice)
     }
 }
 
-fn explain_code(code: ResponseError) -> (StatusCode, &'static str, &'static str) {
+/// Explains an error code in a broker's response.
+fn explain_code(code: ResponseError) -> Explanation {
     use ResponseError as E;
     match code {
         E::TopicAuthorizationFailed
         | E::GroupAuthorizationFailed
-        | E::ClusterAuthorizationFailed => (
+        | E::ClusterAuthorizationFailed => Explanation::new(
             StatusCode::FORBIDDEN,
             "Not authorized",
             "Ask an administrator for an ACL that allows this operation.",
         ),
-        E::UnknownTopicOrPartition | E::GroupIdNotFound => (
+        E::UnknownTopicOrPartition | E::GroupIdNotFound => Explanation::new(
             StatusCode::NOT_FOUND,
             "Not found",
             "It may have been deleted.",
         ),
-        E::SecurityDisabled => (
+        E::SecurityDisabled => Explanation::new(
             StatusCode::CONFLICT,
             "ACLs are not enabled",
             "This cluster has no authorizer, so every client may do everything.",
         ),
-        E::NonEmptyGroup | E::UnknownMemberId => (
+        E::NonEmptyGroup | E::UnknownMemberId => Explanation::new(
             StatusCode::CONFLICT,
             "The group is active",
             "Stop its consumers first.",
         ),
-        _ if code.is_retriable() => (
+        _ if code.is_retriable() => Explanation::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "Temporarily unavailable",
             "Try again in a moment.",
         ),
-        _ => (
+        _ => Explanation::new(
             StatusCode::BAD_REQUEST,
             "The broker rejected the request",
             "",

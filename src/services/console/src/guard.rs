@@ -25,6 +25,8 @@ const RESPONSE_HEADERS: [(HeaderName, &str); 4] = [
 const UNKNOWN_HOST: &str = "Unknown host name. To prevent DNS rebinding, the console accepts only an IP address, localhost, a bootstrap server's name or a name in --console-hosts.\n";
 const CROSS_ORIGIN: &str = "Cross-origin request rejected: the Origin header must match the Host header. A reverse proxy must pass both on unchanged.\n";
 
+/// Rejects a request from another host or origin, and adds the security headers to every response.
+/// This is an axum middleware.
 pub(crate) async fn check(
     State(console): State<Arc<Console>>,
     request: Request,
@@ -43,13 +45,19 @@ pub(crate) async fn check(
     response
 }
 
+/// Returns the reason for rejecting `request`, or `None` if the request is acceptable.
 fn rejection(console: &Console, request: &Request) -> Option<&'static str> {
     let host = header_text(request.headers(), header::HOST);
     if !console.host_check.accepts(host) {
         return Some(UNKNOWN_HOST);
     }
+
+    // Only the console's own pages may send a request that can change something.
     let origin = header_text(request.headers(), header::ORIGIN);
-    (!request.method().is_safe() && !is_same_origin(origin, host)).then_some(CROSS_ORIGIN)
+    if !request.method().is_safe() && !is_same_origin(origin, host) {
+        return Some(CROSS_ORIGIN);
+    }
+    None
 }
 
 #[cfg(test)]

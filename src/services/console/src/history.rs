@@ -1,6 +1,7 @@
 //! Time series of the last hour, kept in memory.
 //!
-//! They are shared by all users, so a page may read only the series whose subject the broker lets its user describe.
+//! The sampler records them and the pages chart them. All users share the series, so a page may
+//! read a series only if the broker lets the page's user describe its topic, group or cluster.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -22,24 +23,25 @@ pub(crate) type Point = (i64, f64);
 pub(crate) struct Series(VecDeque<Point>);
 
 impl Series {
+    /// Appends a point, unless its value is not finite or it is too close to the previous point.
     fn push(&mut self, point: Point) {
-        self.expire(point.0);
-        if point.1.is_finite()
-            && self
-                .0
-                .back()
-                .is_none_or(|last| point.0 >= last.0 + SPACING_MIN_MS)
-        {
+        let (at_ms, value) = point;
+        self.expire(at_ms);
+
+        let is_due = self
+            .0
+            .back()
+            .is_none_or(|(last_ms, _)| at_ms >= last_ms + SPACING_MIN_MS);
+        if value.is_finite() && is_due {
             self.0.push_back(point);
         }
     }
 
     fn expire(&mut self, now_ms: i64) {
-        self.0.drain(
-            ..self
-                .0
-                .partition_point(|point| point.0 <= now_ms - RETENTION_MS),
-        );
+        let expired = self
+            .0
+            .partition_point(|(at_ms, _)| *at_ms <= now_ms - RETENTION_MS);
+        self.0.drain(..expired);
     }
 
     pub(crate) fn points(&self) -> Vec<Point> {
@@ -58,10 +60,13 @@ impl<K: Ord> SeriesStore<K> {
     /// Adds a point to each of several series.
     pub(crate) fn record(&self, at_ms: i64, values: impl IntoIterator<Item = (K, f64)>) {
         let mut all = lock(&self.0);
+
+        // Drop the series whose points have all expired, which makes room for new series.
         all.retain(|_, series| {
             series.expire(at_ms);
             !series.0.is_empty()
         });
+
         for (key, value) in values {
             if all.len() < SERIES_MAX || all.contains_key(&key) {
                 all.entry(key).or_default().push((at_ms, value));
@@ -111,7 +116,7 @@ pub(crate) struct History {
 pub(crate) struct Coverage {
     /// The brokers that responded to the last poll.
     pub(crate) sampled: usize,
-    /// The brokers that were running at that time, according to them.
+    /// The number of running brokers, as reported by the brokers that responded.
     pub(crate) running: usize,
     /// The Unix time of the last poll whose rates lacked a running broker.
     pub(crate) last_partial_ms: Option<i64>,
@@ -152,26 +157,38 @@ impl History {
 /// Records written per second, derived from end offsets. Used when the brokers' metrics are unavailable.
 #[derive(Default)]
 pub(crate) struct OffsetRate {
-    /// The time, partition count and sum of end offsets of the last sample.
-    last: Option<(i64, usize, f64)>,
+    last: Option<OffsetSample>,
     pub(crate) series: Series,
 }
 
+/// The end offsets of a set of partitions at one time.
+#[derive(Clone, Copy)]
+struct OffsetSample {
+    at_ms: i64,
+    partitions: usize,
+    offset_sum: f64,
+}
+
 impl OffsetRate {
+    /// Records the rate since the previous sample. `offset_sum` is the sum of the partitions' end offsets.
     pub(crate) fn sample(&mut self, at_ms: i64, partitions: usize, offset_sum: f64) {
-        if let Some((then_ms, then_partitions, then_sum)) = self.last {
-            if at_ms < then_ms + SPACING_MIN_MS {
+        if let Some(last) = self.last {
+            if at_ms < last.at_ms + SPACING_MIN_MS {
                 return;
             }
+
             // The sums are comparable only for the same partitions.
-            if partitions == then_partitions && offset_sum >= then_sum {
-                self.series.push((
-                    at_ms,
-                    (offset_sum - then_sum) * 1000.0 / (at_ms - then_ms) as f64,
-                ));
+            if partitions == last.partitions && offset_sum >= last.offset_sum {
+                let per_second =
+                    (offset_sum - last.offset_sum) * 1000.0 / (at_ms - last.at_ms) as f64;
+                self.series.push((at_ms, per_second));
             }
         }
-        self.last = Some((at_ms, partitions, offset_sum));
+        self.last = Some(OffsetSample {
+            at_ms,
+            partitions,
+            offset_sum,
+        });
     }
 }
 

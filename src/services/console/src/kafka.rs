@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tailwater_client::kafka_protocol::messages::offset_fetch_response::OffsetFetchResponseGroup;
 
 use tailwater_client::kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestGroup;
 use tailwater_client::kafka_protocol::messages::{
@@ -29,21 +30,23 @@ pub(crate) type ByPartition = BTreeMap<Position, i64>;
 async fn query<Q: Request + Clone>(
     client: &mut Kafka,
     broker: Option<i32>,
-    highest: i16,
+    version_max: i16,
     request: &Q,
 ) -> std::result::Result<Q::Response, Error> {
-    match client.custom_request(broker, highest, request).await {
+    match client.custom_request(broker, version_max, request).await {
         Err(Error::Broken { .. }) => {}
         response => return response,
     }
-    client.custom_request(broker, highest, request).await
+    client.custom_request(broker, version_max, request).await
 }
 
+/// Asks a broker whether the client's user has DESCRIBE on the cluster.
 pub(crate) async fn may_describe_cluster(client: &mut Kafka) -> Result<bool> {
     let request =
         DescribeClusterRequest::default().with_include_cluster_authorized_operations(true);
     match query(client, None, 1, &request).await {
         Ok(response) => {
+            // The authorized operations are a bit set, indexed by operation code (KIP-430).
             Ok(response.cluster_authorized_operations & (1 << Operation::Describe.code()) != 0)
         }
         Err(Error::Unsupported { .. }) => Ok(false),
@@ -80,6 +83,7 @@ pub(crate) fn all_online(cluster: &Cluster) -> Vec<Position> {
         .collect()
 }
 
+/// Looks up the offset `at` in each of `partitions`, in as few requests as the limit allows.
 pub(crate) async fn offsets(
     client: &mut Kafka,
     partitions: &[Position],
@@ -114,7 +118,7 @@ pub(crate) struct Disk {
     pub(crate) total_bytes: f64,
     pub(crate) free_bytes: f64,
     pub(crate) replica_bytes: ByPartition,
-    /// The tiered partitions that it leads.
+    /// The status of the tiered partitions that this broker leads.
     pub(crate) remote: BTreeMap<Position, RemoteStatus>,
 }
 
@@ -128,12 +132,14 @@ impl Disk {
     }
 }
 
+/// Returns a broker's disk usage, summed over its log directories.
 pub(crate) async fn disk(client: &mut Kafka, broker: i32) -> Result<Disk> {
     let request = DescribeLogDirsRequest::default().with_topics(None);
     let response = query(client, Some(broker), 4, &request).await?;
     Error::check(response.error_code, None, || {
         format!("describing the disks of broker {broker}")
     })?;
+
     let mut disk = Disk::default();
     for dir in response.results {
         disk.total_bytes += dir.total_bytes.max(0) as f64;
@@ -141,11 +147,12 @@ pub(crate) async fn disk(client: &mut Kafka, broker: i32) -> Result<Disk> {
         for topic in dir.topics {
             let name: Arc<str> = Arc::from(&*topic.name.0);
             for partition in &topic.partitions {
-                let at = (Arc::clone(&name), partition.partition_index);
+                let position = (Arc::clone(&name), partition.partition_index);
                 if let Some(status) = RemoteStatus::of(partition) {
-                    disk.remote.insert(at.clone(), status);
+                    disk.remote.insert(position.clone(), status);
                 }
-                disk.replica_bytes.insert(at, partition.partition_size);
+                disk.replica_bytes
+                    .insert(position, partition.partition_size);
             }
         }
     }
@@ -180,46 +187,49 @@ pub(crate) async fn committed(
     groups: &[String],
 ) -> BTreeMap<String, Committed> {
     let mut all = BTreeMap::new();
-    // Each broker responds for the groups that it coordinates, which saves looking up the coordinators.
+
+    // Ask each broker about all the groups that are still missing. A broker responds for the groups
+    // that it coordinates, which saves looking up the coordinators.
     for broker in cluster.brokers.keys() {
-        let of = |group: &String| {
-            OffsetFetchRequestGroup::default()
-                .with_group_id(GroupId(StrBytes::from_string(group.clone())))
-                .with_topics(None)
-        };
         let missing: Vec<_> = groups
             .iter()
             .filter(|group| !all.contains_key(*group))
-            .map(of)
+            .map(|group| {
+                OffsetFetchRequestGroup::default()
+                    .with_group_id(GroupId(StrBytes::from_string(group.clone())))
+                    .with_topics(None)
+            })
             .collect();
+
         for groups in missing.chunks(REQUEST_GROUPS_MAX) {
             let request = OffsetFetchRequest::default().with_groups(groups.to_vec());
             let Ok(response) = query(client, Some(*broker), 8, &request).await else {
                 break;
             };
-            for group in response
-                .groups
-                .into_iter()
-                .filter(|group| group.error_code == 0)
-            {
-                let mut offsets = Committed::new();
-                for topic in group.topics {
-                    let name: Arc<str> = Arc::from(&*topic.name.0);
-                    let found = topic
-                        .partitions
-                        .iter()
-                        .filter(|it| it.committed_offset >= 0);
-                    offsets.extend(
-                        found.map(|it| {
-                            ((Arc::clone(&name), it.partition_index), it.committed_offset)
-                        }),
-                    );
+            for group in &response.groups {
+                if group.error_code == 0 {
+                    all.insert(group.group_id.0.to_string(), committed_offsets(group));
                 }
-                all.insert(group.group_id.0.to_string(), offsets);
             }
         }
     }
     all
+}
+
+/// Returns the offsets in one group's part of an OffsetFetch response.
+fn committed_offsets(group: &OffsetFetchResponseGroup) -> Committed {
+    let mut offsets = Committed::new();
+    for topic in &group.topics {
+        let name: Arc<str> = Arc::from(&*topic.name.0);
+        for partition in &topic.partitions {
+            // A negative offset means that the group has committed nothing for the partition.
+            if partition.committed_offset >= 0 {
+                let position = (Arc::clone(&name), partition.partition_index);
+                offsets.insert(position, partition.committed_offset);
+            }
+        }
+    }
+    offsets
 }
 
 /// Returns the reason if the broker ignores a key. Tailwater says so in the key's documentation.
@@ -236,6 +246,6 @@ pub(crate) async fn is_in_maintenance(client: &mut Kafka, broker: i32) -> bool {
     values.is_ok_and(|values| {
         values
             .get(MAINTENANCE_CONFIG)
-            .is_some_and(|it| it == "true")
+            .is_some_and(|value| value == "true")
     })
 }

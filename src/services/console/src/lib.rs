@@ -80,6 +80,8 @@ pub async fn serve(
     let tls = config.tls.clone();
     let proxies = config.trusted_proxies.clone();
     let console = Arc::new(context::Console::new(config, listener.local_addr()?)?);
+
+    // The console runs until `shutdown` completes. The other three futures never end.
     tokio::select! {
         () = serve_router(listener, tls, proxies, routes::router(Arc::clone(&console)), LIMITS) => {}
         () = Box::pin(sampler::run(&console)) => {}

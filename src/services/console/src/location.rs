@@ -80,6 +80,7 @@ impl Location {
         self.get(name).ok_or_else(|| missing(name))
     }
 
+    /// Parses an optional parameter as a number.
     pub(crate) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>> {
         let parse = |text: &str| {
             let invalid = || format!("`{text}` is not a valid number for the field `{name}`.");
@@ -97,25 +98,32 @@ impl Location {
     /// Parses a time into Unix milliseconds: `2026-01-15T14:30` (UTC), RFC 3339, `-5m` or Unix milliseconds.
     pub(crate) fn time_ms(&self, name: &str) -> Result<i64> {
         let text = self.required(name)?.trim();
-        let parsed = || {
-            if let Some(ago) = text.strip_prefix('-') {
-                let now = jiff::Timestamp::now().to_zoned(jiff::tz::TimeZone::UTC);
-                let then = now.checked_sub(ago.parse::<jiff::Span>().ok()?).ok()?;
-                return Some(then.timestamp().as_millisecond());
-            }
-            let absolute = text.parse::<jiff::Timestamp>().or_else(|_| {
-                jiff::tz::Offset::UTC.to_timestamp(text.parse::<jiff::civil::DateTime>()?)
-            });
-            text.parse()
-                .ok()
-                .or(absolute.ok().map(|at| at.as_millisecond()))
-        };
-        parsed().ok_or_else(|| {
+        parse_time_ms(text).ok_or_else(|| {
             ConsoleError::Invalid(format!(
                 "`{text}` is not a time. Use a UTC time such as 2026-01-15T14:30, a relative one such as -5m, or Unix milliseconds."
             ))
         })
     }
+}
+
+/// Parses one of the forms that [`Location::time_ms`] accepts.
+fn parse_time_ms(text: &str) -> Option<i64> {
+    if let Some(ago) = text.strip_prefix('-') {
+        let now = jiff::Timestamp::now().to_zoned(jiff::tz::TimeZone::UTC);
+        let then = now.checked_sub(ago.parse::<jiff::Span>().ok()?).ok()?;
+        return Some(then.timestamp().as_millisecond());
+    }
+    if let Ok(unix_ms) = text.parse() {
+        return Some(unix_ms);
+    }
+    if let Ok(timestamp) = text.parse::<jiff::Timestamp>() {
+        return Some(timestamp.as_millisecond());
+    }
+
+    // A time without an offset is in UTC.
+    let civil_time = text.parse::<jiff::civil::DateTime>().ok()?;
+    let timestamp = jiff::tz::Offset::UTC.to_timestamp(civil_time).ok()?;
+    Some(timestamp.as_millisecond())
 }
 
 fn missing(name: &str) -> ConsoleError {

@@ -1,4 +1,9 @@
-//! The routes, and what all pages and changes have in common: the session, the CSRF token and error pages.
+//! The routes, and what all pages and changes have in common: the session, the CSRF token and error
+//! pages.
+//!
+//! [`show`] handles the GET request of every page, and [`submit`] handles every form of a signed-in
+//! user. Both find the session from its cookie, run the work within the console's limits, and
+//! render the resulting page or error.
 
 use std::sync::Arc;
 
@@ -67,17 +72,19 @@ fn asset(content_type: &'static str, text: &'static str) -> MethodRouter<Arc<Con
     get(move || std::future::ready(([(header::CONTENT_TYPE, content_type)], text)))
 }
 
+/// Returns the valid session that the request's cookie identifies, and marks it as used.
 fn session_of(console: &Console, headers: &HeaderMap) -> Option<Arc<Session>> {
-    let cookies = headers.get_all(header::COOKIE).iter();
-    let cookies = cookies.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
-    let mut cookies =
-        cookies.filter_map(|cookie| str::from_utf8(cookie).ok()?.trim().split_once('='));
-    let id = cookies.find(|(name, _)| *name == console.cookie_name);
-    console
-        .sessions
-        .resume(id.map_or("", |(_, id)| id), Instant::now())
+    let id = headers
+        .get_all(header::COOKIE)
+        .iter()
+        .flat_map(|line| line.as_bytes().split(|byte| *byte == b';'))
+        .filter_map(|cookie| str::from_utf8(cookie).ok()?.trim().split_once('='))
+        .find(|(name, _)| *name == console.cookie_name)
+        .map_or("", |(_, id)| id);
+    console.sessions.resume(id, Instant::now())
 }
 
+/// Redirects to the sign-in page, which continues to `next` afterwards.
 fn to_sign_in(next: &Location) -> Response {
     Redirect::to(&Location::new("/sign-in").with("next", next).to_string()).into_response()
 }
@@ -99,6 +106,7 @@ fn respond(
     }
 }
 
+/// Handles the GET request of a page or a download.
 async fn show(
     State(console): State<Arc<Console>>,
     method: Method,
@@ -108,10 +116,12 @@ async fn show(
     if !method.is_safe() {
         return StatusCode::METHOD_NOT_ALLOWED.into_response();
     }
+
     let location = Location::of_uri(&uri);
     let Some(session) = session_of(&console, &headers) else {
         return to_sign_in(&location);
     };
+
     if location.path == download::PATH {
         let file = console.limited(Box::pin(async {
             download::file(&mut Context::open(&console, &session, &location).await?).await
@@ -120,8 +130,10 @@ async fn show(
             .await
             .unwrap_or_else(|error| respond(&console, &session, &location, Err(error)));
     }
+
     console.history.mark_viewed();
     let page = console.limited(Box::pin(async {
+        // Leave the notice out of the page's location, so that the page's links do not repeat it.
         let mut cx = Context::open(&console, &session, &location.clone().without("notice")).await?;
         pages::render(&mut cx).await
     }));
@@ -137,10 +149,14 @@ async fn submit(
     body: Bytes,
 ) -> Response {
     let fields = Location::of_uri(&uri).with_form(&body);
+
+    // The page that the response belongs to, and that a user returns to after signing in.
     let mut home = Location::new("/");
     let Some(session) = session_of(&console, &headers) else {
         return to_sign_in(&home);
     };
+
+    // Check the CSRF token, then dispatch on the path.
     let token = fields.get("csrf").unwrap_or_default();
     let page = if !same_secret(token.as_bytes(), session.csrf_token.as_bytes()) {
         Err(ConsoleError::Forbidden(
@@ -170,8 +186,10 @@ async fn submit(
     } else {
         return sign_out(&console, &session);
     };
+
     let page = match page {
-        // A refresh would repeat the request as a GET.
+        // Turn off automatic refresh on an error page, because a refresh would repeat the request
+        // as a GET.
         Err(error) if !error.is_authentication_failure() => {
             Ok(Page::of_error(&error).without_refresh())
         }
@@ -188,21 +206,25 @@ fn sign_out(console: &Console, session: &Arc<Session>) -> Response {
     ([(header::SET_COOKIE, cookie)], Redirect::to("/sign-in")).into_response()
 }
 
+/// Starts a live tail, as a stream of server-sent events.
 async fn live_tail(State(console): State<Arc<Console>>, uri: Uri, headers: HeaderMap) -> Response {
     let Some(session) = session_of(&console, &headers) else {
         return StatusCode::UNAUTHORIZED.into_response();
     };
-    // Otherwise another site could use up the live tails.
+    // Reject requests from other sites, which could otherwise use up the live tails.
     if headers
         .get("sec-fetch-site")
         .is_some_and(|site| site != "same-origin")
     {
         return StatusCode::FORBIDDEN.into_response();
     }
+
+    // A browser that reconnects sends the ID of the last event, which is the cursor to resume from.
     let mut location = Location::of_uri(&uri);
     if let Some(cursor) = headers.get("last-event-id").and_then(|id| id.to_str().ok()) {
         location = location.with("cursor", cursor);
     }
+
     let started = console.limited(Box::pin(tail::start(&console, &session, &location)));
     started
         .await

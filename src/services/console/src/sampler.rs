@@ -1,4 +1,8 @@
 //! Polls the brokers' admin APIs and records throughput, latency and lag in the history.
+//!
+//! [`run`] takes a [`Sample`] of every broker at each interval. Brokers report traffic as counters,
+//! so a rate is the increase of a counter since its *baseline*, the last usable sample of that
+//! counter. Rates are summed over the brokers, and latency is that of the slowest broker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,12 +34,15 @@ const COUNTERS: [(&str, Rate); 4] = [
 ];
 const ACTIVE_BROKERS: &str = "tailwater_active_brokers ";
 const LAG: &str = "tailwater_consumer_lag_records";
+const SHARE_LAG: &str = "tailwater_share_lag_records";
 
 /// One broker's metrics at one time.
 #[derive(Default)]
 struct Sample {
     at_ms: i64,
+    /// The traffic counters, by topic and kind.
     counters: BTreeMap<(String, Rate), f64>,
+    /// The lag in records, by group and topic.
     lag: BTreeMap<(String, String), f64>,
     /// The produce latency at each of [`PERCENTILES`], or nothing if there were no requests.
     latency_ns: Vec<f64>,
@@ -44,11 +51,27 @@ struct Sample {
     active_brokers: Option<usize>,
 }
 
-/// The time and value of the last usable sample of each of a broker's counters.
-type Baselines = BTreeMap<(String, Rate), (i64, f64)>;
+/// The last usable sample of a counter.
+#[derive(Clone, Copy)]
+struct Baseline {
+    at_ms: i64,
+    count: f64,
+}
 
+/// The baselines of one broker's counters, by topic and kind.
+type Baselines = BTreeMap<(String, Rate), Baseline>;
+
+/// Per-second rates, summed over the brokers.
+#[derive(Default)]
+struct Rates {
+    cluster: BTreeMap<Rate, f64>,
+    topics: BTreeMap<(String, Rate), f64>,
+}
+
+/// Polls the admin APIs until the future is dropped.
 pub(crate) async fn run(console: &Console) {
     let discover = async {
+        // Discovery can run in the background only if it needs no user's credentials.
         while !console.requires_sign_in() {
             discovery::refresh(console, &Session::new(None)).await;
             sleep(INTERVAL * IDLE_INTERVALS).await;
@@ -64,13 +87,16 @@ async fn poll_periodically(console: &Console) {
             let apis = console.admin_apis.all();
             let polls: Vec<_> = apis.iter().map(Arc::as_ref).map(poll).collect();
             let results = join_all(polls).await;
+
             let errors = results.iter().filter_map(|result| result.as_ref().err());
             *lock(&console.history.admin_errors) = errors.map(ToString::to_string).collect();
             let current: Vec<_> = results.into_iter().map(Result::ok).collect();
+
+            // Carry each API's baselines over to this poll, and forget the APIs that are gone.
             let addresses: Vec<_> = apis.iter().map(|api| api.address()).collect();
             let mut baselines: Vec<_> = addresses
                 .iter()
-                .map(|it| by_address.remove(it).unwrap_or_default())
+                .map(|address| by_address.remove(address).unwrap_or_default())
                 .collect();
             record(&console.history, &mut baselines, &current);
             by_address = addresses.into_iter().zip(baselines).collect();
@@ -79,16 +105,20 @@ async fn poll_periodically(console: &Console) {
     }
 }
 
+/// Takes a sample of one broker's metrics and recent produce latency.
 async fn poll(api: &AdminApi) -> Result<Sample> {
     let metrics = api.get("/metrics").await?;
     let mut sample = parse(&String::from_utf8_lossy(&metrics), now_ms());
+
     let path = format!(
         "/v1/latency?api=Produce&last=10&percentile={}",
         PERCENTILES.join(",")
     );
     let latencies: Latencies = api.json(&path).await?;
     let percentiles = latencies.apis.iter().flat_map(|api| &api.percentiles);
-    sample.latency_ns = percentiles.map(|at| at.upper_bound_ns).collect();
+    sample.latency_ns = percentiles
+        .map(|percentile| percentile.upper_bound_ns)
+        .collect();
     sample.is_unoptimized = !latencies.optimized;
     Ok(sample)
 }
@@ -96,33 +126,24 @@ async fn poll(api: &AdminApi) -> Result<Sample> {
 /// Records the samples of all brokers. Both slices have one entry per admin API.
 fn record(history: &History, baselines: &mut [Baselines], current: &[Option<Sample>]) {
     let at_ms = now_ms();
-    let mut cluster = BTreeMap::new();
-    let mut topics = BTreeMap::new();
+
+    let mut rates = Rates::default();
     for (baselines, sample) in baselines.iter_mut().zip(current) {
-        let Some(now) = sample else {
-            continue;
-        };
-        baselines.retain(|_, (then_ms, _)| now.at_ms < *then_ms + BASELINE_AGE_MAX_MS);
-        for (key, count) in &now.counters {
-            let baseline = baselines.entry(key.clone()).or_insert((now.at_ms, *count));
-            let (then_ms, earlier) = *baseline;
-            if then_ms >= now.at_ms || *count < earlier {
-                continue;
-            }
-            *baseline = (now.at_ms, *count);
-            let rate = (count - earlier) * 1000.0 / (now.at_ms - then_ms) as f64;
-            *cluster.entry(key.1).or_default() += rate;
-            // Topics that never had traffic would use up the series.
-            if *count > 0.0 {
-                *topics.entry(key.clone()).or_default() += rate;
-            }
+        if let Some(sample) = sample {
+            add_rates(&mut rates, baselines, sample);
         }
     }
-    record_coverage(history, current, (!cluster.is_empty()).then_some(at_ms));
-    history.cluster_rates.record(at_ms, cluster);
-    history.topic_rates.record(at_ms, topics.clone());
-    *lock(&history.latest_topic_rates) = topics;
+    let rates_ms = if rates.cluster.is_empty() {
+        None
+    } else {
+        Some(at_ms)
+    };
+    record_coverage(history, current, rates_ms);
+    history.cluster_rates.record(at_ms, rates.cluster);
+    history.topic_rates.record(at_ms, rates.topics.clone());
+    *lock(&history.latest_topic_rates) = rates.topics;
 
+    // Record each broker's lag, and the highest latency of any broker at each percentile.
     let mut slowest = BTreeMap::new();
     for sample in current.iter().flatten() {
         history.topic_lag.record(at_ms, sample.lag.clone());
@@ -132,21 +153,50 @@ fn record(history: &History, baselines: &mut [Baselines], current: &[Option<Samp
         }
     }
     history.produce_latency.record(at_ms, slowest);
-    *lock(&history.has_unoptimized_broker) = current.iter().flatten().any(|it| it.is_unoptimized);
+    *lock(&history.has_unoptimized_broker) =
+        current.iter().flatten().any(|sample| sample.is_unoptimized);
+}
+
+/// Adds one broker's rates to `rates`, and advances the broker's baselines to `sample`.
+fn add_rates(rates: &mut Rates, baselines: &mut Baselines, sample: &Sample) {
+    baselines.retain(|_, baseline| sample.at_ms < baseline.at_ms + BASELINE_AGE_MAX_MS);
+
+    for (key, &count) in &sample.counters {
+        let latest = Baseline {
+            at_ms: sample.at_ms,
+            count,
+        };
+        let baseline = baselines.entry(key.clone()).or_insert(latest);
+        // A new counter has no rate yet. A counter that has decreased keeps its baseline.
+        if baseline.at_ms >= sample.at_ms || count < baseline.count {
+            continue;
+        }
+        let per_second = (count - baseline.count) * 1000.0 / (sample.at_ms - baseline.at_ms) as f64;
+        *baseline = latest;
+
+        let (_, kind) = key;
+        *rates.cluster.entry(*kind).or_default() += per_second;
+        // Skip the topics that never had traffic, which would use up the series.
+        if count > 0.0 {
+            *rates.topics.entry(key.clone()).or_default() += per_second;
+        }
+    }
 }
 
 /// Notes how many brokers were sampled. `rates_ms` is the time of the rates that resulted, if there were any.
 fn record_coverage(history: &History, current: &[Option<Sample>], rates_ms: Option<i64>) {
     let mut coverage = lock(&history.coverage);
-    // A rate needs two samples.
+    // A rate needs two samples, so the rates also lack a broker that only the previous poll missed.
     let was_partial = coverage.sampled < coverage.running;
+
     coverage.sampled = current.iter().flatten().count();
     let running = current
         .iter()
         .flatten()
-        .filter_map(|it| it.active_brokers)
+        .filter_map(|sample| sample.active_brokers)
         .max();
     coverage.running = running.unwrap_or(current.len());
+
     if was_partial || coverage.sampled < coverage.running {
         coverage.last_partial_ms = rates_ms.or(coverage.last_partial_ms);
     }
@@ -161,14 +211,17 @@ fn parse(text: &str, at_ms: i64) -> Sample {
             .find_map(|line| line.strip_prefix(ACTIVE_BROKERS)?.parse().ok()),
         ..Sample::default()
     };
+
     for (name, rest) in text.lines().filter_map(|line| line.split_once('{')) {
         let counter = COUNTERS.iter().find(|(counter, _)| *counter == name);
-        if counter.is_none() && ![LAG, "tailwater_share_lag_records"].contains(&name) {
+        if counter.is_none() && ![LAG, SHARE_LAG].contains(&name) {
             continue;
         }
         let Some((mut labels, value)) = labels_and_value(rest) else {
             continue;
         };
+
+        // Sum the series that differ only in other labels.
         match (counter, labels.remove("topic"), labels.remove("group")) {
             (Some((_, rate)), Some(topic), _) => {
                 *sample.counters.entry((topic, *rate)).or_default() += value
@@ -182,11 +235,13 @@ fn parse(text: &str, at_ms: i64) -> Sample {
     sample
 }
 
-/// Parses `a="x",b="y"} 1`.
+/// Parses what follows the `{` in a line of OpenMetrics text, such as `a="x",b="y"} 1`.
 pub(crate) fn labels_and_value(mut text: &str) -> Option<(BTreeMap<&str, String>, f64)> {
     let mut labels = BTreeMap::new();
     while !text.starts_with('}') {
         let (name, rest) = text.split_once("=\"")?;
+
+        // Read the label's value up to the closing quote, and undo its escapes.
         let mut value = String::new();
         let mut chars = rest.chars();
         loop {
@@ -199,7 +254,9 @@ pub(crate) fn labels_and_value(mut text: &str) -> Option<(BTreeMap<&str, String>
         labels.insert(name, value);
         text = chars.as_str().trim_start_matches(',');
     }
-    Some((labels, text[1..].split_whitespace().next()?.parse().ok()?))
+
+    let value = text[1..].split_whitespace().next()?.parse().ok()?;
+    Some((labels, value))
 }
 
 #[cfg(test)]

@@ -44,6 +44,7 @@ impl Service for ConsoleService {
                 .parse("admin-token", first_line)?
                 .map(|secret| secret.0),
         };
+
         // Fail now on a truststore that the services process could not load.
         admin_endpoints(&own.admin)?;
         serde_json::to_value(own).map(Some).map_err(to_message)
@@ -52,7 +53,9 @@ impl Service for ConsoleService {
     fn run(&self, context: RunContext) -> BoxFuture<io::Result<()>> {
         Box::pin(async move {
             let own: ConsoleSettings = serde_json::from_value(context.settings)?;
-            // `console-admin` lists all brokers, the parent included.
+
+            // If `console-admin` is set, it lists all brokers, including the parent process.
+            // Otherwise, start with the parent's admin API and discover the others.
             let discovery = own.admin.is_empty().then(|| AdminDiscovery {
                 // A host without CAs can still reach admin APIs that use plain HTTP.
                 tls: own.admin_trust.load().ok(),
@@ -63,11 +66,13 @@ impl Service for ConsoleService {
             } else {
                 own.admin
             };
+
             let analytics = context.peers.analytics.map(|url| url.analytics_client());
             let gateways = context.peers.gateways.into_iter();
             let gateways: Result<_, String> = gateways
-                .map(|it| Ok((it.url.clone(), it.gateway_client()?)))
+                .map(|gateway| Ok((gateway.url.clone(), gateway.gateway_client()?)))
                 .collect();
+
             let config = ConsoleConfig {
                 kafka: context.service.kafka,
                 sasl_mechanisms: context.service.sasl_mechanisms,
@@ -103,6 +108,7 @@ fn admin_apis(settings: &Settings) -> Result<Vec<AdminApi>, String> {
     let api = |url: &str| -> Result<AdminApi, String> {
         let (scheme, address) = url.trim().split_once("://").unwrap_or(("http", url.trim()));
         let uses_tls = words(scheme, &[("http", false), ("https", true)])?;
+
         let address = address.trim_end_matches('/');
         let has_port = address
             .rsplit_once(':')
@@ -110,12 +116,14 @@ fn admin_apis(settings: &Settings) -> Result<Vec<AdminApi>, String> {
         if !has_port || address.parse::<Address>().is_err() {
             return Err("expected HOST:PORT or https://HOST:PORT for each broker".to_owned());
         }
+
         Ok(AdminApi {
             address: address.to_owned(),
             tls: uses_tls.then(|| services_ca(settings).unwrap_or(Trust::System)),
             token: token.clone().map(|secret| secret.0),
         })
     };
+
     let apis = settings.parse("console-admin", |text| {
         text.split(',').map(api).collect::<Result<Vec<_>, _>>()
     });

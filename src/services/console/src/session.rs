@@ -34,18 +34,29 @@ fn random_id() -> String {
     format!("{:032x}", u128::from_le_bytes(bytes))
 }
 
-/// A few recent values under random IDs.
-pub(crate) struct Recent<T>(Mutex<VecDeque<(String, Instant, T)>>);
+/// A few recent values under random IDs, newest first.
+pub(crate) struct Recent<T>(Mutex<VecDeque<RecentEntry<T>>>);
+
+struct RecentEntry<T> {
+    id: String,
+    inserted: Instant,
+    value: T,
+}
 
 impl<T: Clone> Recent<T> {
     fn new() -> Self {
         Self(Mutex::default())
     }
 
+    /// Stores `value` and returns its ID. Drops the oldest value at the limit.
     pub(crate) fn insert(&self, value: T) -> String {
         let id = random_id();
         let mut all = lock(&self.0);
-        all.push_front((id.clone(), Instant::now(), value));
+        all.push_front(RecentEntry {
+            id: id.clone(),
+            inserted: Instant::now(),
+            value,
+        });
         all.truncate(RECENT_MAX);
         id
     }
@@ -53,18 +64,18 @@ impl<T: Clone> Recent<T> {
     pub(crate) fn get(&self, id: &str) -> Option<T> {
         lock(&self.0)
             .iter()
-            .find(|entry| entry.0 == id)
-            .map(|entry| entry.2.clone())
+            .find(|entry| entry.id == id)
+            .map(|entry| entry.value.clone())
     }
 
     pub(crate) fn take(&self, id: &str) -> Option<T> {
         let mut all = lock(&self.0);
-        let index = all.iter().position(|entry| entry.0 == id)?;
-        all.remove(index).map(|entry| entry.2)
+        let index = all.iter().position(|entry| entry.id == id)?;
+        all.remove(index).map(|entry| entry.value)
     }
 
     fn expire(&self, now: Instant) {
-        lock(&self.0).retain(|entry| now < entry.1 + RECENT_AGE_MAX);
+        lock(&self.0).retain(|entry| now < entry.inserted + RECENT_AGE_MAX);
     }
 }
 
@@ -84,6 +95,7 @@ pub(crate) struct Session {
 }
 
 impl Session {
+    /// Creates a session for a user name and its credentials, or an anonymous session.
     pub(crate) fn new(identity: Option<(String, SaslCredentials)>) -> Self {
         let (user, credentials) = identity.unzip();
         Self {
@@ -140,6 +152,9 @@ impl Sessions {
     /// Adds a session and returns its ID.
     pub(crate) fn start(&self, session: Session, now: Instant) -> String {
         let mut all = lock(&self.signed_in);
+
+        // Make room by evicting the longest-idle session. A user at the per-user limit loses one of
+        // their own sessions.
         let is_own = |entry: &SessionEntry| entry.session.user == session.user;
         let is_at_user_limit =
             all.values().filter(|entry| is_own(entry)).count() >= SESSIONS_PER_USER_MAX;
@@ -152,6 +167,7 @@ impl Sessions {
                 all.remove(&id);
             }
         }
+
         let id = random_id();
         let session = Arc::new(session);
         all.insert(
@@ -188,12 +204,13 @@ pub(crate) async fn expire_periodically(sessions: &Sessions) {
     loop {
         sleep(Duration::from_secs(10)).await;
         let now = Instant::now();
+
         let mut all = lock(&sessions.signed_in);
         all.retain(|_, entry| entry.is_valid(now));
         let signed_in = all.values().map(|entry| &entry.session);
-        signed_in
-            .chain(&sessions.anonymous)
-            .for_each(|session| session.expire(now));
+        for session in signed_in.chain(&sessions.anonymous) {
+            session.expire(now);
+        }
     }
 }
 

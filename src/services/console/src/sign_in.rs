@@ -29,6 +29,7 @@ pub(crate) async fn show(State(console): State<Arc<Console>>, uri: Uri) -> Respo
     }
 }
 
+/// Checks the submitted credentials with the broker, and starts a session if they are valid.
 pub(crate) async fn submit(
     State(console): State<Arc<Console>>,
     Extension(Peer(client)): Extension<Peer>,
@@ -47,12 +48,16 @@ pub(crate) async fn submit(
             );
         }
     };
+
+    // Throttle guessing. The attempt is counted in advance, and withdrawn below if it succeeds.
     let source = SignInSource::new(client, &headers);
     let turn = console.sign_in_attempts.wait_for_turn(source, &user).await;
     console
         .sign_in_attempts
         .count(source, &user, Instant::now());
     drop(turn);
+
+    // Check the credentials by connecting to the broker with them.
     let session = Session::new(Some((user.clone(), credentials)));
     let _checking = console
         .sign_ins
@@ -77,9 +82,12 @@ pub(crate) async fn submit(
             )
         };
     }
+
     tracing::info!(user, %client, "console sign-in");
     console.sign_in_attempts.withdraw(source, &user);
     let id = console.sessions.start(session, Instant::now());
+
+    // Behind a proxy, only the Origin header tells whether the browser uses HTTPS.
     let is_https = header_text(&headers, header::ORIGIN).starts_with("https:");
     let cookie = format!(
         "{}={id}; Path=/; HttpOnly; SameSite=Lax; Max-Age={}{}",
@@ -87,6 +95,8 @@ pub(crate) async fn submit(
         LIFETIME_MAX.as_secs(),
         if is_https { "; Secure" } else { "" }
     );
+
+    // Ignore a `next` that leads to another site, which would be an open redirect.
     let next = fields.get("next").filter(|next| is_local_path(next));
     (
         [(header::SET_COOKIE, cookie)],
@@ -110,6 +120,7 @@ fn identity(console: &Console, fields: &Location) -> Result<(String, SaslCredent
     if !console.mechanisms.contains(&mechanism) {
         return invalid("The broker does not offer this mechanism.");
     }
+
     let (user, secret) = match mechanism {
         BEARER => {
             let token = fields.required("token")?.trim();
@@ -123,12 +134,14 @@ fn identity(console: &Console, fields: &Location) -> Result<(String, SaslCredent
             fields.required("password")?,
         ),
     };
+
     match sasl_credentials(mechanism, &user, secret) {
         Some(credentials) => Ok((user, credentials)),
         None => invalid("The credentials are too long or contain control characters."),
     }
 }
 
+/// Renders the sign-in form, with the values in `fields` and an optional error.
 fn page(console: &Console, fields: &Location, status: StatusCode, error: Option<&str>) -> Response {
     let mechanisms: Vec<_> = console
         .mechanisms

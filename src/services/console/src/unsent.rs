@@ -28,17 +28,21 @@ impl AsRef<[u8]> for ChargedBody {
     }
 }
 
-/// Charges a response to `budget`, which has one permit per byte. Live tails have no known size, and their own limit.
+/// Charges a response to `budget`, which has one permit per byte. Live tails are not charged: their
+/// size is unknown, and they have their own limit.
 pub(crate) async fn charge(State(budget): State<Arc<Semaphore>>, response: Response) -> Response {
     let size = response.body().size_hint().exact().unwrap_or(0);
     let size = u32::try_from(size).unwrap_or(u32::MAX);
     if size <= SMALL_BYTES_MAX {
         return response;
     }
+
     let Ok(permit) = budget.try_acquire_many_owned(size) else {
         let message = ConsoleError::Busy("memory for large pages").to_string();
         return (StatusCode::SERVICE_UNAVAILABLE, message).into_response();
     };
+
+    // Attach the permit to the body's bytes, so that it is released when they are freed.
     let (parts, body) = response.into_parts();
     let Ok(bytes) = to_bytes(body, UNSENT_BYTES_MAX).await else {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();

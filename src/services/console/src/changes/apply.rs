@@ -29,7 +29,7 @@ pub(super) async fn apply(
         Change::Schema(schema) => {
             let schema = schema.clone();
             console
-                .call_registry(session, |it| schema.apply(it))
+                .call_registry(session, |registry| schema.apply(registry))
                 .await?;
         }
         Change::Produce {
@@ -44,7 +44,8 @@ pub(super) async fn apply(
             after,
         } => {
             if let Err(error) = client.commit(group, after).await {
-                // The broker authorizes each topic separately.
+                // The broker authorizes each topic separately, so some offsets may have been
+                // committed.
                 let is_changed = client
                     .committed(group)
                     .await
@@ -86,8 +87,8 @@ pub(super) async fn apply(
         Change::Connector(change) => {
             let change = change.clone();
             console
-                .analytics(session, move |it| {
-                    it.change_connector(&change.name, &change.request)
+                .analytics(session, move |service| {
+                    service.change_connector(&change.name, &change.request)
                 })
                 .await?;
         }
@@ -107,6 +108,8 @@ pub(super) async fn apply(
     Ok(String::new())
 }
 
+/// Converts the error of a change that has several steps. If earlier steps took effect, the message
+/// starts with `state`, which says what was done.
 fn partial(is_partial: bool, state: &str, error: tailwater_client::Error) -> ConsoleError {
     if is_partial {
         ConsoleError::Incomplete(format!("{state}: {error}"))
@@ -115,14 +118,17 @@ fn partial(is_partial: bool, state: &str, error: tailwater_client::Error) -> Con
     }
 }
 
+/// Produces one record, and returns its position as the end of a sentence.
 async fn produce(
     mut client: Kafka,
     topic: &str,
     partition: Option<i32>,
     record: &Record,
 ) -> Result<String> {
-    // Otherwise the broker might create a topic that has just been deleted.
+    // Check that the topic exists. Otherwise the broker might auto-create a topic that has just
+    // been deleted.
     let topic = Arc::clone(&kafka::topic(&mut client, topic).await?.name);
+
     let mut producer = Producer::new(client, ProducerConfig::default());
     let record = Record {
         timestamp: crate::now_ms(),
@@ -130,10 +136,11 @@ async fn produce(
     };
     let mut delivered = producer.send(&topic, partition, &record).await?;
     delivered.extend(producer.flush().await?);
-    let position = delivered.first().map(|at| {
+
+    let position = delivered.first().map(|delivery| {
         format!(
             " at offset {} of partition {}",
-            at.base_offset, at.partition
+            delivery.base_offset, delivery.partition
         )
     });
     Ok(position.unwrap_or_default())

@@ -1,5 +1,6 @@
 //! Changes to the configuration of a topic, a broker or all brokers.
 
+use super::Description;
 use std::slice::from_ref;
 
 use tailwater_client::{ConfigChange, ConfigResource};
@@ -34,30 +35,33 @@ impl ConfigEdit {
                 )
             }
         };
+
         let entry = client.resource_configs(&resource).await?.remove(key);
-        // Kafka stores a misspelled key without an error.
+        // Reject an unknown broker key here, because Kafka stores a misspelled key without an
+        // error.
         if broker.is_some() && entry.is_none() && BrokerSettings::base_name(key).is_none() {
             return Err(ConsoleError::Invalid(format!(
                 "The broker has no key `{key}`."
             )));
         }
+
+        // Collect what the confirmation shows: the current value, and reasons why the change may
+        // have no effect.
         let mut notes = Vec::from_iter(entry.as_ref().and_then(why_without_effect));
         if broker.is_some() && fields.get("scope") == Some("cluster") {
             resource = ConfigResource::ClusterDefault;
-            if entry.as_ref().is_some_and(|it| it.is_override) {
+            if entry.as_ref().is_some_and(|entry| entry.is_override) {
                 notes.push("This broker keeps its own value until you reset that.");
             }
         }
-        let current = entry
-            .as_ref()
-            .and_then(|it| it.value.as_deref())
-            .map(|value| ("Current value", value));
-        let details = current
-            .into_iter()
-            .chain(notes.into_iter().map(|note| ("Note", note)));
-        let details = details
-            .map(|(label, text)| (label.to_owned(), text.to_owned()))
-            .collect();
+        let mut details = Vec::new();
+        if let Some(value) = entry.as_ref().and_then(|entry| entry.value.as_deref()) {
+            details.push(("Current value".to_owned(), value.to_owned()));
+        }
+        for note in notes {
+            details.push(("Note".to_owned(), note.to_owned()));
+        }
+
         let change = match form {
             "set-config" => ConfigChange::Set(
                 key.to_owned(),
@@ -65,9 +69,11 @@ impl ConfigEdit {
             ),
             _ => ConfigChange::Reset(key.to_owned()),
         };
-        let is_secret = entry
-            .as_ref()
-            .map_or_else(|| BrokerSettings::is_secret(key), |it| it.is_sensitive);
+
+        let is_secret = entry.as_ref().map_or_else(
+            || BrokerSettings::is_secret(key),
+            |entry| entry.is_sensitive,
+        );
         Ok(Self {
             resource,
             change,
@@ -86,7 +92,7 @@ impl ConfigEdit {
         .await?)
     }
 
-    pub(super) fn describe(&self) -> (&'static str, &'static str, String) {
+    pub(super) fn describe(&self) -> Description {
         let owner = match &self.resource {
             ConfigResource::Topic(name) => format!("topic `{name}`"),
             ConfigResource::ClusterDefault => "all brokers".to_owned(),
@@ -94,10 +100,12 @@ impl ConfigEdit {
         };
         match &self.change {
             ConfigChange::Set(key, _) if self.is_secret => {
-                ("Set", "Set", format!("`{key}` on {owner}"))
+                Description::new("Set", "Set", format!("`{key}` on {owner}"))
             }
-            ConfigChange::Set(key, value) => ("Set", "Set", format!("`{key}={value}` on {owner}")),
-            ConfigChange::Reset(key) => (
+            ConfigChange::Set(key, value) => {
+                Description::new("Set", "Set", format!("`{key}={value}` on {owner}"))
+            }
+            ConfigChange::Reset(key) => Description::new(
                 "Reset",
                 "Reset",
                 format!("`{key}` of {owner} to its default"),
@@ -111,7 +119,9 @@ impl ConfigEdit {
         if mentions(&["retention", "cleanup.policy"]) {
             return Some("This setting can make the broker delete messages.");
         }
-        mentions(&["listener", "ssl.", "sasl.", "max.connection"])
-            .then_some("A mistake here can keep clients, and this console, from connecting.")
+        if mentions(&["listener", "ssl.", "sasl.", "max.connection"]) {
+            return Some("A mistake here can keep clients, and this console, from connecting.");
+        }
+        None
     }
 }

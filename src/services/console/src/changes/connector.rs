@@ -1,5 +1,6 @@
 //! Changes to connectors, which the analytics service applies or forwards.
 
+use super::Description;
 use tailwater_analytics_api::{
     CONNECTOR_CLASS, ConnectorConfig, ConnectorRequest, TargetState, connector_config,
 };
@@ -13,7 +14,8 @@ use crate::location::Location;
 pub(crate) struct ConnectorChange {
     pub(super) name: String,
     pub(super) request: ConnectorRequest,
-    /// The properties that change, as the service has masked them.
+    /// The properties that change, with their new values. The analytics service has masked the
+    /// secrets.
     pub(super) details: Vec<(String, String)>,
 }
 
@@ -35,12 +37,16 @@ impl ConnectorChange {
                 )));
             }
         };
+
+        // Ask the service which properties a new configuration changes.
         let mut details = Vec::new();
         if let ConnectorRequest::Create(config) | ConnectorRequest::Put(config) = request.clone() {
             let name = name.clone();
             let diff = cx
                 .console
-                .analytics(&cx.session, move |it| it.diff_connector(&name, &config))
+                .analytics(&cx.session, move |service| {
+                    service.diff_connector(&name, &config)
+                })
                 .await?;
             details.extend(
                 diff.changes
@@ -48,6 +54,7 @@ impl ConnectorChange {
                     .map(|(key, (_, new))| (key, new.unwrap_or_else(|| "removed".to_owned()))),
             );
         }
+
         Ok(Self {
             name,
             request,
@@ -55,7 +62,7 @@ impl ConnectorChange {
         })
     }
 
-    pub(super) fn describe(&self) -> (&'static str, &'static str, String) {
+    pub(super) fn describe(&self) -> Description {
         let (verb, past_tense) = match self.request {
             ConnectorRequest::Create(_) => ("Create", "Created"),
             ConnectorRequest::Put(_) | ConnectorRequest::Patch(_) => ("Change", "Changed"),
@@ -65,11 +72,16 @@ impl ConnectorChange {
             ConnectorRequest::Restart { .. } => ("Restart", "Restarted"),
             ConnectorRequest::Delete => ("Delete", "Deleted"),
         };
-        (verb, past_tense, format!("connector `{}`", self.name))
+        Description::new(verb, past_tense, format!("connector `{}`", self.name))
     }
 
     pub(super) fn warning(&self) -> Option<&'static str> {
-        matches!(self.request, ConnectorRequest::Delete).then_some("What it has written is kept. A built-in connector loses its position, so no new one can continue from there.")
+        match self.request {
+            ConnectorRequest::Delete => Some(
+                "What it has written is kept. A built-in connector loses its position, so no new one can continue from there.",
+            ),
+            _ => None,
+        }
     }
 
     pub(super) fn destination(&self) -> Location {
@@ -80,6 +92,7 @@ impl ConnectorChange {
     }
 }
 
+/// Parses the form's JSON properties. The field `class` is the default for the connector class.
 fn config(fields: &Location) -> Result<ConnectorConfig> {
     let json = serde_json::from_str(fields.required("config")?).map_err(|error| {
         ConsoleError::Invalid(format!("The properties are not valid JSON: {error}."))

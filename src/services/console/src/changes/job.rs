@@ -1,5 +1,6 @@
 //! Changes to jobs, which the analytics service applies.
 
+use super::Description;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tailwater_analytics_api::{
@@ -50,9 +51,12 @@ impl JobChange {
             }
             "set-job-policy" => {
                 let policy = choice(fields, "on_error")?;
-                let topic = (policy == ErrorPolicy::DeadLetter)
-                    .then(|| fields.required("dead_letter_topic"));
-                Operation::SetPolicy(policy, topic.transpose()?.map(str::to_owned))
+                let topic = if policy == ErrorPolicy::DeadLetter {
+                    Some(fields.required("dead_letter_topic")?.to_owned())
+                } else {
+                    None
+                };
+                Operation::SetPolicy(policy, topic)
             }
             "pause-job" => Operation::Pause,
             "resume-job" => Operation::Resume(ResumeRequest {
@@ -67,21 +71,21 @@ impl JobChange {
         })
     }
 
-    pub(super) fn describe(&self) -> (&'static str, &'static str, String) {
+    pub(super) fn describe(&self) -> Description {
         let job = format!("{} `{}`", self.kind, self.name);
         match &self.operation {
-            Operation::Create(_) => ("Create", "Created", job),
-            Operation::SetPolicy(policy, _) => (
-                "Set",
-                "Set",
-                format!(
-                    "the error policy of {job} to `{}`",
-                    setting_text(&json!(policy))
-                ),
-            ),
-            Operation::Pause => ("Pause", "Paused", job),
-            Operation::Resume(_) => ("Resume", "Resumed", job),
-            Operation::Delete => ("Delete", "Deleted", job),
+            Operation::Create(_) => Description::new("Create", "Created", job),
+            Operation::SetPolicy(policy, _) => {
+                let policy = setting_text(&json!(policy));
+                Description::new(
+                    "Set",
+                    "Set",
+                    format!("the error policy of {job} to `{policy}`"),
+                )
+            }
+            Operation::Pause => Description::new("Pause", "Paused", job),
+            Operation::Resume(_) => Description::new("Resume", "Resumed", job),
+            Operation::Delete => Description::new("Delete", "Deleted", job),
         }
     }
 
@@ -149,13 +153,14 @@ impl JobChange {
     }
 }
 
+/// Parses a required field as the name of an enum's variant.
 fn choice<T: DeserializeOwned>(fields: &Location, name: &str) -> Result<T> {
     serde_json::from_value(json!(fields.required(name)?))
         .map_err(|error| ConsoleError::Invalid(error.to_string()))
 }
 
 fn parse_yaml(key: &str, text: &str) -> Result<serde_json::Value> {
-    /// Aliases let the result grow much faster than the text.
+    /// The limit is low, because YAML aliases let the result grow much faster than the text.
     const BYTES_MAX: usize = 1024;
     if text.len() > BYTES_MAX {
         return Err(ConsoleError::Invalid(format!(
@@ -172,11 +177,13 @@ fn settings(fields: &Location) -> Result<JobSettings> {
     for (key, text) in &fields.params {
         let (key, value) = match (key.as_str(), text.trim()) {
             ("csrf" | "kind" | "name" | "format", _) | (_, "") => continue,
+            // The form has one field for the database. The URL's scheme selects the setting.
             ("database", url) => match url.split(':').next() {
                 Some("mysql" | "mariadb") => ("mysql", json!(url)),
                 _ => ("postgres", json!(url)),
             },
             (key @ "start_over", text) => (key, json!(text == "true")),
+            // The table's location is the value of the setting that is named after its format.
             ("location", text) => (fields.required("format")?, json!(text)),
             (key @ ("commit_interval_ms" | "lateness_ms"), _) => {
                 (key, json!(fields.number::<u64>(key)?))

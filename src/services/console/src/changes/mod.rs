@@ -78,6 +78,26 @@ pub(crate) enum Change {
     },
 }
 
+/// The words for a change in the confirmation, the notice and the log. They contain no passwords or record contents.
+struct Description {
+    /// The imperative, such as `Delete`.
+    verb: &'static str,
+    /// The verb's past tense, such as `Deleted`.
+    past_tense: &'static str,
+    /// What the verb applies to, with names in backticks.
+    object: String,
+}
+
+impl Description {
+    fn new(verb: &'static str, past_tense: &'static str, object: String) -> Self {
+        Self {
+            verb,
+            past_tense,
+            object,
+        }
+    }
+}
+
 /// Formats a quota entity, such as `user=alice, client-id=(default)`.
 pub(crate) fn entity_text(entity: &QuotaEntity) -> String {
     format::list(
@@ -99,58 +119,61 @@ fn acl_text(acl: &Acl) -> String {
 }
 
 impl Change {
-    /// Returns the verb, its past tense and its object, for the confirmation, the notice and the log. They contain no
-    /// passwords or record contents.
-    fn describe(&self) -> (&'static str, &'static str, String) {
+    fn describe(&self) -> Description {
         match self {
             Self::Job(job) => job.describe(),
             Self::Connector(connector) => connector.describe(),
             Self::Site(site) => site.describe(),
-            Self::CreateTopic(topic) => ("Create", "Created", format!("topic `{}`", topic.name)),
-            Self::DeleteTopic(topic) => ("Delete", "Deleted", format!("topic `{topic}`")),
-            Self::AddPartitions { topic, total } => (
-                "Increase",
-                "Increased",
-                format!("the partition count of `{topic}` to {total}"),
-            ),
             Self::Config(config) => config.describe(),
             Self::Schema(schema) => schema.describe(),
+            Self::CreateTopic(topic) => {
+                Description::new("Create", "Created", format!("topic `{}`", topic.name))
+            }
+            Self::DeleteTopic(topic) => {
+                Description::new("Delete", "Deleted", format!("topic `{topic}`"))
+            }
+            Self::AddPartitions { topic, total } => {
+                let object = format!("the partition count of `{topic}` to {total}");
+                Description::new("Increase", "Increased", object)
+            }
             Self::Produce { topic, .. } => {
-                ("Produce", "Produced", format!("a message to `{topic}`"))
+                Description::new("Produce", "Produced", format!("a message to `{topic}`"))
             }
-            Self::ResetOffsets { group, after, .. } => (
-                "Reset",
-                "Reset",
-                format!(
-                    "the offsets of group `{group}` in {}",
-                    format::counted(after.len(), "partition")
-                ),
-            ),
-            Self::DeleteGroup(group) => ("Delete", "Deleted", format!("group `{group}`")),
+            Self::ResetOffsets { group, after, .. } => {
+                let partitions = format::counted(after.len(), "partition");
+                let object = format!("the offsets of group `{group}` in {partitions}");
+                Description::new("Reset", "Reset", object)
+            }
+            Self::DeleteGroup(group) => {
+                Description::new("Delete", "Deleted", format!("group `{group}`"))
+            }
             Self::SetPassword { user, .. } => {
-                ("Set", "Set", format!("the password of user `{user}`"))
+                Description::new("Set", "Set", format!("the password of user `{user}`"))
             }
-            Self::DeleteUser { user, .. } => ("Delete", "Deleted", format!("user `{user}`")),
-            Self::CreateAcl(acl) => ("Create", "Created", format!("the ACL {}", acl_text(acl))),
-            Self::DeleteAcl(acl) => ("Delete", "Deleted", format!("the ACL {}", acl_text(acl))),
-            Self::SetQuota {
-                entity,
-                key,
-                value: Some(value),
-            } => (
-                "Set",
-                "Set",
-                format!("the quota `{key}={value}` for `{}`", entity_text(entity)),
-            ),
-            Self::SetQuota {
-                entity,
-                key,
-                value: None,
-            } => (
-                "Remove",
-                "Removed",
-                format!("the quota `{key}` of `{}`", entity_text(entity)),
-            ),
+            Self::DeleteUser { user, .. } => {
+                Description::new("Delete", "Deleted", format!("user `{user}`"))
+            }
+            Self::CreateAcl(acl) => {
+                Description::new("Create", "Created", format!("the ACL {}", acl_text(acl)))
+            }
+            Self::DeleteAcl(acl) => {
+                Description::new("Delete", "Deleted", format!("the ACL {}", acl_text(acl)))
+            }
+            Self::SetQuota { entity, key, value } => {
+                let entity = entity_text(entity);
+                match value {
+                    Some(value) => Description::new(
+                        "Set",
+                        "Set",
+                        format!("the quota `{key}={value}` for `{entity}`"),
+                    ),
+                    None => Description::new(
+                        "Remove",
+                        "Removed",
+                        format!("the quota `{key}` of `{entity}`"),
+                    ),
+                }
+            }
         }
     }
 
@@ -178,6 +201,7 @@ impl Change {
         })
     }
 
+    /// Returns the labels and values that the confirmation lists.
     fn details(&self) -> Vec<(String, String)> {
         let line = |label: &str, value: Option<String>, otherwise: &str| {
             (
@@ -190,6 +214,7 @@ impl Change {
                 .as_ref()
                 .map(|bytes| format::bytes(bytes.len() as f64))
         };
+
         match self {
             Self::CreateTopic(topic) => {
                 let partitions = line(
@@ -202,40 +227,37 @@ impl Change {
                     topic.replicas.map(|count| count.to_string()),
                     "broker default",
                 );
-                [partitions, replicas]
-                    .into_iter()
-                    .chain(topic.configs.iter().cloned())
-                    .collect()
+                let mut lines = vec![partitions, replicas];
+                lines.extend_from_slice(&topic.configs);
+                lines
             }
             Self::Produce {
                 partition,
                 record,
                 schemas,
                 ..
-            } => [
-                line(
-                    "Partition",
-                    partition.map(|index| index.to_string()),
-                    "automatic",
-                ),
-                line("Key", size(&record.key), "null"),
-                line("Value", size(&record.value), "null (a tombstone)"),
-                ("Headers".to_owned(), record.headers.len().to_string()),
-            ]
-            .into_iter()
-            .chain(schemas.clone())
-            .collect(),
+            } => {
+                let partition = partition.map(|index| index.to_string());
+                let mut lines = vec![
+                    line("Partition", partition, "automatic"),
+                    line("Key", size(&record.key), "null"),
+                    line("Value", size(&record.value), "null (a tombstone)"),
+                    ("Headers".to_owned(), record.headers.len().to_string()),
+                ];
+                lines.extend_from_slice(schemas);
+                lines
+            }
             Self::ResetOffsets { before, after, .. } => {
-                let moves = after.iter().map(|(partition, offset)| {
-                    let before = before
-                        .get(partition)
+                let mut lines = Vec::new();
+                for (position, offset) in after {
+                    let (topic, partition) = position;
+                    let old = before
+                        .get(position)
                         .map_or_else(|| "none".to_owned(), |offset| format::integer(*offset));
-                    (
-                        format!("{}-{}", partition.0, partition.1),
-                        format!("{before} → {}", format::integer(*offset)),
-                    )
-                });
-                moves.collect()
+                    let new = format::integer(*offset);
+                    lines.push((format!("{topic}-{partition}"), format!("{old} → {new}")));
+                }
+                lines
             }
             Self::Config(config) => config.details.clone(),
             Self::Job(job) => job.details(),
@@ -282,13 +304,16 @@ pub(crate) async fn plan(
 ) -> Result<Page> {
     let mut cx = Context::open(console, session, fields).await?;
     let mut change = parse::change(&mut cx, kind, fields).await?;
+
+    // Take the preview out of the change, so that the session does not store it.
     let preview = match &mut change {
         Change::Site(site) => Some(site.preview()),
         Change::Schema(schema) => schema.preview.take(),
         _ => None,
     };
-    let (verb, _, object) = change.describe();
+    let Description { verb, object, .. } = change.describe();
     let details = change.details();
+
     let body = html! {
         form.card.confirm #result method="post" action="/confirm" data-change {
             h2 { (verb) " " (prose(&object)) "?" }
@@ -320,6 +345,8 @@ pub(crate) async fn confirm(
     let expired = || {
         ConsoleError::NotFound("This change has expired or was already submitted. Check the current state, and start again.".to_owned())
     };
+
+    // Taking the change out of the session ensures that it is applied at most once.
     let change = session
         .planned
         .take(fields.required("id")?)
@@ -332,7 +359,9 @@ pub(crate) async fn confirm(
             "The name does not match, so nothing was changed.".to_owned(),
         ));
     }
-    // In its own task, the change is completed and logged even if the browser disconnects.
+
+    // Apply the change in its own task, so that it is completed and logged even if the browser
+    // disconnects.
     let task = tokio::spawn(apply_and_log(
         Arc::clone(console),
         Arc::clone(session),
@@ -343,6 +372,7 @@ pub(crate) async fn confirm(
         .map_err(|error| ConsoleError::Incomplete(error.to_string()))?
 }
 
+/// Applies a change, logs the outcome, and returns the page to go to, with a notice.
 async fn apply_and_log(
     console: Arc<Console>,
     session: Arc<Session>,
@@ -361,11 +391,18 @@ async fn apply_and_log(
                 }
             })
     }));
+
+    // A change that timed out may still have been applied.
     let result = result.await.map_err(|error| match error {
         ConsoleError::TimedOut => ConsoleError::Incomplete(error.to_string()),
         error => error,
     });
-    let (verb, past_tense, object) = change.describe();
+
+    let Description {
+        verb,
+        past_tense,
+        object,
+    } = change.describe();
     let user = session.user.as_deref().unwrap_or("ANONYMOUS");
     let action = escape::one_line(&format!("{verb} {object}"));
     match &result {
@@ -374,6 +411,7 @@ async fn apply_and_log(
             tracing::warn!(user, %client, action, error = escape::one_line(&error.to_string()), "console change failed")
         }
     }
+
     let notice = format!("{past_tense} {object}{}.", result?);
     Ok(change
         .destination()

@@ -1,4 +1,7 @@
-//! Turns a submitted form into a [`Change`]. Where Kafka can validate a request without applying it, it is asked to.
+//! Turns a submitted form into a [`Change`].
+//!
+//! If Kafka can validate the request without applying it (`validate_only`), the broker is asked to
+//! do so, and the user sees its errors before the confirmation.
 
 use bytes::Bytes;
 use tailwater_client::{Header, NewTopic, OffsetQuery, Position, QuotaEntity, Record};
@@ -15,6 +18,7 @@ use crate::location::Location;
 /// The largest encoded key or value, which a schema's defaults can make larger than its form.
 const ENCODED_BYTES_MAX: usize = 512 << 10;
 
+/// Parses and validates the form named `kind`.
 pub(super) async fn change(cx: &mut Context, kind: &str, fields: &Location) -> Result<Change> {
     let text = |name: &str| fields.required(name).map(str::to_owned);
     let client = &mut cx.client;
@@ -53,8 +57,8 @@ pub(super) async fn change(cx: &mut Context, kind: &str, fields: &Location) -> R
             let all = client.credentials().await?;
             let mechanisms: Vec<_> = all
                 .iter()
-                .filter(|it| it.user == user)
-                .filter_map(|it| it.mechanism)
+                .filter(|credential| credential.user == user)
+                .filter_map(|credential| credential.mechanism)
                 .collect();
             if mechanisms.is_empty() {
                 return Err(ConsoleError::NotFound(format!(
@@ -112,6 +116,7 @@ pub(super) fn pairs(fields: &Location, name: &str) -> Result<Vec<(String, String
 /// Parses a record, and encodes its key and value with the latest schemas of the subjects that the form names.
 async fn produce(cx: &mut Context, fields: &Location) -> Result<Change> {
     cx.console.check_shows_messages()?;
+
     let mut record = record(fields)?;
     let mut schemas = Vec::new();
     for (part, bytes) in [("key", &mut record.key), ("value", &mut record.value)] {
@@ -119,10 +124,13 @@ async fn produce(cx: &mut Context, fields: &Location) -> Result<Change> {
         let (Some(json), Some(subject)) = (field(""), field("-subject")) else {
             continue;
         };
+
         let options = EncodeOptions {
             message: field("-message"),
             ..EncodeOptions::default()
         };
+
+        // Encode on the worker thread that fetches the schema.
         let call = cx.console.call_registry(&cx.session, move |registry| {
             let schema = registry.latest(&subject)?;
             Ok((
@@ -136,6 +144,7 @@ async fn produce(cx: &mut Context, fields: &Location) -> Result<Change> {
                 "The {part} does not match the schema {schema}: {error}"
             ))
         })?;
+
         if encoded.len() > ENCODED_BYTES_MAX {
             return Err(ConsoleError::Invalid(format!(
                 "The encoded {part} is too large. Use `tailwater produce --schema`."
@@ -144,6 +153,7 @@ async fn produce(cx: &mut Context, fields: &Location) -> Result<Change> {
         *bytes = Some(encoded.into());
         schemas.push((format!("Schema of the {part}"), schema));
     }
+
     Ok(Change::Produce {
         topic: fields.required("topic")?.to_owned(),
         partition: fields.number("partition")?,
@@ -152,6 +162,7 @@ async fn produce(cx: &mut Context, fields: &Location) -> Result<Change> {
     })
 }
 
+/// Parses a record's key, value and headers. An empty field is null.
 fn record(fields: &Location) -> Result<Record> {
     // Browsers submit every line break as CR LF.
     let bytes = |name| {
@@ -172,6 +183,7 @@ fn record(fields: &Location) -> Result<Record> {
     })
 }
 
+/// Computes a group's new offsets. The group must have no members.
 async fn reset_offsets(client: &mut Kafka, fields: &Location) -> Result<Change> {
     let group = fields.required("group")?.to_owned();
     if !client.describe_group(&group).await?.members.is_empty() {
@@ -179,25 +191,32 @@ async fn reset_offsets(client: &mut Kafka, fields: &Location) -> Result<Change> 
             "Group `{group}` has active members. Stop its consumers first."
         )));
     }
+
     let before = client.committed(&group).await?;
-    let mut partitions: Vec<Position> = before.keys().cloned().collect();
-    let topic = fields.get("topic");
+
+    // Select the partitions: those of the chosen topic, or else all that have committed offsets.
     let index = fields.number::<i32>("partition")?;
-    if let Some(topic) = topic {
-        let topic = kafka::topic(client, topic).await?;
-        partitions = topic
-            .partitions
-            .iter()
-            .map(|partition| (topic.name.clone(), partition.index))
-            .collect();
-    }
-    partitions.retain(|partition| index.is_none_or(|index| partition.1 == index));
+    let mut partitions: Vec<Position> = match fields.get("topic") {
+        Some(name) => {
+            let topic = kafka::topic(client, name).await?;
+            topic
+                .partitions
+                .iter()
+                .map(|partition| (topic.name.clone(), partition.index))
+                .collect()
+        }
+        None => before.keys().cloned().collect(),
+    };
+    partitions.retain(|(_, partition)| index.is_none_or(|index| *partition == index));
     if partitions.is_empty() {
         return Err(ConsoleError::Invalid(
             "No partition matches this selection.".to_owned(),
         ));
     }
+
     let to = fields.required("to")?;
+
+    // Look up the new offsets. For an explicit offset, this finds the start of each log.
     let query = match to {
         "earliest" | "offset" => OffsetQuery::Earliest,
         "latest" => OffsetQuery::HighWatermark,
@@ -225,6 +244,7 @@ async fn reset_offsets(client: &mut Kafka, fields: &Location) -> Result<Change> 
 }
 
 fn acl(fields: &Location) -> Result<Acl> {
+    /// Parses a required field as the value in `all` that has this name.
     fn choice<T: Copy>(
         fields: &Location,
         field: &str,
@@ -235,6 +255,7 @@ fn acl(fields: &Location) -> Result<Acl> {
         let found = all.iter().copied().find(|value| name(*value) == text);
         found.ok_or_else(|| ConsoleError::Invalid(format!("`{text}` is not a valid {field}.")))
     }
+
     let resource = choice(fields, "resource", ResourceType::ALL, ResourceType::name)?;
     let name = match resource {
         ResourceType::Cluster => fields.get("name").unwrap_or("kafka-cluster"),
@@ -245,6 +266,7 @@ fn acl(fields: &Location) -> Result<Acl> {
         resource,
         pattern: choice(fields, "pattern", NamePattern::ALL, NamePattern::name)?,
         name: name.into(),
+        // A principal without a type is a user.
         principal: if principal.contains(':') {
             principal.into()
         } else {
@@ -258,23 +280,19 @@ fn acl(fields: &Location) -> Result<Acl> {
 
 /// Parses a quota entity, in which the name `(default)` stands for the default entity.
 fn entity(fields: &Location) -> Result<QuotaEntity> {
-    let part = |kind: &str| {
-        fields.get(kind).map(|name| {
-            (
-                kind.to_owned(),
-                (name != "(default)").then(|| name.to_owned()),
-            )
-        })
-    };
-    let entity: QuotaEntity = ["user", "client-id", "ip"]
-        .into_iter()
-        .filter_map(part)
-        .collect();
-    if entity.is_empty() {
-        Err(ConsoleError::Invalid(
-            "Name a user, a client ID or an IP address.".to_owned(),
-        ))
-    } else {
-        Ok(entity)
+    let mut entity = Vec::new();
+    for kind in ["user", "client-id", "ip"] {
+        match fields.get(kind) {
+            Some("(default)") => entity.push((kind.to_owned(), None)),
+            Some(name) => entity.push((kind.to_owned(), Some(name.to_owned()))),
+            None => {}
+        }
     }
+
+    if entity.is_empty() {
+        return Err(ConsoleError::Invalid(
+            "Name a user, a client ID or an IP address.".to_owned(),
+        ));
+    }
+    Ok(QuotaEntity::from_iter(entity))
 }

@@ -1,5 +1,6 @@
 //! Changes to the subjects of the schema registry.
 
+use super::Description;
 use maud::Markup;
 use tailwater_schema::{
     CompatibilityLevel, Reference, RegistryClient, RegistryError, SchemaSource,
@@ -16,7 +17,8 @@ use crate::pages::schemas::{diff, text};
 pub(crate) struct SchemaChange {
     subject: String,
     operation: Operation,
-    /// The differences from the latest version. They are taken for the confirmation, so the session does not keep them.
+    /// The differences from the latest version. The confirmation page takes them, so that the
+    /// session does not keep them.
     pub(super) preview: Option<Markup>,
 }
 
@@ -44,12 +46,13 @@ impl SchemaChange {
             ),
             _ => Operation::Delete(fields.number("version")?),
         };
+
         let mut preview = None;
         if let Operation::Register(source) = operation.clone() {
             let subject = subject.clone();
-            let validated = cx
-                .console
-                .call_registry(&cx.session, move |it| Ok(validate(it, &subject, &source)));
+            let validated = cx.console.call_registry(&cx.session, move |registry| {
+                Ok(validate(registry, &subject, &source))
+            });
             preview = Some(validated.await??);
         }
         Ok(Self {
@@ -69,25 +72,25 @@ impl SchemaChange {
         }
     }
 
-    pub(super) fn describe(&self) -> (&'static str, &'static str, String) {
+    pub(super) fn describe(&self) -> Description {
         let subject = format!("subject `{}`", self.subject);
         match self.operation {
-            Operation::Register(_) => (
+            Operation::Register(_) => Description::new(
                 "Register",
                 "Registered",
                 format!("a new version of {subject}"),
             ),
-            Operation::SetCompatibility(level) => (
+            Operation::SetCompatibility(level) => Description::new(
                 "Set",
                 "Set",
                 format!("the compatibility of {subject} to {level}"),
             ),
-            Operation::Delete(Some(version)) => (
+            Operation::Delete(Some(version)) => Description::new(
                 "Delete",
                 "Deleted",
                 format!("version {version} of {subject}"),
             ),
-            Operation::Delete(None) => ("Delete", "Deleted", subject),
+            Operation::Delete(None) => Description::new("Delete", "Deleted", subject),
         }
     }
 
@@ -105,6 +108,7 @@ impl SchemaChange {
     }
 }
 
+/// Parses the schema, its format and its references, which are lines of `name=subject:version`.
 fn source(fields: &Location) -> Result<SchemaSource> {
     let reference = |(name, target): (String, String)| {
         let (subject, version) = target.rsplit_once(':')?;
@@ -118,6 +122,7 @@ fn source(fields: &Location) -> Result<SchemaSource> {
         .into_iter()
         .map(reference)
         .collect();
+
     Ok(SchemaSource {
         schema_type: fields
             .required("format")?
@@ -132,13 +137,15 @@ fn source(fields: &Location) -> Result<SchemaSource> {
 
 /// Checks that a schema would become the subject's latest version. Returns its differences from the current one.
 fn validate(registry: &RegistryClient, subject: &str, source: &SchemaSource) -> Result<Markup> {
-    // Registering it again would succeed without making it the latest.
+    // Reject a schema that the subject already has. Registering it again would succeed without
+    // making it the latest.
     if let Some(found) = registry.lookup(subject, source)? {
         return Err(ConsoleError::Invalid(format!(
             "This schema is already version {}.",
             found.version
         )));
     }
+
     let reasons = registry.check(subject, source)?;
     if !reasons.is_empty() {
         return Err(ConsoleError::Invalid(format!(
@@ -146,6 +153,8 @@ fn validate(registry: &RegistryClient, subject: &str, source: &SchemaSource) -> 
             reasons.join("\n")
         )));
     }
+
+    // A new subject is compared with an empty text.
     let latest = match registry.version(subject, None) {
         Err(RegistryError::Rejected { status: 404, .. }) => String::new(),
         latest => text(&latest?.source),

@@ -1,5 +1,6 @@
 //! Changes to edge sites.
 
+use super::Description;
 use maud::{Markup, html};
 use tailwater_fleet::{
     Enrollment, FleetAdmin, SiteFile, SiteName, SiteUpdate, format_labels, parse_labels,
@@ -13,6 +14,7 @@ use crate::kafka::Kafka;
 use crate::location::Location;
 use crate::view::{format, prose};
 
+/// A change to one or more edge sites.
 #[derive(Clone)]
 pub(crate) enum SiteChange {
     Enroll {
@@ -27,22 +29,28 @@ pub(crate) enum SiteChange {
     Revoke(SiteName),
 }
 
+/// Parses the optional fields `file`, `labels` and `revision`. The file is parsed on a worker
+/// thread.
 async fn parse_update(user: &str, fields: &Location) -> Result<SiteUpdate> {
     // Browsers submit every line break as CR LF.
     let text = fields.get("file").map(|text| text.replace("\r\n", "\n"));
     let file = WorkerPool::Compute
         .run(user, move |_| text.as_deref().map(SiteFile::parse))
         .await;
+    let file = file
+        .map_err(|error| ConsoleError::Invalid(error.to_string()))?
+        .transpose()?;
+
+    let labels = fields.get("labels").map(parse_labels).transpose()?;
+    let if_revision = fields
+        .get("revision")
+        .map(str::parse)
+        .transpose()
+        .map_err(|_| ConsoleError::Invalid("The revision must be a number.".to_owned()))?;
     Ok(SiteUpdate {
-        file: file
-            .map_err(|error| ConsoleError::Invalid(error.to_string()))?
-            .transpose()?,
-        labels: fields.get("labels").map(parse_labels).transpose()?,
-        if_revision: fields
-            .get("revision")
-            .map(str::parse)
-            .transpose()
-            .map_err(|_| ConsoleError::Invalid("The revision must be a number.".to_owned()))?,
+        file,
+        labels,
+        if_revision,
     })
 }
 
@@ -54,9 +62,11 @@ impl SiteChange {
         "revoke-site",
     ];
 
+    /// Parses and validates one of [`Self::FORMS`].
     pub(super) async fn parse(cx: &mut Context, form: &str, fields: &Location) -> Result<Self> {
         let name = || -> Result<SiteName> { Ok(fields.required("name")?.trim().parse()?) };
         let update = parse_update(cx.session.user.as_deref().unwrap_or_default(), fields).await?;
+
         Ok(match form {
             "enroll-site" => {
                 let cluster = cx.client.describe(Some(&[])).await?;
@@ -98,12 +108,12 @@ impl SiteChange {
         })
     }
 
-    pub(super) fn describe(&self) -> (&'static str, &'static str, String) {
+    pub(super) fn describe(&self) -> Description {
         match self {
             Self::Enroll { enrollment, .. } => {
-                ("Enroll", "Enrolled", format!("site `{}`", enrollment.site))
+                Description::new("Enroll", "Enrolled", format!("site `{}`", enrollment.site))
             }
-            Self::Configure { sites, .. } => (
+            Self::Configure { sites, .. } => Description::new(
                 "Configure",
                 "Configured",
                 format!(
@@ -112,7 +122,7 @@ impl SiteChange {
                     format::list(sites)
                 ),
             ),
-            Self::Revoke(site) => ("Revoke", "Revoked", format!("site `{site}`")),
+            Self::Revoke(site) => Description::new("Revoke", "Revoked", format!("site `{site}`")),
         }
     }
 
@@ -122,7 +132,8 @@ impl SiteChange {
         )
     }
 
-    /// Renders what the confirmation shows. That is the only page with a new site's password.
+    /// Renders the details for the confirmation page, which is the only page that shows a new
+    /// site's password.
     pub(super) fn preview(&self) -> Markup {
         html! {
             @if let Self::Enroll { update, .. } | Self::Configure { update, .. } = self {
@@ -143,16 +154,15 @@ impl SiteChange {
                 enrollment, update, ..
             } => admin.enroll(enrollment, update).await?,
             Self::Configure { sites, update } => {
-                for (done, site) in sites.iter().enumerate() {
-                    admin
-                        .configure(site, update)
-                        .await
-                        .map_err(|error| match done {
+                for (configured_count, site) in sites.iter().enumerate() {
+                    admin.configure(site, update).await.map_err(
+                        |error| match configured_count {
                             0 => error.into(),
                             _ => ConsoleError::Incomplete(format!(
                                 "Only the sites before `{site}` were configured: {error}"
                             )),
-                        })?;
+                        },
+                    )?;
                 }
             }
             Self::Revoke(site) => admin.revoke(site).await?,

@@ -30,14 +30,17 @@ impl Brokers {
         let fenced = client.fenced_brokers().await?;
         // The metadata lists a fenced broker for a few more seconds.
         cluster.brokers.retain(|id, _| !fenced.contains_key(id));
+
         let disks = kafka::disks(client, &cluster).await;
         let mut in_maintenance = BTreeSet::new();
-        // Only the brokers that have just responded, so that a hung one delays the page once.
+        // Ask only the brokers that have just responded, so that a hung broker delays the page only
+        // once.
         for id in disks.keys() {
             if kafka::is_in_maintenance(client, *id).await {
                 in_maintenance.insert(*id);
             }
         }
+
         Ok(Self {
             cluster,
             fenced,
@@ -52,53 +55,21 @@ impl Brokers {
     }
 
     pub(super) fn table(&self, location: &Location) -> Markup {
-        let partitions = || {
-            self.cluster
-                .topics
-                .values()
-                .flat_map(|topic| &topic.partitions)
-        };
-        let running =
-            self.cluster
-                .brokers
-                .iter()
-                .map(|broker| match self.is_unresponsive(*broker.0) {
-                    true => (broker, "Not responding", Tone::Warning),
-                    false if self.in_maintenance.contains(broker.0) => {
-                        (broker, "Maintenance", Tone::Warning)
-                    }
-                    false => (broker, "Running", Tone::Good),
-                });
-        let fenced = self
-            .fenced
-            .iter()
-            .map(|broker| (broker, "Fenced", Tone::Bad));
-        let rows = running.chain(fenced).map(|((id, broker), state, tone)| {
-            let disk = self.disks.get(id);
-            vec![
-                Cell::id((*id).into(), Some(&Location::broker(*id))),
-                Cell::badge(state, tone),
-                Cell::code(&broker.addr.to_string()),
-                Cell::text(broker.rack.as_deref().unwrap_or_default()),
-                Cell::count(
-                    partitions()
-                        .filter(|partition| partition.leader == Some(*id))
-                        .count(),
-                ),
-                Cell::count(
-                    partitions()
-                        .filter(|partition| partition.replicas.contains(id))
-                        .count(),
-                ),
-                Cell::number(disk.map(Disk::log_bytes), format::bytes),
-                Cell::number(
-                    disk.filter(|disk| disk.total_bytes > 0.0)
-                        .map(|disk| disk.free_bytes),
-                    format::bytes,
-                ),
-                Cell::meter(disk.and_then(Disk::used_ratio)),
-            ]
-        });
+        let mut rows = Vec::new();
+        for (&id, broker) in &self.cluster.brokers {
+            let state = if self.is_unresponsive(id) {
+                Cell::badge("Not responding", Tone::Warning)
+            } else if self.in_maintenance.contains(&id) {
+                Cell::badge("Maintenance", Tone::Warning)
+            } else {
+                Cell::badge("Running", Tone::Good)
+            };
+            rows.push(self.row(id, broker, state));
+        }
+        for (&id, broker) in &self.fenced {
+            rows.push(self.row(id, broker, Cell::badge("Fenced", Tone::Bad)));
+        }
+
         let columns = &[
             "Broker",
             "State",
@@ -116,7 +87,38 @@ impl Brokers {
             order: "Broker",
             if_empty: "No brokers are registered.",
         }
-        .render(location, rows.collect())
+        .render(location, rows)
+    }
+
+    fn row(&self, id: i32, broker: &Broker, state: Cell) -> Vec<Cell> {
+        let partitions = || {
+            self.cluster
+                .topics
+                .values()
+                .flat_map(|topic| &topic.partitions)
+        };
+        let leaders = partitions()
+            .filter(|partition| partition.leader == Some(id))
+            .count();
+        let replicas = partitions()
+            .filter(|partition| partition.replicas.contains(&id))
+            .count();
+        let disk = self.disks.get(&id);
+        let free_bytes = disk
+            .filter(|disk| disk.total_bytes > 0.0)
+            .map(|disk| disk.free_bytes);
+
+        vec![
+            Cell::id(id.into(), Some(&Location::broker(id))),
+            state,
+            Cell::code(&broker.addr.to_string()),
+            Cell::text(broker.rack.as_deref().unwrap_or_default()),
+            Cell::count(leaders),
+            Cell::count(replicas),
+            Cell::number(disk.map(Disk::log_bytes), format::bytes),
+            Cell::number(free_bytes, format::bytes),
+            Cell::meter(disk.and_then(Disk::used_ratio)),
+        ]
     }
 }
 
@@ -124,11 +126,13 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
     let brokers = Brokers::load(&mut cx.client).await?;
     let shards = or_problem(shards(cx).await);
     let reassignments = or_problem(reassignments(cx).await);
+
     // A standalone broker has no quorum to show.
     let quorum = match brokers.cluster.brokers.len() + brokers.fenced.len() {
         1 => None,
         _ => Some(or_problem(quorum(cx).await)),
     };
+
     let body = html! {
         section.card { (brokers.table(&cx.location)) }
         (card("Shards", "one thread each, with its own connections and partitions", &shards))
@@ -138,6 +142,7 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
     Ok(Page::new("Brokers", body))
 }
 
+/// Renders the shards of all brokers, with a warning for each admin API that fails.
 async fn shards(cx: &Context) -> Result<Markup> {
     let apis = cx.admin_apis()?;
     let requests: Vec<_> = apis
@@ -145,6 +150,7 @@ async fn shards(cx: &Context) -> Result<Markup> {
         .map(|api| api.json::<Shards>("/v1/shards"))
         .collect();
     let responses = join_all(requests).await;
+
     let mut rows = Vec::new();
     for (api, response) in apis.iter().zip(&responses) {
         let Ok(response) = response else {
@@ -160,6 +166,7 @@ async fn shards(cx: &Context) -> Result<Markup> {
             ]
         }));
     }
+
     let columns = &["Admin address", "Shard", "Busy", "Stalls since startup"];
     Ok(html! {
         (Table { id: "shards", columns, order: "Admin address", if_empty: "No admin API responds." }.render(&cx.location, rows))
@@ -170,16 +177,15 @@ async fn shards(cx: &Context) -> Result<Markup> {
 async fn reassignments(cx: &mut Context) -> Result<Markup> {
     let all = cx.client.reassignments().await?;
     let rows = all.iter().map(|((topic, partition), moving)| {
-        let ids = [&moving.replicas, &moving.adding, &moving.removing]
-            .map(|ids| Cell::text(&format::list(ids)));
-        [
+        vec![
             Cell::link(topic, &Location::topic(topic)),
             Cell::id((*partition).into(), None),
+            Cell::text(&format::list(&moving.replicas)),
+            Cell::text(&format::list(&moving.adding)),
+            Cell::text(&format::list(&moving.removing)),
         ]
-        .into_iter()
-        .chain(ids)
-        .collect()
     });
+
     let columns = &["Topic", "Partition", "Replicas", "Adding", "Removing"];
     Ok(Table {
         id: "moves",
@@ -193,10 +199,12 @@ async fn reassignments(cx: &mut Context) -> Result<Markup> {
 async fn quorum(cx: &mut Context) -> Result<Markup> {
     let quorum = cx.client.quorum().await?;
     let rows = quorum.members.iter().map(|member| {
-        let role = match (member.id == quorum.leader, member.is_voter) {
-            (true, _) => Cell::badge("Active controller", Tone::Good),
-            (false, true) => Cell::badge("Voter", Tone::Neutral),
-            (false, false) => Cell::badge("Observer", Tone::Neutral),
+        let role = if member.id == quorum.leader {
+            Cell::badge("Active controller", Tone::Good)
+        } else if member.is_voter {
+            Cell::badge("Voter", Tone::Neutral)
+        } else {
+            Cell::badge("Observer", Tone::Neutral)
         };
         vec![
             Cell::id(member.id.into(), None),
@@ -204,6 +212,7 @@ async fn quorum(cx: &mut Context) -> Result<Markup> {
             Cell::integer(member.lag),
         ]
     });
+
     let columns = &["Node", "Role", "Lag (entries)"];
     Ok(Table {
         id: "quorum",
@@ -222,6 +231,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let disk = kafka::disk(&mut cx.client, id).await.ok();
     let configs = or_problem(configs::of_broker(cx, id).await);
     let is_in_maintenance = kafka::is_in_maintenance(&mut cx.client, id).await;
+
     let summary = stats(&[
         ("Address", broker.addr.to_string()),
         (
@@ -240,7 +250,11 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     Ok(Page::new(
         &format!("Broker {id}"),
         html! {
-            @if is_in_maintenance { p.banner.warning { "This broker is in maintenance. It leads only the partitions that no other broker can." } }
+            @if is_in_maintenance {
+                p.banner.warning {
+                    "This broker is in maintenance. It leads only the partitions that no other broker can."
+                }
+            }
             (summary)
             (card("Configuration", "", &configs))
         },

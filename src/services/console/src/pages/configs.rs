@@ -36,7 +36,10 @@ pub(super) async fn of_broker(cx: &mut Context, id: i32) -> Result<Markup> {
     editor(cx, &ConfigResource::Broker(id), ("broker", &name), fields).await
 }
 
-/// Renders the table and its dialog. `owner` and `fields` name the resource in a reset and in the dialog.
+/// Renders the table of a resource's configuration, and the dialog that edits a key.
+///
+/// `owner` is the form field, as name and value, that identifies the resource in a row's buttons.
+/// `fields` identifies the resource in the dialog.
 async fn editor(
     cx: &mut Context,
     resource: &ConfigResource,
@@ -45,28 +48,54 @@ async fn editor(
 ) -> Result<Markup> {
     let entries = Box::pin(cx.client.resource_configs(resource)).await?;
     let is_broker = matches!(resource, ConfigResource::Broker(_));
-    let rows = entries.iter().map(|(key, entry)| {
+
+    let mut rows = Vec::new();
+    for (key, entry) in &entries {
+        // A value that all brokers share must be edited or reset for all of them.
         let is_shared = is_broker && entry.source == ConfigSource::ClusterDefault;
-        let mut selected = vec![owner, ("key", key.as_str())];
-        selected.extend(is_shared.then_some(("scope", "cluster")));
-        let filled = [&selected[..], &[("value", entry.value.as_deref().unwrap_or_default())][..]].concat();
+        let mut reset_fields = vec![owner, ("key", key.as_str())];
+        if is_shared {
+            reset_fields.push(("scope", "cluster"));
+        }
+        let mut edit_fields = reset_fields.clone();
+        edit_fields.push(("value", entry.value.as_deref().unwrap_or_default()));
+
         let actions = html! {
-            @if entry.is_override || is_shared { (form::change_button("reset-config", "Reset", "link", &selected)) }
-            @if entry.is_read_only { span.muted title="It can be set only at startup" { "Read-only" } }
-            @else { (form::open_button("set-config", "Edit", "link", &filled)) }
+            @if entry.is_override || is_shared {
+                (form::change_button("reset-config", "Reset", "link", &reset_fields))
+            }
+            @if entry.is_read_only {
+                span.muted title="It can be set only at startup" { "Read-only" }
+            } @else {
+                (form::open_button("set-config", "Edit", "link", &edit_fields))
+            }
         };
-        vec![key_cell(key, entry), value_cell(key, entry), source_cell(entry), Cell::actions(actions)]
-    });
-    let fields = html! { (form::required("Key", "key", "")) (form::optional("Value", "value", "")) (fields) };
-    Ok(
-        html! { (TABLE.render(&cx.location, rows.collect())) (form::dialog(&cx.session, "set-config", "Edit the configuration", &fields)) },
-    )
+        rows.push(vec![
+            key_cell(key, entry),
+            value_cell(key, entry),
+            source_cell(entry),
+            Cell::actions(actions),
+        ]);
+    }
+
+    let fields = html! {
+        (form::required("Key", "key", ""))
+        (form::optional("Value", "value", ""))
+        (fields)
+    };
+    Ok(html! {
+        (TABLE.render(&cx.location, rows))
+        (form::dialog(&cx.session, "set-config", "Edit the configuration", &fields))
+    })
 }
 
 fn key_cell(key: &str, entry: &DescribedConfig) -> Cell {
     let mark = why_without_effect(entry).map(|_| "No effect");
     let markup = html! {
-        span title=[entry.documentation.as_deref()] { span.mono { (key) } @if let Some(mark) = mark { " " (badge(mark, Tone::Neutral)) } }
+        span title=[entry.documentation.as_deref()] {
+            span.mono { (key) }
+            @if let Some(mark) = mark { " " (badge(mark, Tone::Neutral)) }
+        }
     };
     Cell::custom(&format!("{key} {}", mark.unwrap_or_default()), markup)
 }
@@ -77,19 +106,26 @@ fn value_cell(key: &str, entry: &DescribedConfig) -> Cell {
         let is_hidden = entry.is_sensitive && entry.source != ConfigSource::Default;
         return Cell::text(if is_hidden { "(hidden)" } else { "" });
     };
-    let readable = value
-        .parse::<f64>()
-        .ok()
-        .and_then(|number| match key.rsplit('.').next()? {
-            "ms" | "bytes" if !(0.0..9e18).contains(&number) => Some("unlimited".to_owned()),
-            "ms" if number >= 1000.0 => Some(format::millis(number)),
-            "bytes" if number >= 1000.0 => Some(format::bytes(number)),
-            _ => None,
-        });
-    Cell::custom(
-        value,
-        html! { span.mono { (value) } @if let Some(readable) = readable { " " span.muted { "(" (readable) ")" } } },
-    )
+
+    let markup = html! {
+        span.mono { (value) }
+        @if let Some(readable) = readable_value(key, value) {
+            " " span.muted { "(" (readable) ")" }
+        }
+    };
+    Cell::custom(value, markup)
+}
+
+/// Returns a duration or a size in a larger unit, if that is easier to read. The key's suffix gives the value's unit.
+fn readable_value(key: &str, value: &str) -> Option<String> {
+    let number = value.parse::<f64>().ok()?;
+    match key.rsplit('.').next()? {
+        // Kafka writes "no limit" as -1 or as `i64::MAX`.
+        "ms" | "bytes" if !(0.0..9e18).contains(&number) => Some("unlimited".to_owned()),
+        "ms" if number >= 1000.0 => Some(format::millis(number)),
+        "bytes" if number >= 1000.0 => Some(format::bytes(number)),
+        _ => None,
+    }
 }
 
 /// Renders a value's source. Sources sort by precedence.

@@ -44,6 +44,8 @@ fn create_dialog(cx: &Context, class_field: &Markup) -> Markup {
 }
 
 pub(super) async fn list(cx: &mut Context) -> Result<Page> {
+    // If listing all connectors fails with a conflict or a server error, list only the built-in
+    // ones and keep the message for a banner.
     let load = |client: &AnalyticsClient| {
         let within = |scope| Ok((client.connectors(scope)?, client.connector_plugins(scope)?));
         match within(ConnectorScope::All) {
@@ -56,6 +58,7 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
         }
     };
     let ((connectors, classes), failure) = cx.console.analytics(&cx.session, load).await?;
+
     let rows = connectors.iter().map(|(name, Connector { info, status })| {
         vec![
             Cell::link(name, &Location::new("/connector").with("name", name)),
@@ -71,11 +74,12 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
         order: "Name",
         if_empty: "There are no connectors to show.",
     };
-    let class_rows = classes.iter().map(|it| {
+
+    let class_rows = classes.iter().map(|plugin| {
         vec![
-            class_cell(&it.class),
-            Cell::text(&it.direction),
-            Cell::text(it.version.as_deref().unwrap_or_default()),
+            class_cell(&plugin.class),
+            Cell::text(&plugin.direction),
+            Cell::text(plugin.version.as_deref().unwrap_or_default()),
         ]
     });
     let class_table = Table {
@@ -84,7 +88,8 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
         order: "Class",
         if_empty: "There are no classes.",
     };
-    let options = Vec::from_iter(classes.iter().map(|it| (&it.class, &it.class)));
+
+    let options = Vec::from_iter(classes.iter().map(|plugin| (&plugin.class, &plugin.class)));
     let body = html! {
         @if let Some(message) = failure { p.banner.bad { strong { "Only built-in connectors are shown: " } (visible(&message)) } }
         section.card { (table.render(&cx.location, rows.collect())) }
@@ -101,26 +106,43 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
     )
 }
 
+/// Shows the properties that a connector class accepts.
 pub(super) async fn class(cx: &mut Context) -> Result<Page> {
     let name = cx.location.required("name")?.to_owned();
     let requested = name.clone();
     let mut properties = cx
         .console
-        .analytics(&cx.session, move |it| it.connector_properties(&requested))
+        .analytics(&cx.session, move |client| {
+            client.connector_properties(&requested)
+        })
         .await?;
-    properties.retain(|it| !["name", "connector.class"].contains(&it.name.as_str()));
+    properties.retain(|property| !["name", "connector.class"].contains(&property.name.as_str()));
+
+    // The dialog starts with the required properties, without values.
     let template = Value::from_iter(
         properties
             .iter()
-            .filter(|it| it.required)
-            .map(|it| (&it.name, "")),
+            .filter(|property| property.required)
+            .map(|property| (&property.name, "")),
     );
+
     let body = html! {
-        section.card { table { tbody { @for one in &properties { tr {
-            td.mono { (one.name) }
-            td.muted { @if one.required { "required" } @else { (one.default_value.as_deref().unwrap_or_default()) } }
-            td { (one.documentation.as_deref().unwrap_or_default()) }
-        } } } } }
+        section.card {
+            table {
+                tbody {
+                    @for property in &properties {
+                        tr {
+                            td.mono { (property.name) }
+                            td.muted {
+                                @if property.required { "required" }
+                                @else { (property.default_value.as_deref().unwrap_or_default()) }
+                            }
+                            td { (property.documentation.as_deref().unwrap_or_default()) }
+                        }
+                    }
+                }
+            }
+        }
         (create_dialog(cx, &form::hidden("class", &name)))
     };
     let create = form::open_button(
@@ -139,13 +161,14 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let requested = name.clone();
     let Connector { info, status } = cx
         .console
-        .analytics(&cx.session, move |it| it.connector(&requested))
+        .analytics(&cx.session, move |client| client.connector(&requested))
         .await?;
-    let rows = status.instances().map(|it| {
+
+    let rows = status.instances().map(|instance| {
         vec![
-            Cell::text(&it.label()),
-            state_cell(&it.state.to_lowercase()),
-            Cell::text(&it.worker_id),
+            Cell::text(&instance.label()),
+            state_cell(&instance.state.to_lowercase()),
+            Cell::text(&instance.worker_id),
         ]
     });
     let table = Table {
@@ -154,24 +177,46 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         order: "Instance",
         if_empty: "",
     };
-    let properties = html! { table { tbody { @for (key, value) in &info.config { tr { td.muted { (key) } td.mono { (visible(value)) } } } } } };
+
+    let properties = html! {
+        table { tbody {
+            @for (key, value) in &info.config {
+                tr { td.muted { (key) } td.mono { (visible(value)) } }
+            }
+        } }
+    };
     let shows_traces = cx.console.config.shows_messages;
     let body = html! {
         @if let Some(error) = status.error() { p.banner.warning {
-            @if shows_traces { (visible(error)) } @else { "An error may quote a message, which this console shows only with " code { "--console-messages" } ". See " code { "tailwater connectors status" } "." }
+            @if shows_traces {
+                (visible(error))
+            } @else {
+                "An error may quote a message, which this console shows only with "
+                code { "--console-messages" }
+                ". See " code { "tailwater connectors status" } "."
+            }
         } }
         (stats(&[("State", status.summary()), ("Type", info.direction.clone()), ("Tasks", status.tasks.len().to_string())]))
         div.grid { (card("Tasks", "", &table.render(&cx.location, rows.collect()))) (card("Properties", "", &properties)) }
-        @for one in status.instances().filter(|_| shows_traces) { @if let Some(trace) = &one.trace { (card("Trace", &one.label(), &html! { pre { (trace) } })) } }
+        @if shows_traces {
+            @for instance in status.instances() {
+                @if let Some(trace) = &instance.trace {
+                    (card("Trace", &instance.label(), &html! { pre { (trace) } }))
+                }
+            }
+        }
         (form::dialog(&cx.session, "edit-connector", "Edit connector", &html! { (form::hidden("name", &name)) (config_field()) }))
     };
+
     let button = |kind, label, class| form::change_button(kind, label, class, &[("name", &name)]);
     let actions = html! {
         (form::open_button("edit-connector", "Edit", "", &[("config", &format!("{:#}", json!(info.config)))]))
         @if ["PAUSED", "STOPPED"].contains(&status.connector.state.as_str()) {
             (button("resume-connector", "Resume", "primary"))
         } @else {
-            (button("restart-connector", "Restart", "")) (button("pause-connector", "Pause", "")) (button("stop-connector", "Stop", ""))
+            (button("restart-connector", "Restart", ""))
+            (button("pause-connector", "Pause", ""))
+            (button("stop-connector", "Stop", ""))
         }
         (button("delete-connector", "Delete", "danger"))
     };

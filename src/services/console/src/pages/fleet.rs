@@ -38,7 +38,8 @@ fn row(site: &Site) -> Vec<Cell> {
     let version = site
         .status
         .as_ref()
-        .map_or(format::UNKNOWN, |it| &it.version);
+        .map_or(format::UNKNOWN, |status| &status.version);
+
     vec![
         Cell::link(&site.name, &Location::new("/site").with("name", &site.name)),
         Cell::badge(&site.state.name(), tone),
@@ -49,9 +50,9 @@ fn row(site: &Site) -> Vec<Cell> {
                 .unwrap_or(format::UNKNOWN),
         ),
         Cell::custom(version, html! { (visible(version)) }),
-        count(site.status.as_ref().and_then(|it| it.lag)),
-        count(site.incidents().map(|it| it.lost)),
-        count(site.incidents().map(|it| it.resets)),
+        count(site.status.as_ref().and_then(|status| status.lag)),
+        count(site.incidents().map(|incidents| incidents.lost)),
+        count(site.incidents().map(|incidents| incidents.resets)),
         Cell::text(&format_labels(&site.labels)),
     ]
 }
@@ -62,6 +63,7 @@ fn file_field() -> Markup {
 
 pub(super) async fn list(cx: &mut Context) -> Result<Page> {
     let sites = list_sites(&mut cx.client, &Labels::new()).await?;
+
     let enrollment = html! {
         (form::required("Name", "name", "oslo"))
         (form::optional("Labels", "labels", "region=north"))
@@ -70,6 +72,7 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
         (file_field())
     };
     let assignment = html! { (form::required("Sites with the labels", "selector", "region=north")) (file_field()) };
+
     let body = html! {
         section.card { (TABLE.render(&cx.location, sites.iter().map(row).collect())) }
         (form::dialog(&cx.session, "enroll-site", "Enroll a site", &enrollment))
@@ -85,19 +88,24 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let site = describe_site(&mut cx.client, &cx.location.required("name")?.parse()?).await?;
     let file = site.file.as_deref().unwrap_or_default();
     let labels = format_labels(&site.labels);
+
     let number =
         |value: Option<i64>| value.map_or_else(|| format::UNKNOWN.to_owned(), format::integer);
     let values = [
         ("Assigned revision", number(site.revision)),
         (
             "Applied revision",
-            number(site.status.as_ref().and_then(|it| it.revision)),
+            number(site.status.as_ref().and_then(|status| status.revision)),
         ),
         (
             "Looped records",
-            number(site.incidents().map(|it| it.looped.cast_signed())),
+            number(
+                site.incidents()
+                    .map(|incidents| incidents.looped.cast_signed()),
+            ),
         ),
     ];
+
     let revision = site.revision.unwrap_or_default().to_string();
     let fields = html! {
         (form::hidden("name", &site.name))
@@ -105,6 +113,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         (form::optional("Labels", "labels", ""))
         (file_field())
     };
+
     let body = html! {
         @for message in site.messages() { p.banner.warning { (visible(message)) } }
         (stats(&values))

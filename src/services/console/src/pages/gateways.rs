@@ -28,6 +28,7 @@ async fn clients_of(
     let path = format!("/clients?search={}", escape(search));
     gateway.authorization = session.credentials.as_ref().and_then(authorization);
     gateway.timeout = Some(TIMEOUT);
+
     let user = session.user.as_deref().unwrap_or_default();
     let called = WorkerPool::Calls.run(user, move |_| {
         gateway.call(Method::GET, &path, String::new())
@@ -44,13 +45,13 @@ async fn clients_of(
 }
 
 fn client_row(service: &str, client: &ClientDescription) -> Vec<Cell> {
-    let chosen = |text: &str| Cell::custom(text, html! { (visible(text)) });
+    let untrusted_text = |text: &str| Cell::custom(text, html! { (visible(text)) });
     vec![
-        chosen(&client.id),
+        untrusted_text(&client.id),
         Cell::text(service),
-        chosen(&client.user),
+        untrusted_text(&client.user),
         Cell::code(&client.address.to_string()),
-        chosen(&client.details),
+        untrusted_text(&client.details),
         Cell::text(&format::timestamp(client.connected_ms.cast_signed())),
         Cell::integer(client.records_in.cast_signed()),
         Cell::integer(client.records_out.cast_signed()),
@@ -65,6 +66,7 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
         ));
     }
     cx.check_may_describe_cluster()?;
+
     let session = &*cx.session;
     let search = cx.location.get("search").unwrap_or_default();
     let mut calls = Vec::new();
@@ -72,6 +74,7 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
         calls.push(clients_of(gateway, session, search));
     }
     let lists = join_all(calls).await;
+
     let mut gateway_rows = Vec::new();
     let mut client_rows = Vec::new();
     let mut warnings = Vec::new();
@@ -88,14 +91,16 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
                     Cell::code(address),
                     Cell::count(total),
                 ]);
-                client_rows.extend(clients.iter().map(|it| client_row(&service, it)));
+                client_rows.extend(clients.iter().map(|client| client_row(&service, client)));
                 if total > clients.len() {
-                    warnings.push(format!("Only the newest {} clients of {address} are listed. Filter to find others.", format::count(clients.len())));
+                    let listed = format::count(clients.len());
+                    warnings.push(format!("Only the newest {listed} clients of {address} are listed. Filter to find others."));
                 }
             }
             Err(reason) => warnings.push(format!("The clients of {address} are missing: {reason}")),
         }
     }
+
     let gateway_table = Table {
         id: "gateways",
         columns: &["Gateway", "Address", "Clients"],
@@ -117,6 +122,7 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
         order: "-Connected",
         if_empty: "There are no clients to show.",
     };
+
     let body = html! {
         @for warning in &warnings { p.banner.warning { (visible(warning)) } }
         section.card {

@@ -15,7 +15,8 @@ use crate::view::layout::Page;
 use crate::view::table::{Cell, Table};
 use crate::view::{Tone, card, form, format, stats};
 
-/// The history has the lag of this many of a group's partitions: those with the most.
+/// The number of a group's partitions whose lag is recorded in the history. Those with the most lag
+/// are chosen.
 const RECORDED_PARTITIONS_MAX: usize = 64;
 const LAG_NOTE: &str = "recorded while this page is open";
 
@@ -28,7 +29,8 @@ fn state_cell(state: &str) -> Cell {
     Cell::badge(state, tone)
 }
 
-/// Returns the end offsets of those `partitions` that are online, or none if a leader does not respond.
+/// Returns the end offsets of the `partitions` that are online. The result is empty if a leader
+/// does not respond.
 async fn end_offsets(
     client: &mut Kafka,
     cluster: &Cluster,
@@ -41,15 +43,14 @@ async fn end_offsets(
         .unwrap_or_default()
 }
 
+/// Returns a partition's lag in records, or `None` if its committed or end offset is unknown.
 fn lag(committed: &Committed, ends: &ByPartition, partition: &Position) -> Option<i64> {
-    Some(
-        ends.get(partition)?
-            .saturating_sub(*committed.get(partition)?)
-            .max(0),
-    )
+    let end = ends.get(partition)?;
+    let committed = committed.get(partition)?;
+    Some(end.saturating_sub(*committed).max(0))
 }
 
-/// Returns the total lag, or `None` if that of any partition is unknown.
+/// Returns the total lag, or `None` if any partition's lag is unknown.
 fn total_lag<'a>(
     committed: &Committed,
     ends: &ByPartition,
@@ -61,9 +62,7 @@ fn total_lag<'a>(
 }
 
 fn topics_of<'a>(partitions: impl Iterator<Item = &'a Position>) -> BTreeSet<Arc<str>> {
-    partitions
-        .map(|partition| Arc::clone(&partition.0))
-        .collect()
+    partitions.map(|(topic, _)| Arc::clone(topic)).collect()
 }
 
 /// All groups that the user may describe, with their offsets.
@@ -73,17 +72,16 @@ pub(super) struct GroupLags {
     ends: ByPartition,
 }
 
-/// Returns the offsets whose distance from the end is a share group's lag.
+/// Returns the equivalent of committed offsets for a share group: in each partition that the group has started, the start offset plus the number of finished records after it. The distance from there to the end offset is the lag.
 fn share_positions(offsets: &ShareOffsets) -> Committed {
-    let started = offsets.iter().filter(|it| it.1.start_offset >= 0);
-    started
-        .map(|(at, it)| {
-            (
-                at.clone(),
-                it.start_offset + it.status.as_ref().map_or(0, |it| it.finished),
-            )
-        })
-        .collect()
+    let mut positions = Committed::new();
+    for (partition, share) in offsets {
+        if share.start_offset >= 0 {
+            let finished = share.status.as_ref().map_or(0, |status| status.finished);
+            positions.insert(partition.clone(), share.start_offset + finished);
+        }
+    }
+    positions
 }
 
 impl GroupLags {
@@ -92,19 +90,22 @@ impl GroupLags {
         let cluster = client.describe(None).await?;
         let names: Vec<_> = groups.iter().map(|listed| listed.group.clone()).collect();
         let mut committed = kafka::committed(client, &cluster, &names).await;
-        for listed in groups.iter_mut().filter(|it| it.kind == "share") {
+
+        // Share groups have no committed offsets, so each needs its own request.
+        for listed in groups.iter_mut().filter(|listed| listed.kind == "share") {
             let Ok(offsets) = client.share_offsets(&listed.group).await else {
                 continue;
             };
             committed.insert(listed.group.clone(), share_positions(&offsets));
             if offsets
                 .values()
-                .flat_map(|it| &it.status)
-                .any(|it| it.dead_letter_error.is_some())
+                .flat_map(|share| &share.status)
+                .any(|status| status.dead_letter_error.is_some())
             {
                 listed.state.push_str(", dead letters failing");
             }
         }
+
         let partitions = committed
             .values()
             .flat_map(BTreeMap::keys)
@@ -122,7 +123,9 @@ impl GroupLags {
     pub(super) fn of_topic(&self, topic: &str, location: &Location) -> Markup {
         let rows = self.groups.iter().filter_map(|listed| {
             let committed = self.committed.get(&listed.group)?;
-            let partitions = || committed.keys().filter(|partition| &*partition.0 == topic);
+            let partitions = || committed.keys().filter(|(name, _)| &**name == topic);
+
+            // Skip the group if it has no offsets in this topic.
             partitions().next()?;
             Some(vec![
                 Cell::link(&listed.group, &Location::group(&listed.group)),
@@ -131,6 +134,7 @@ impl GroupLags {
                 Cell::integer(total_lag(committed, &self.ends, partitions())),
             ])
         });
+
         let if_empty = "No group that you may see has committed offsets in this topic.";
         Table {
             id: "groups",
@@ -145,12 +149,18 @@ impl GroupLags {
 pub(super) async fn list(cx: &mut Context) -> Result<Page> {
     const TOPICS_SHOWN_MAX: usize = 3;
     let lags = GroupLags::load(&mut cx.client).await?;
+
     let rows = lags.groups.iter().map(|listed| {
         let committed = lags.committed.get(&listed.group);
         let topics = topics_of(committed.into_iter().flat_map(BTreeMap::keys));
         let links = html! {
-            @for (index, topic) in topics.iter().take(TOPICS_SHOWN_MAX).enumerate() { @if index > 0 { ", " } a href=(Location::topic(topic)) { (&**topic) } }
-            @if topics.len() > TOPICS_SHOWN_MAX { span.muted { " and " (topics.len() - TOPICS_SHOWN_MAX) " more" } }
+            @for (index, topic) in topics.iter().take(TOPICS_SHOWN_MAX).enumerate() {
+                @if index > 0 { ", " }
+                a href=(Location::topic(topic)) { (&**topic) }
+            }
+            @if topics.len() > TOPICS_SHOWN_MAX {
+                span.muted { " and " (topics.len() - TOPICS_SHOWN_MAX) " more" }
+            }
         };
         vec![
             Cell::link(&listed.group, &Location::group(&listed.group)),
@@ -158,9 +168,12 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
             Cell::text(&listed.kind),
             Cell::custom(&format::list(&topics), links),
             Cell::integer(committed.and_then(|committed| i64::try_from(committed.len()).ok())),
-            Cell::integer(committed.and_then(|committed| total_lag(committed, &lags.ends, committed.keys()))),
+            Cell::integer(
+                committed.and_then(|committed| total_lag(committed, &lags.ends, committed.keys())),
+            ),
         ]
     });
+
     let columns = &["Group", "State", "Protocol", "Topics", "Partitions", "Lag"];
     let if_empty = "There are no consumer groups that you may see. A group appears when its first consumer joins.";
     let table = Table {
@@ -184,57 +197,17 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     } else {
         cx.client.committed(&name).await?
     };
+
+    // Show the partitions that have a committed offset or are assigned to a member.
     let assigned = group.members.iter().flat_map(|member| &member.assigned);
     let partitions: BTreeSet<Position> = committed.keys().chain(assigned).cloned().collect();
     let cluster = cx.client.describe(None).await?;
     let ends = end_offsets(&mut cx.client, &cluster, partitions.clone()).await;
 
-    let owners = group.members.iter().flat_map(|member| {
-        member
-            .assigned
-            .iter()
-            .map(move |partition| (partition, &member.client_id))
-    });
-    let owners: BTreeMap<_, _> = owners.collect();
-    let rows = partitions.iter().map(|partition| {
-        let offset = committed.get(partition).copied();
-        let unread = Location::messages(&partition.0)
-            .with("partition", partition.1)
-            .with("from", "offset")
-            .with("at", offset.unwrap_or(0));
-        vec![
-            Cell::link(&partition.0, &Location::topic(&partition.0)),
-            Cell::id(partition.1.into(), None),
-            Cell::text(
-                owners
-                    .get(partition)
-                    .map_or("", |client_id| client_id.as_str()),
-            ),
-            Cell::integer(offset),
-            Cell::integer(ends.get(partition).copied()),
-            Cell::integer(lag(&committed, &ends, partition)),
-            Cell::actions(html! { a href=(unread) { "Unread messages" } }),
-        ]
-    });
-    let columns = &[
-        "Topic",
-        "Partition",
-        "Consumer",
-        "Committed offset",
-        "End offset",
-        "Lag",
-        "",
-    ];
-    let offsets = Table {
-        id: "offsets",
-        columns,
-        order: "Topic",
-        if_empty: "The group has no committed offsets.",
-    };
     let offsets = if group.is_share_group() {
         share_offsets(cx.client.share_offsets(&name).await?, &cx.location)
     } else {
-        offsets.render(&cx.location, rows.collect())
+        committed_offsets(&group, &partitions, &committed, &ends, &cx.location)
     };
     let period = Period::of(&cx.location);
     let topics = topics_of(committed.keys());
@@ -258,6 +231,56 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     }))
 }
 
+/// Renders the table of a consumer group's partitions, with their consumers, offsets and lag.
+fn committed_offsets(
+    group: &Group,
+    partitions: &BTreeSet<Position>,
+    committed: &Committed,
+    ends: &ByPartition,
+    location: &Location,
+) -> Markup {
+    let mut client_ids = BTreeMap::new();
+    for member in &group.members {
+        for partition in &member.assigned {
+            client_ids.insert(partition, member.client_id.as_str());
+        }
+    }
+
+    let rows = partitions.iter().map(|partition| {
+        let (topic, index) = partition;
+        let offset = committed.get(partition).copied();
+        let unread = Location::messages(topic)
+            .with("partition", index)
+            .with("from", "offset")
+            .with("at", offset.unwrap_or(0));
+        vec![
+            Cell::link(topic, &Location::topic(topic)),
+            Cell::id((*index).into(), None),
+            Cell::text(client_ids.get(partition).copied().unwrap_or_default()),
+            Cell::integer(offset),
+            Cell::integer(ends.get(partition).copied()),
+            Cell::integer(lag(committed, ends, partition)),
+            Cell::actions(html! { a href=(unread) { "Unread messages" } }),
+        ]
+    });
+
+    Table {
+        id: "offsets",
+        columns: &[
+            "Topic",
+            "Partition",
+            "Consumer",
+            "Committed offset",
+            "End offset",
+            "Lag",
+            "",
+        ],
+        order: "Topic",
+        if_empty: "The group has no committed offsets.",
+    }
+    .render(location, rows.collect())
+}
+
 /// Records the current lag, and charts the history of the partitions and topics in `committed`.
 fn lag_charts(
     cx: &Context,
@@ -267,18 +290,21 @@ fn lag_charts(
     period: Period,
 ) -> Markup {
     let history = &cx.console.history;
+
+    // Record the partitions with the most lag.
     let mut lags: Vec<_> = committed
         .keys()
         .filter_map(|partition| Some((partition, lag(committed, ends, partition)?)))
         .collect();
     lags.sort_by_key(|(_, lag)| std::cmp::Reverse(*lag));
-    let key = |partition: &Position| (group.to_owned(), partition.0.to_string(), partition.1);
+    let key = |(topic, index): &Position| (group.to_owned(), topic.to_string(), *index);
     let recorded = lags.iter().take(RECORDED_PARTITIONS_MAX);
     history.partition_lag.record(
         period.end_ms,
         recorded.map(|(partition, lag)| (key(partition), *lag as f64)),
     );
 
+    // Chart as many of them as there are colours. Sorting by name keeps each line's colour stable.
     let mut charted: Vec<_> = lags
         .iter()
         .take(LINES_MAX)
@@ -287,11 +313,12 @@ fn lag_charts(
     let topics = topics_of(charted.iter().copied());
     charted.sort();
     let lines = charted.into_iter().map(|partition| {
-        (
-            format!("{}-{}", partition.0, partition.1),
-            history.partition_lag.points(&key(partition)),
-        )
+        let (topic, index) = partition;
+        let points = history.partition_lag.points(&key(partition));
+        (format!("{topic}-{index}"), points)
     });
+
+    // The lag by topic comes from the brokers' metrics, so that chart needs an admin API.
     let has_metrics = !cx.console.admin_apis.all().is_empty();
     let chart = |lines| {
         Chart {
@@ -355,30 +382,35 @@ fn reset_dialog(cx: &Context, group: &str, topics: &BTreeSet<Arc<str>>) -> Marku
     let fields = html! {
         (form::hidden("group", group))
         div.fields { (form::select("Topic", "topic", &options, None)) (form::optional("Partition", "partition", "all")) }
-        div.fields { (form::select("Reset to", "to", &targets, None)) (form::optional("Time or offset", "at", "2026-01-15T14:30, -5m or 42")) }
+        div.fields {
+            (form::select("Reset to", "to", &targets, None))
+            (form::optional("Time or offset", "at", "2026-01-15T14:30, -5m or 42"))
+        }
     };
     form::dialog(&cx.session, "reset-offsets", "Reset offsets", &fields)
 }
 
+/// Renders the table of a share group's partitions.
 fn share_offsets(offsets: ShareOffsets, location: &Location) -> Markup {
     let known = |number: i64| Cell::integer((number >= 0).then_some(number));
-    let rows = offsets.into_iter().map(|((topic, index), it)| {
-        let status = it.status.as_ref();
+    let rows = offsets.into_iter().map(|((topic, index), share)| {
+        let status = share.status.as_ref();
         vec![
             Cell::link(&topic, &Location::topic(&topic)),
             Cell::id(index.into(), None),
-            known(it.start_offset),
-            known(it.lag),
-            Cell::integer(status.map(|it| it.in_flight)),
-            Cell::integer(status.map(|it| it.redeliveries)),
-            Cell::integer(status.map(|it| it.pending_dead_letters)),
+            known(share.start_offset),
+            known(share.lag),
+            Cell::integer(status.map(|status| status.in_flight)),
+            Cell::integer(status.map(|status| status.redeliveries)),
+            Cell::integer(status.map(|status| status.pending_dead_letters)),
             Cell::text(
                 status
-                    .and_then(|it| it.dead_letter_error.as_deref())
+                    .and_then(|status| status.dead_letter_error.as_deref())
                     .unwrap_or_default(),
             ),
         ]
     });
+
     let columns = &[
         "Topic",
         "Partition",

@@ -16,38 +16,22 @@ pub(super) async fn list(cx: &mut Context, kind: JobKind) -> Result<Page> {
         .console
         .analytics(&cx.session, move |client| client.jobs(kind))
         .await?;
-    let rows = jobs.iter().map(|Job { spec, status, .. }| {
-        vec![
-            Cell::link(&spec.name, &Location::job(kind, &spec.name)),
-            match spec.has_several_topics() || kind == JobKind::Cdc {
-                true => Cell::text(&spec.topic),
-                false => Cell::link(&spec.topic, &Location::topic(&spec.topic)),
-            },
-            state_cell(status),
-            Cell::text(&visible(&spec.output_summary())),
-            match status.source.as_ref().filter(|_| status.lag() == 0) {
-                Some(source) => Cell::text(&bytes(source.lag_bytes())),
-                None => Cell::integer(status.lag()),
-            },
-            Cell::count(status.records_written as usize),
-            Cell::count(status.records_rejected as usize),
-        ]
-    });
+
+    let rows = jobs.iter().map(|job| row(job, kind));
+    let plural = if kind == JobKind::Cdc {
+        "captures"
+    } else {
+        kind.plural()
+    };
     let table = Table {
         id: "jobs",
         columns: &[
             "Name", "Topic", "State", "Output", "Lag", "Written", "Rejected",
         ],
         order: "Name",
-        if_empty: &format!(
-            "There are no {} that you may see.",
-            if kind == JobKind::Cdc {
-                "captures"
-            } else {
-                kind.plural()
-            }
-        ),
+        if_empty: &format!("There are no {plural} that you may see."),
     };
+
     let (title, settings) = match kind {
         JobKind::Sink => ("Sinks", sink_fields()),
         JobKind::Index => ("Indexes", index_fields()),
@@ -57,12 +41,23 @@ pub(super) async fn list(cx: &mut Context, kind: JobKind) -> Result<Page> {
         JobKind::Cdc => ("Change data capture", cdc_fields()),
     };
     let starts = [("earliest", "All messages"), ("latest", "New messages")];
+    let after_migration = [("false", "Reject"), ("true", "Start over")];
     let fields = html! {
         (form::hidden("kind", &kind.to_string()))
-        div.fields { (form::required("Name", "name", "")) @if !matches!(kind, JobKind::View | JobKind::Cdc | JobKind::Pipeline) { (form::required("Topic", "topic", "")) } @if kind != JobKind::Cdc { (form::select("Start with", "start", &starts, None)) (form::select("After a migration", "start_over", &[("false", "Reject"), ("true", "Start over")], None)) } }
+        div.fields {
+            (form::required("Name", "name", ""))
+            @if !matches!(kind, JobKind::View | JobKind::Cdc | JobKind::Pipeline) {
+                (form::required("Topic", "topic", ""))
+            }
+            @if kind != JobKind::Cdc {
+                (form::select("Start with", "start", &starts, None))
+                (form::select("After a migration", "start_over", &after_migration, None))
+            }
+        }
         (settings)
         (error_policy_fields(kind))
     };
+
     let create = match kind {
         JobKind::Cdc => "Create capture".to_owned(),
         _ => format!("Create {kind}"),
@@ -79,8 +74,43 @@ pub(super) async fn list(cx: &mut Context, kind: JobKind) -> Result<Page> {
     )))
 }
 
+fn row(Job { spec, status, .. }: &Job, kind: JobKind) -> Vec<Cell> {
+    let topic = if spec.has_several_topics() || kind == JobKind::Cdc {
+        Cell::text(&spec.topic)
+    } else {
+        Cell::link(&spec.topic, &Location::topic(&spec.topic))
+    };
+    let lag = match source_lag(status) {
+        Some(text) => Cell::text(&text),
+        None => Cell::integer(status.lag()),
+    };
+
+    vec![
+        Cell::link(&spec.name, &Location::job(kind, &spec.name)),
+        topic,
+        state_cell(status),
+        Cell::text(&visible(&spec.output_summary())),
+        lag,
+        Cell::count(status.records_written as usize),
+        Cell::count(status.records_rejected as usize),
+    ]
+}
+
+/// Formats the lag in bytes of a job that reads a database. Returns `None` if the lag should be shown in records.
+fn source_lag(status: &JobStatus) -> Option<String> {
+    let source = status.source.as_ref()?;
+    if status.lag() != 0 {
+        return None;
+    }
+    Some(bytes(source.lag_bytes()))
+}
+
 fn state_cell(status: &JobStatus) -> Cell {
-    match status.source.as_ref().map_or(0, |it| it.diverged_tables) {
+    match status
+        .source
+        .as_ref()
+        .map_or(0, |source| source.diverged_tables)
+    {
         count @ 1.. if status.state == JobState::Running => {
             let text = format!("running, {} diverged", format::counted(count, "table"));
             Cell::badge(&text, Tone::Warning)
@@ -108,7 +138,11 @@ fn sink_fields() -> Markup {
     let write_modes = ["append", "merge", "overwrite"].map(|mode| (mode, mode));
     let modes = [("add-columns", "Add columns"), ("strict", "Reject")];
     html! {
-        div.fields { (form::select("Format", "format", &formats, None)) (form::select("Mode", "mode", &write_modes, None)) (form::optional("Partition by", "partition_by", "hour, day, month or a column")) }
+        div.fields {
+            (form::select("Format", "format", &formats, None))
+            (form::select("Mode", "mode", &write_modes, None))
+            (form::optional("Partition by", "partition_by", "hour, day, month or a column"))
+        }
         (form::required("Iceberg catalog, or the location of other formats", "location", "https://catalog.example, s3://bucket/path or /directory"))
         div.fields {
             (form::optional("Iceberg table", "table", "shop.orders"))
@@ -119,7 +153,11 @@ fn sink_fields() -> Markup {
             (form::optional("Commit interval in ms", "commit_interval_ms", "60000"))
             (form::select("New fields", "schema_mode", &modes, None))
         }
-        div.fields { (secret("Catalog secret", "catalog_secret")) (secret("Storage secret", "storage_secret")) (secret("Kafka secret", "credentials_secret")) }
+        div.fields {
+            (secret("Catalog secret", "catalog_secret"))
+            (secret("Storage secret", "storage_secret"))
+            (secret("Kafka secret", "credentials_secret"))
+        }
     }
 }
 
@@ -127,7 +165,10 @@ fn index_fields() -> Markup {
     html! {
         (form::optional("Fields, separated by commas", "fields", "all"))
         (form::optional("Embedding model, for semantic search", "vectors.model", "none, or sentence-transformers/all-MiniLM-L6-v2"))
-        div.fields { (form::optional("Fields to embed", "vectors.text_fields", "all text")) (form::optional("Field with a vector", "vectors.field", "none")) }
+        div.fields {
+            (form::optional("Fields to embed", "vectors.text_fields", "all text"))
+            (form::optional("Field with a vector", "vectors.field", "none"))
+        }
         (form::optional("OpenAI-compatible endpoint", "vectors.endpoint", "none: the model runs in the service"))
         div.fields { (secret("API key secret", "vectors.api_key_secret")) (secret("Kafka secret", "credentials_secret")) }
     }
@@ -154,16 +195,20 @@ fn cdc_fields() -> Markup {
         ("schemaless-json", "JSON"),
         ("avro", "Avro"),
     ];
+    let decimals = ["precise", "string", "double"].map(|mode| (mode, mode));
     html! {
         (form::required("PostgreSQL, MySQL or MariaDB URL", "database", "postgres://cdc@db/shop or mysql://cdc@db"))
         (form::required("Tables, separated by commas", "tables", "public.orders"))
         div.fields { (secret("Password secret", "password_secret")) (secret("CA secret", "ca_secret")) }
-        div.fields { (form::select("Encoding", "encoding", &encodings, None)) (form::select("Decimals", "decimals", &["precise", "string", "double"].map(|it| (it, it)), None)) }
+        div.fields {
+            (form::select("Encoding", "encoding", &encodings, None))
+            (form::select("Decimals", "decimals", &decimals, None))
+        }
     }
 }
 
 fn bytes(count: Option<u64>) -> String {
-    format::or_unknown(count.map(|it| it as f64), format::bytes)
+    format::or_unknown(count.map(|count| count as f64), format::bytes)
 }
 
 fn source_card(source: &SourceStatus, topics: &[String]) -> Markup {
@@ -180,7 +225,10 @@ fn source_card(source: &SourceStatus, topics: &[String]) -> Markup {
 fn view_fields() -> Markup {
     html! {
         (form::textarea("Query", "sql", "SELECT item, sum(price) FROM orders GROUP BY item", 6))
-        div.fields { (form::optional("Allowed lateness in ms", "lateness_ms", "3600000")) (form::optional("Topic for late messages", "late_topic", "none")) }
+        div.fields {
+            (form::optional("Allowed lateness in ms", "lateness_ms", "3600000"))
+            (form::optional("Topic for late messages", "late_topic", "none"))
+        }
     }
 }
 
@@ -202,6 +250,7 @@ fn view_stats(status: &JobStatus) -> Markup {
     ])
 }
 
+/// Renders an optional field for the name of a secret's file.
 fn secret(label: &str, name: &str) -> Markup {
     form::optional(label, name, "file name, optional")
 }
@@ -220,7 +269,12 @@ fn error_policy_fields(kind: JobKind) -> Markup {
             None,
         );
     }
-    html! { div.fields { (form::select("On an invalid message", "on_error", &policies, None)) (form::optional("Dead-letter topic", "dead_letter_topic", "none")) } }
+    html! {
+        div.fields {
+            (form::select("On an invalid message", "on_error", &policies, None))
+            (form::optional("Dead-letter topic", "dead_letter_topic", "none"))
+        }
+    }
 }
 
 pub(super) async fn detail(cx: &mut Context, kind: JobKind) -> Result<Page> {
@@ -230,27 +284,37 @@ pub(super) async fn detail(cx: &mut Context, kind: JobKind) -> Result<Page> {
         .analytics(&cx.session, move |client| client.job(kind, &name))
         .await?;
     let Job { spec, status, .. } = &job;
+
+    // Errors and warnings can quote a record, so they are hidden unless the console shows messages.
     let message = |text: &str| {
         if cx.console.config.shows_messages {
             html! { (visible(text)) }
         } else {
-            html! { "It may quote a message, which this console shows only with " code { "--console-messages" } ". See " code { "tailwater " (kind.plural()) " status" } "." }
+            html! {
+                "It may quote a message, which this console shows only with "
+                code { "--console-messages" }
+                ". See " code { "tailwater " (kind.plural()) " status" } "."
+            }
         }
     };
+
     let identity =
         html! { (form::hidden("kind", &kind.to_string())) (form::hidden("name", &spec.name)) };
     let if_deleted = [("fail", "Stop the job"), ("skip", "Skip them")];
     let resume = html! { (identity) (form::select("If unread messages have been deleted", "deleted", &if_deleted, None)) };
+
     let body = html! {
         @if let Some(error) = &status.error { p.banner.(tone(status.state).class()) { strong { "Error: " } (message(error)) } }
         @if let Some(warning) = &status.warning { p.banner.warning { strong { "Warning: " } (message(warning)) } }
-        @for warning in status.source.iter().flat_map(|it| &it.warnings) { p.banner.warning { strong { "Warning: " } (visible(warning)) } }
+        @for warning in status.source.iter().flat_map(|source| &source.warnings) {
+            p.banner.warning { strong { "Warning: " } (visible(warning)) }
+        }
         @if status.records_overflowed > 0 {
             p.banner.warning { "Values of " (format::counted(status.records_overflowed as usize, "message")) " fit no column, and are in " code { "_overflow" } "." }
         }
         (stats(&[
             ("State", status.state.to_string()),
-            ("Lag", status.source.as_ref().filter(|_| status.lag() == 0).map_or_else(|| format::integer(status.lag()), |it| bytes(it.lag_bytes()))),
+            ("Lag", source_lag(status).unwrap_or_else(|| format::integer(status.lag()))),
             ("Written", format::count(status.records_written as usize)),
             ("Rejected", format::count(status.records_rejected as usize)),
             ("Last commit", status.last_commit_ms.map_or_else(|| format::UNKNOWN.to_owned(), |at| format::time(at, "%b %-d, %H:%M"))),
@@ -263,26 +327,33 @@ pub(super) async fn detail(cx: &mut Context, kind: JobKind) -> Result<Page> {
     Ok(Page::new(&spec.name, body).with_actions(actions(&job)))
 }
 
+/// Renders a job's progress, by partition or in its source database, beside its settings.
 fn tables(job: &Job, location: &Location) -> Markup {
-    let partitions = job.status.partitions.iter().map(|one| {
+    let partitions = job.status.partitions.iter().map(|partition| {
         vec![
-            match one.topic {
-                Some(_) => Cell::text(&one.name()),
-                None => Cell::id(one.partition.into(), None),
+            match partition.topic {
+                Some(_) => Cell::text(&partition.name()),
+                None => Cell::id(partition.partition.into(), None),
             },
-            Cell::integer(one.committed_offset),
-            Cell::integer(one.end_offset),
-            Cell::integer(one.lag()),
+            Cell::integer(partition.committed_offset),
+            Cell::integer(partition.end_offset),
+            Cell::integer(partition.lag()),
         ]
     });
+
     let table = Table {
         id: "partitions",
         columns: &["Partition", "Committed offset", "End offset", "Lag"],
         order: "Partition",
         if_empty: "The job has not reported its progress yet.",
     };
+
     let settings = html! {
-        table { tbody { @for (key, value) in job.spec.settings() { tr { td.muted { (key) } td.mono { (visible(&setting_text(&value))) } } } } }
+        table { tbody {
+            @for (key, value) in job.spec.settings() {
+                tr { td.muted { (key) } td.mono { (visible(&setting_text(&value))) } }
+            }
+        } }
     };
     let instance = job
         .instance
@@ -290,8 +361,11 @@ fn tables(job: &Job, location: &Location) -> Markup {
         .map(|url| format!("Assigned to {url}"));
     html! {
         div.grid {
-            @if let Some(source) = &job.status.source { (source_card(source, &job.spec.written_topics())) }
-        @else { (card("Partitions", &instance.unwrap_or_default(), &table.render(location, partitions.collect()))) }
+            @if let Some(source) = &job.status.source {
+                (source_card(source, &job.spec.written_topics()))
+            } @else {
+                (card("Partitions", &instance.unwrap_or_default(), &table.render(location, partitions.collect())))
+            }
             (card("Settings", &format!("Owned by {}", job.owner), &settings))
         }
     }
@@ -308,10 +382,16 @@ fn actions(Job { spec, status, .. }: &Job) -> Markup {
             spec.dead_letter_topic.as_deref().unwrap_or_default(),
         ),
     ];
+
     html! {
         @if spec.kind() == JobKind::Index { a.button href=(Location::messages(&spec.topic).with("match", "index")) { "Search" } }
-        @if spec.kind() == JobKind::View { a.button href=(Location::new("/query").with("sql", format!("SELECT * FROM \"{}\" LIMIT 100", spec.name))) { "Query" } }
-        @if let Some(topic) = spec.written_topics().first() { a.button href=(Location::new("/lineage").with("topic", topic)) { "Lineage" } }
+        @if spec.kind() == JobKind::View {
+            @let sql = format!("SELECT * FROM \"{}\" LIMIT 100", spec.name);
+            a.button href=(Location::new("/query").with("sql", sql)) { "Query" }
+        }
+        @if let Some(topic) = spec.written_topics().first() {
+            a.button href=(Location::new("/lineage").with("topic", topic)) { "Lineage" }
+        }
         @if let Some(topic) = &spec.dead_letter_topic { a.button href=(Location::messages(topic)) { "Dead letters" } }
         (form::open_button("set-job-policy", "Error policy", "", &policy))
         @if matches!(status.state, JobState::Paused | JobState::Failed) {

@@ -17,6 +17,8 @@ use crate::view::layout::Page;
 use crate::view::table::{Cell, Table};
 use crate::view::{Tone, bar, card, empty, form, format, heat_map, prose, segmented, stats};
 
+/// The percentiles to request, with their labels. A response lists its percentiles in the same
+/// order.
 const PERCENTILES: [(&str, &str); 5] = [
     ("50", "p50"),
     ("90", "p90"),
@@ -24,6 +26,8 @@ const PERCENTILES: [(&str, &str); 5] = [
     ("99.9", "p99.9"),
     ("100", "max"),
 ];
+/// The index of p99 in [`PERCENTILES`].
+const DEFAULT_PERCENTILE: usize = 2;
 const GROUPINGS: [(&str, &str); 4] = [
     ("request", "Requests"),
     ("client", "By client"),
@@ -83,14 +87,21 @@ const STAGES: [(&str, &str); 15] = [
 pub(super) async fn page(cx: &Context) -> Result<Page> {
     let apis = cx.admin_apis()?;
     match broker_page(cx).await {
+        // If this broker's admin API fails, offer links to the other brokers.
         Err(error) if apis.len() > 1 => {
-            let links = html! { @for api in apis { a.button href=(cx.location.clone().with("broker", api.address())) { (api.address()) } } };
+            let links = html! {
+                @for api in apis {
+                    @let link = cx.location.clone().with("broker", api.address());
+                    a.button href=(link) { (api.address()) }
+                }
+            };
             Ok(Page::of_error(&error).with_actions(links))
         }
         page => page,
     }
 }
 
+/// Renders the latency of the broker that the URL selects, or else of the first broker.
 async fn broker_page(cx: &Context) -> Result<Page> {
     let apis = cx.admin_apis()?;
     let location = &cx.location;
@@ -104,12 +115,15 @@ async fn broker_page(cx: &Context) -> Result<Page> {
                 .ok_or_else(unknown)?
         }
     };
+
     let period = Period::of(location);
     let api = location.get("api").unwrap_or("Produce");
     let percentile = PERCENTILES
         .iter()
         .position(|(value, _)| location.get("percentile") == Some(*value))
-        .unwrap_or(2);
+        .unwrap_or(DEFAULT_PERCENTILE);
+
+    // Query the broker's admin API.
     let percentiles = PERCENTILES.map(|(value, _)| value).join(",");
     let latencies: Latencies = admin
         .json(&format!(
@@ -132,22 +146,17 @@ async fn broker_page(cx: &Context) -> Result<Page> {
     let clients = client_latencies(&apis, location).await;
     let chosen = latencies.apis.iter().find(|latency| latency.api == api);
     let at = |index: usize| chosen?.percentiles.get(index);
-    let mut summary = vec![(
-        "Requests",
-        format::compact(chosen.map_or(0.0, |latency| latency.requests)),
-    )];
-    let values = PERCENTILES.iter().enumerate();
-    summary.extend(values.map(|(index, (_, label))| {
-        (
-            *label,
-            format::or_unknown(at(index).map(|at| at.upper_bound_ns), format::nanos),
-        )
-    }));
-    summary.extend(
-        shards
-            .error_budget_remaining
-            .map(|ratio| ("Error budget left", format::percent(ratio))),
-    );
+
+    let requests = chosen.map_or(0.0, |latency| latency.requests);
+    let mut summary = vec![("Requests", format::compact(requests))];
+    for (index, (_, label)) in PERCENTILES.into_iter().enumerate() {
+        let nanos = at(index).map(|percentile| percentile.upper_bound_ns);
+        summary.push((label, format::or_unknown(nanos, format::nanos)));
+    }
+    if let Some(ratio) = shards.error_budget_remaining {
+        summary.push(("Error budget left", format::percent(ratio)));
+    }
+
     let body = html! {
         @if !latencies.optimized { p.banner.warning { "This broker is an " (prose(UNOPTIMIZED)) "." } }
         (stats(&summary))
@@ -155,12 +164,16 @@ async fn broker_page(cx: &Context) -> Result<Page> {
             header { h2 { "Where " (api) " requests spend their time" } (segmented(location, "percentile", &PERCENTILES, PERCENTILES[percentile].0)) }
             (at(percentile).map_or_else(|| empty(&format!("There were no {api} requests in this period.")), |at| waterfall(&at.stages)))
         }
-        @if let Some(diagnosis) = diagnosis.filter(|it| !it.findings.is_empty()) { (card("Diagnosis", "", &findings(&diagnosis))) }
+        @if let Some(diagnosis) = diagnosis.filter(|diagnosis| !diagnosis.findings.is_empty()) {
+            (card("Diagnosis", "", &findings(&diagnosis)))
+        }
         (card("Measured by clients", "includes the network and the client's own queues", &clients))
         (card("Latency over time", "select a column of the last two minutes to list its slowest requests", &heat_map::render(&history.intervals, period, location)))
         (slow_requests(slow.slowest, api, location))
         (card("All APIs", "", &all_apis(&latencies.apis, location)))
     };
+
+    // Offer the APIs that had requests, and always the chosen API, Produce and Fetch.
     let names: BTreeSet<_> = latencies
         .apis
         .iter()
@@ -187,7 +200,11 @@ fn findings(diagnosis: &Diagnosis) -> Markup {
     html! {
         div.scroll { table {
             thead { tr { th { "Finding" } th { "Remedy" } } }
-            tbody { @for it in &diagnosis.findings { tr { td { (prose(&it.summary)) } td { (prose(&it.remedy)) } } } }
+            tbody {
+                @for finding in &diagnosis.findings {
+                    tr { td { (prose(&finding.summary)) } td { (prose(&finding.remedy)) } }
+                }
+            }
         } }
     }
 }
@@ -195,7 +212,7 @@ fn findings(diagnosis: &Diagnosis) -> Markup {
 fn longest_stage(stages: &Stages) -> &str {
     stages
         .iter()
-        .max_by(|a, b| a.1.total_cmp(b.1))
+        .max_by(|(_, left), (_, right)| left.total_cmp(right))
         .map_or("", |(name, _)| name)
 }
 
@@ -203,13 +220,16 @@ fn longest_stage(stages: &Stages) -> &str {
 fn waterfall(stages: &Stages) -> Markup {
     let total = stages.values().sum::<f64>().max(1.0);
     let longest = longest_stage(stages);
-    let passed = STAGES
-        .iter()
-        .filter_map(|(name, explanation)| Some((*name, *explanation, *stages.get(*name)?)));
-    let bars = passed.scan(0.0, |elapsed, (name, explanation, nanos)| {
-        *elapsed += nanos;
-        Some((name, explanation, nanos, *elapsed - nanos))
-    });
+
+    let mut bars = Vec::new();
+    let mut elapsed = 0.0;
+    for (name, explanation) in STAGES {
+        if let Some(&nanos) = stages.get(name) {
+            bars.push((name, explanation, nanos, elapsed));
+            elapsed += nanos;
+        }
+    }
+
     html! {
         div.scroll { table.waterfall {
             thead { tr { th { "Stage" } th { "What happens" } th.number { "Time" } th.number { "Share" } th {} } }
@@ -228,37 +248,50 @@ fn waterfall(stages: &Stages) -> Markup {
     }
 }
 
+/// Renders the slowest requests of `api`, singly or grouped as the URL says.
 fn slow_requests(mut requests: Vec<SlowRequest>, api: &str, location: &Location) -> Markup {
+    // A column of the heat map links to an interval. Keep only the requests that ended in it.
     let bound = |name| {
         location
             .get(name)
             .and_then(|value| value.parse::<i64>().ok())
     };
     let interval = bound("since").zip(bound("until"));
-    requests.retain(|it| {
-        it.api.as_deref() == Some(api)
-            && interval.is_none_or(|(since, until)| (since..=until).contains(&it.end_time_ms))
+    requests.retain(|request| {
+        request.api.as_deref() == Some(api)
+            && interval.is_none_or(|(since, until)| (since..=until).contains(&request.end_time_ms))
     });
+
     let grouping = location.get("by").unwrap_or("request");
     let table = match grouping {
-        "client" => grouped(&requests, "Client", |it| Some(it.client.clone()), location),
-        "partition" => grouped(&requests, "Partition", |it| it.partition.clone(), location),
+        "client" => grouped(
+            &requests,
+            "Client",
+            |request| Some(request.client.clone()),
+            location,
+        ),
+        "partition" => grouped(
+            &requests,
+            "Partition",
+            |request| request.partition.clone(),
+            location,
+        ),
         "follower" => grouped(
             &requests,
             "Slowest follower",
-            |it| it.slowest_follower.map(|id| id.to_string()),
+            |request| request.slowest_follower.map(|id| id.to_string()),
             location,
         ),
         _ => {
-            let rows = requests.iter().map(|it| {
+            let rows = requests.iter().map(|request| {
                 vec![
-                    Cell::text(&format::time(it.end_time_ms, "%H:%M:%S%.3f")),
-                    Cell::text(&it.client),
-                    Cell::text(it.partition.as_deref().unwrap_or_default()),
-                    Cell::id(it.shard, None),
-                    Cell::code(longest_stage(&it.stages)),
-                    Cell::integer(it.slowest_follower.map(i64::from)),
-                    Cell::number(Some(it.duration_ns), format::nanos),
+                    Cell::text(&format::time(request.end_time_ms, "%H:%M:%S%.3f")),
+                    Cell::text(&request.client),
+                    Cell::text(request.partition.as_deref().unwrap_or_default()),
+                    Cell::id(request.shard, None),
+                    Cell::code(longest_stage(&request.stages)),
+                    Cell::integer(request.slowest_follower.map(i64::from)),
+                    Cell::number(Some(request.duration_ns), format::nanos),
                 ]
             });
             let columns = &[
@@ -279,6 +312,7 @@ fn slow_requests(mut requests: Vec<SlowRequest>, api: &str, location: &Location)
             .render(location, rows.collect())
         }
     };
+
     html! {
         section.card #slow {
             header {
@@ -299,20 +333,22 @@ fn slow_requests(mut requests: Vec<SlowRequest>, api: &str, location: &Location)
 const NO_SLOW_REQUESTS: &str =
     "None. The broker keeps the slowest requests of the current and the previous minute.";
 
+/// Renders one row for each value of `key`, with the group's size and its slowest request.
 fn grouped(
     requests: &[SlowRequest],
     title: &str,
     key: impl Fn(&SlowRequest) -> Option<String>,
     location: &Location,
 ) -> Markup {
-    // The requests are sorted slowest first.
+    // The requests are sorted slowest first, so a group's first request is its slowest.
     let mut groups: BTreeMap<String, (&SlowRequest, usize)> = BTreeMap::new();
-    for (key, request) in requests
-        .iter()
-        .filter_map(|request| Some((key(request)?, request)))
-    {
-        groups.entry(key).or_insert((request, 0)).1 += 1;
+    for request in requests {
+        if let Some(key) = key(request) {
+            let (_, count) = groups.entry(key).or_insert((request, 0));
+            *count += 1;
+        }
     }
+
     let rows = groups.iter().map(|(key, (slowest, count))| {
         vec![
             Cell::text(key),
@@ -345,6 +381,7 @@ fn all_apis(apis: &[ApiLatency], location: &Location) -> Markup {
         }));
         row
     });
+
     let columns: Vec<_> = ["API", "Requests"]
         .into_iter()
         .chain(PERCENTILES.map(|(_, label)| label))
@@ -363,33 +400,20 @@ async fn client_latencies(apis: &[std::sync::Arc<AdminApi>], location: &Location
     let scrapes = apis
         .iter()
         .map(|api| tokio::time::timeout(std::time::Duration::from_secs(3), api.get("/metrics")));
+    let scrapes = futures_util::future::join_all(scrapes).await;
+
     let mut rows = Vec::new();
-    for metrics in futures_util::future::join_all(scrapes)
-        .await
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
-        let text = String::from_utf8_lossy(&metrics);
-        for (labels, ms) in text.lines().filter_map(|line| {
-            crate::sampler::labels_and_value(line.strip_prefix("tailwater_client_metric{")?)
-        }) {
-            let label = |key| labels.get(key).map_or("", String::as_str);
-            let name = label("name").trim_start_matches("org.apache.kafka.");
-            if [".latency.", ".queue.time."]
-                .iter()
-                .any(|it| name.contains(it))
-                && !name.ends_with(".total")
-            {
-                rows.push(vec![
-                    Cell::text(label("client_id")),
-                    Cell::code(name),
-                    Cell::text(label("attributes")),
-                    Cell::number(Some(ms * 1e6), format::nanos),
-                ]);
-            }
+    for scrape in scrapes {
+        // Skip a broker that timed out or failed.
+        if let Ok(Ok(metrics)) = scrape {
+            rows.extend(
+                String::from_utf8_lossy(&metrics)
+                    .lines()
+                    .filter_map(client_latency_row),
+            );
         }
     }
+
     let if_empty = "No client has reported any. Subscribe with `tailwater configs set --client-metrics all metrics=org.apache.kafka interval.ms=10000`.";
     Table {
         id: "clients",
@@ -398,4 +422,24 @@ async fn client_latencies(apis: &[std::sync::Arc<AdminApi>], location: &Location
         if_empty,
     }
     .render(location, rows)
+}
+
+/// Converts a line of a broker's metrics into a row, if the line is a client's latency or queue time.
+fn client_latency_row(line: &str) -> Option<Vec<Cell>> {
+    let rest = line.strip_prefix("tailwater_client_metric{")?;
+    let (labels, ms) = crate::sampler::labels_and_value(rest)?;
+    let label = |key| labels.get(key).map_or("", String::as_str);
+
+    let name = label("name").trim_start_matches("org.apache.kafka.");
+    let is_latency = name.contains(".latency.") || name.contains(".queue.time.");
+    if !is_latency || name.ends_with(".total") {
+        return None;
+    }
+
+    Some(vec![
+        Cell::text(label("client_id")),
+        Cell::code(name),
+        Cell::text(label("attributes")),
+        Cell::number(Some(ms * 1e6), format::nanos),
+    ])
 }

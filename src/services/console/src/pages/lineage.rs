@@ -38,32 +38,39 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
     ))
 }
 
-/// Returns the corner of each node. Its column is the length of the longest path to it.
-fn layout(edges: &[LineageEdge]) -> BTreeMap<&LineageNode, (usize, usize)> {
+/// The top left corner of a node, in pixels.
+struct Corner {
+    x: usize,
+    y: usize,
+}
+
+/// Places the nodes in columns. A node's column, or layer, is the length of the longest path to it.
+fn layout(edges: &[LineageEdge]) -> BTreeMap<&LineageNode, Corner> {
+    // Push each edge's target to the right of its source. The number of passes is fixed, so that this also ends if the graph has a cycle.
     let mut layers = BTreeMap::<_, usize>::new();
-    let mut heights = BTreeMap::<_, usize>::new();
-    for edge in std::iter::repeat_n(edges, LAYERS_MAX).flatten() {
-        let next = *layers.entry(&edge.from).or_default() + 1;
-        layers
-            .entry(&edge.to)
-            .and_modify(|it| *it = next.max(*it))
-            .or_insert(next);
+    for _ in 0..LAYERS_MAX {
+        for edge in edges {
+            let source_layer = *layers.entry(&edge.from).or_default();
+            let target_layer = layers.entry(&edge.to).or_default();
+            *target_layer = (*target_layer).max(source_layer + 1);
+        }
     }
-    layers
-        .into_iter()
-        .map(|(node, layer)| {
-            (
-                node,
-                (
-                    1 + layer * COLUMN,
-                    *heights
-                        .entry(layer)
-                        .and_modify(|it| *it += ROW)
-                        .or_insert(1),
-                ),
-            )
-        })
-        .collect()
+
+    // Stack the nodes of each layer from the top, with a margin of one pixel.
+    let mut node_counts = BTreeMap::<_, usize>::new();
+    let mut corners = BTreeMap::new();
+    for (node, layer) in layers {
+        let row = node_counts.entry(layer).or_default();
+        corners.insert(
+            node,
+            Corner {
+                x: 1 + layer * COLUMN,
+                y: 1 + *row * ROW,
+            },
+        );
+        *row += 1;
+    }
+    corners
 }
 
 fn link(node: &LineageNode) -> Option<Location> {
@@ -75,30 +82,38 @@ fn link(node: &LineageNode) -> Option<Location> {
     }
 }
 
+/// Draws the graph as SVG, and highlights `topic`.
 fn graph(edges: &[LineageEdge], topic: &str) -> Markup {
     let corners = layout(edges);
-    let (right, bottom) = corners.values().fold((0, 0), |(right, bottom), (x, y)| {
-        (*x.max(&right), *y.max(&bottom))
-    });
+    let right = corners.values().map(|corner| corner.x).max().unwrap_or(0);
+    let bottom = corners.values().map(|corner| corner.y).max().unwrap_or(0);
+
+    // An edge is a Bézier curve from the right side of its source to the left side of its target, followed by an arrowhead.
     let curve = |edge: &LineageEdge| {
-        let [(x1, y1), (x2, y2)] = [(&edge.from, WIDTH), (&edge.to, 0)]
-            .map(|(node, offset)| (corners[node].0 + offset, corners[node].1 + HEIGHT / 2));
-        format!(
-            "M{x1} {y1}C{0} {y1} {0} {y2} {x2} {y2}m-6 -4l6 4l-6 4",
-            x1.midpoint(x2)
-        )
+        let from = &corners[&edge.from];
+        let to = &corners[&edge.to];
+        let x1 = from.x + WIDTH;
+        let y1 = from.y + HEIGHT / 2;
+        let x2 = to.x;
+        let y2 = to.y + HEIGHT / 2;
+        let middle = x1.midpoint(x2);
+        format!("M{x1} {y1}C{middle} {y1} {middle} {y2} {x2} {y2}m-6 -4l6 4l-6 4")
     };
+
     html! {
         div.scroll {
             svg.lineage width=(right + WIDTH + 1) height=(bottom + HEIGHT + 1) {
                 @for edge in edges { path d=(curve(edge)) {} }
-                @for (node, (x, y)) in &corners {
+                @for (node, Corner { x, y }) in &corners {
                     @let name = visible(&node.name);
                     a.job[matches!(node.kind, NodeKind::Job(_))].current[node.kind == NodeKind::Topic && node.name == topic] href=[link(node)] {
                         title { (name) }
                         rect x=(x) y=(y) width=(WIDTH) height=(HEIGHT) rx="6" {}
                         text.kind x=(x + 10) y=(y + 17) { (node.kind.to_string()) }
-                        text x=(x + 10) y=(y + 34) { (format!("{name:.LABEL_CHARS_MAX$}")) @if name.chars().count() > LABEL_CHARS_MAX { "…" } }
+                        text x=(x + 10) y=(y + 34) {
+                            (format!("{name:.LABEL_CHARS_MAX$}"))
+                            @if name.chars().count() > LABEL_CHARS_MAX { "…" }
+                        }
                     }
                 }
             }

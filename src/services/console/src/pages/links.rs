@@ -41,6 +41,7 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
             message(status.first_message().as_ref()),
         ]);
     }
+
     let table = Table {
         id: "links",
         columns: &["Link", "Source", "State", "Mirrors", "Lag", "Message"],
@@ -83,6 +84,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     }
     let status = status(cx, &name).await?;
     let configs = cx.client.link_configs(&name).await?;
+
     let topics = Table {
         id: "topics",
         columns: &[
@@ -105,17 +107,20 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let setting_rows = configs
         .iter()
         .map(|(key, value)| vec![Cell::code(key), Cell::code(value)]);
+
     let totals = [
         ("State", status.summary().to_owned()),
         ("Mirrors", format::count(status.mirrors().count())),
         (
             "Lag",
-            format::or_unknown(status.lag_records().map(|it| it as f64), format::compact),
+            format::or_unknown(status.lag_records().map(|lag| lag as f64), format::compact),
         ),
         ("Groups", format::count(status.groups.unwrap_or(0))),
     ];
     let body = html! {
-        @for problem in status.problem.iter().chain(&status.groups_problem).chain(&status.notes) { p.banner.warning { (visible(problem)) } }
+        @for problem in status.problem.iter().chain(&status.groups_problem).chain(&status.notes) {
+            p.banner.warning { (visible(problem)) }
+        }
         (stats(&totals))
         (card("Topics", "", &topics.render(&cx.location, status.topics.iter().map(topic_row).collect())))
         (card("Settings", "", &settings.render(&cx.location, setting_rows.collect())))

@@ -29,8 +29,12 @@ const SUGGESTIONS_MAX: usize = 10_000;
 /// The time by which a slow registry may delay the page.
 const SUBJECTS_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Shows a topic's records from a scan, a search or a live tail, with the dialog that produces a
+/// record.
 pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
     cx.console.check_shows_messages()?;
+
+    // Without a topic in the URL, show the first topic that is not internal.
     let cluster = cx.client.describe(None).await?;
     let first = cluster.topics.values().find(|topic| !topic.is_internal);
     let Some(name) = cx
@@ -45,6 +49,8 @@ pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
         ));
     };
     cx.location = cx.location.clone().with("topic", &name);
+
+    // An error from here on is shown below the controls, so that the user can correct them.
     let topic = kafka::topic(&mut cx.client, &name).await;
     let results = match (topic, search::mode(&cx.location)) {
         (Ok(_), Some(mode)) => search::results(cx, &name, mode).await,
@@ -52,6 +58,7 @@ pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
         (Ok(topic), None) => results(cx, &topic).await,
         (Err(error), _) => Err(error),
     };
+
     let schemas = schema_fields(cx, &name).await;
     let fields = html! {
         (form::hidden("topic", &name))
@@ -60,6 +67,7 @@ pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
         (schemas)
         (form::textarea("Headers, one key=value per line", "headers", "", 2))
     };
+
     let body = html! {
         (controls(&cluster, &cx.location, cx.console.config.analytics.is_some()))
         @if cx.location.get("match") == Some("regex") {
@@ -89,11 +97,12 @@ async fn schema_fields(cx: &mut Context, topic: &str) -> Markup {
     );
     let listed = listed.await.ok().and_then(Result::ok);
     let subjects = listed.as_deref().unwrap_or_default();
+
     html! {
         @if listed.is_none() { p.banner.warning { "The registry did not list its subjects, so no schema is filled in." } }
         div.fields {
             @for (label, name, is_key) in [("Key subject", "key-subject", true), ("Value subject", "value-subject", false)] {
-                @let own = Some(subject_name(topic, is_key)).filter(|it| subjects.contains(it));
+                @let own = Some(subject_name(topic, is_key)).filter(|subject| subjects.contains(subject));
                 label { span { (label) } input name=(name) list="subjects" value=[own] placeholder="no schema" autocomplete="off"; }
             }
             (form::optional("Protobuf message", "value-message", "the first"))
@@ -123,6 +132,7 @@ fn controls(cluster: &Cluster, location: &Location, has_search: bool) -> Markup 
     }
 }
 
+/// Renders the empty list that the page's script fills from the event stream.
 fn live_tail(location: &Location) -> Markup {
     let stream = Location {
         path: "/messages/tail".to_owned(),
@@ -136,6 +146,7 @@ fn live_tail(location: &Location) -> Markup {
     }
 }
 
+/// Scans for one page of records, and renders it with links to the next page.
 async fn results(cx: &mut Context, topic: &Topic) -> Result<Markup> {
     let page = Box::pin(scan(cx, topic)).await?;
     let offline = topic
@@ -144,6 +155,7 @@ async fn results(cx: &mut Context, topic: &Topic) -> Result<Markup> {
         .filter(|partition| partition.leader.is_none())
         .count();
     let is_filtered = cx.location.get("filter").is_some();
+
     Ok(html! {
         @if offline > 0 { p.banner.warning { "Skipped " (format::counted(offline, "offline partition")) "." } }
         @if page.is_timed_out {
@@ -163,17 +175,22 @@ async fn results(cx: &mut Context, topic: &Topic) -> Result<Markup> {
             @if !page.rows.is_empty() { (download::links(&cx.console, &topic.name, &page.positions)) }
             @if cx.location.get("cursor").is_some() { a.button href=(cx.location.clone().without("cursor")) { "First page" } }
             @if let Some(cursor) = &page.next {
-                a.button rel="next" href=(cx.location.clone().with("cursor", encode_cursor(cursor))) { (if page.is_backward { "Older" } else { "Newer" }) }
+                @let next = cx.location.clone().with("cursor", encode_cursor(cursor));
+                a.button rel="next" href=(next) { (if page.is_backward { "Older" } else { "Newer" }) }
             }
         }
     })
 }
 
+/// Shows one record on its own page.
 pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     cx.console.check_shows_messages()?;
     let topic = kafka::topic(&mut cx.client, cx.location.required("topic")?).await?;
     let partition = cx.location.required_number("partition")?;
     let offset = cx.location.required_number("offset")?;
+
+    // Fetch once at the offset. If the offset is out of range, the consumer moves to the end and
+    // the record is not found.
     let _permits = cx.console.admit_scan(&cx.session).await?;
     let mut consumer = cx.console.consumer(&cx.session).await?;
     consumer.reset = Some(tailwater_client::OffsetQuery::Latest);
@@ -189,10 +206,14 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         ))
     };
     let record = record.ok_or_else(missing)?;
+
     let mut decoder = RecordDecoder::new(cx.console.registry(&cx.session));
     let record = &*block_in_place(|| decoder.decode(record));
+
     let body = html! {
-        @if let Some(error) = decoder.first_error() { p.banner.warning { "Shown without its schema: " (render::visible(&error.to_string())) } }
+        @if let Some(error) = decoder.first_error() {
+            p.banner.warning { "Shown without its schema: " (render::visible(&error.to_string())) }
+        }
         (stats(&[("Partition", partition.to_string()), ("Offset", format::integer(offset)), ("Timestamp", format::timestamp(record.timestamp))]))
         section.card { (render::details(record, render::PAGE_BYTES_MAX)) }
     };

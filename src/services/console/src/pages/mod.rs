@@ -32,16 +32,20 @@ use crate::{discovery, lock};
 /// The pages that show data from the admin APIs.
 const ADMIN_DATA_PATHS: [&str; 6] = ["/", "/topics", "/topic", "/group", "/brokers", "/latency"];
 
+/// Renders the page at the request's location. A page with data from the admin APIs gets a warning
+/// if the data lacks some brokers.
 pub(crate) async fn render(cx: &mut Context) -> Result<Page> {
     if !ADMIN_DATA_PATHS.contains(&cx.location.path.as_str())
         || cx.check_may_describe_cluster().is_err()
     {
         return content(cx).await;
     }
+
     let console = Arc::clone(&cx.console);
     let session = Arc::clone(&cx.session);
-    // In the background, so that an unreachable broker delays no page.
+    // Look for missing admin APIs in the background, so that an unreachable broker delays no page.
     tokio::spawn(async move { discovery::refresh(&console, &session).await });
+
     let page = content(cx).await?;
     Ok(match partial_data_warning(cx) {
         Some(text) => page.with_warning(&text),
@@ -49,6 +53,7 @@ pub(crate) async fn render(cx: &mut Context) -> Result<Page> {
     })
 }
 
+/// Returns a warning if the sampled data lacks a broker now, or did during the charted period.
 fn partial_data_warning(cx: &Context) -> Option<String> {
     let coverage = *lock(&cx.console.history.coverage);
     let sampled = coverage.sampled;
@@ -58,16 +63,19 @@ fn partial_data_warning(cx: &Context) -> Option<String> {
             "Partial data: rates and latency cover {sampled} of {running} running brokers. Each needs an `--admin` address that the console can reach."
         ));
     }
+
+    let until_ms = coverage.last_partial_ms?;
     let has_rate_charts = matches!(cx.location.path.as_str(), "/" | "/topic");
-    let until_ms = coverage
-        .last_partial_ms
-        .filter(|ms| has_rate_charts && Period::of(&cx.location).range_ms().contains(ms))?;
+    if !has_rate_charts || !Period::of(&cx.location).range_ms().contains(&until_ms) {
+        return None;
+    }
     Some(format!(
         "Until {}, the charts lack some brokers.",
         format::timestamp(until_ms)
     ))
 }
 
+/// Dispatches on the path. Each page's future is boxed, to keep this function's future small.
 async fn content(cx: &mut Context) -> Result<Page> {
     match cx.location.path.clone().as_str() {
         "/" => Box::pin(overview::page(cx)).await,

@@ -34,7 +34,8 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
         .disks
         .values()
         .map(kafka::Disk::log_bytes)
-        .reduce(|a, b| a + b);
+        .reduce(|sum, bytes| sum + bytes);
+
     let summary = stats(&[
         ("Brokers", format::count(cluster.brokers.len())),
         ("Topics", format::count(topics().count())),
@@ -49,6 +50,8 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
         ),
         ("Log size", format::or_unknown(log_bytes, format::bytes)),
     ]);
+
+    // Without data from the admin APIs, derive the write rate from the end offsets.
     let period = Period::of(&cx.location);
     let charts = match cx.admin_apis().err() {
         None => broker_charts(cx, period),
@@ -62,6 +65,7 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
             }
         }
     };
+
     let body = html! {
         (health(cx, &brokers))
         (summary)
@@ -71,6 +75,7 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
     Ok(Page::new("Overview", body).with_actions(period.selector(&cx.location)))
 }
 
+/// Renders the banner that lists the cluster's problems, in the colour of the worst.
 fn health(cx: &Context, brokers: &Brokers) -> Markup {
     let replication = |is_internal: bool| {
         let topics = brokers
@@ -78,28 +83,34 @@ fn health(cx: &Context, brokers: &Brokers) -> Markup {
             .topics
             .values()
             .filter(|topic| topic.is_internal == is_internal);
-        topics
-            .map(|topic| Replication::of(topic))
-            .fold((0, 0), |sum, one| {
-                (sum.0 + one.offline, sum.1 + one.under_replicated)
-            })
+        let mut total = Replication {
+            offline: 0,
+            under_replicated: 0,
+        };
+        for topic in topics {
+            let replication = Replication::of(topic);
+            total.offline += replication.offline;
+            total.under_replicated += replication.under_replicated;
+        }
+        total
     };
-    let (offline, under_replicated) = replication(false);
-    let (internal_offline, internal_under_replicated) = replication(true);
+    let user = replication(false);
+    let internal = replication(true);
+
     let ids = brokers.cluster.brokers.keys();
     let unresponsive = ids.filter(|id| brokers.is_unresponsive(**id)).count();
     let counts = [
         (Tone::Warning, unresponsive, "unresponsive broker"),
-        (Tone::Bad, offline, "offline partition"),
-        (Tone::Bad, internal_offline, "offline internal partition"),
+        (Tone::Bad, user.offline, "offline partition"),
+        (Tone::Bad, internal.offline, "offline internal partition"),
         (
             Tone::Warning,
-            under_replicated,
+            user.under_replicated,
             "under-replicated partition",
         ),
         (
             Tone::Warning,
-            internal_under_replicated,
+            internal.under_replicated,
             "under-replicated internal partition",
         ),
         (Tone::Warning, brokers.fenced.len(), "fenced broker"),
@@ -108,6 +119,7 @@ fn health(cx: &Context, brokers: &Brokers) -> Markup {
     let mut problems: Vec<_> = counts
         .map(|(tone, count, noun)| (tone, format::counted(count, noun)))
         .collect();
+
     for id in &brokers.in_maintenance {
         problems.push((Tone::Warning, format!("Broker {id} is in maintenance")));
     }
@@ -122,6 +134,7 @@ fn health(cx: &Context, brokers: &Brokers) -> Markup {
             ));
         }
     }
+
     if cx.admin_apis().is_ok() {
         problems.extend(
             lock(&cx.console.history.admin_errors)
@@ -129,7 +142,8 @@ fn health(cx: &Context, brokers: &Brokers) -> Markup {
                 .map(|error| (Tone::Warning, error.clone())),
         );
     }
-    let worst = problems.iter().map(|problem| problem.0).max();
+
+    let worst = problems.iter().map(|(tone, _)| *tone).max();
     html! {
         p.banner.(worst.unwrap_or(Tone::Good).class()) {
             @match worst {
@@ -148,24 +162,25 @@ pub(super) fn throughput_charts(
     period: Period,
     if_empty: &str,
 ) -> Markup {
-    let chart = |rates: [Rate; 2], format| {
-        let lines = ["In", "Out"]
-            .into_iter()
-            .zip(rates)
-            .map(|(label, rate)| (label.to_owned(), points(rate)));
+    let chart = |rate_in: Rate, rate_out: Rate, format: fn(f64) -> String| {
+        let lines = vec![
+            ("In".to_owned(), points(rate_in)),
+            ("Out".to_owned(), points(rate_out)),
+        ];
         Chart {
-            lines: lines.collect(),
+            lines,
             format,
             is_wide: false,
         }
         .render(period, if_empty)
     };
     html! {
-        (card("Throughput", "", &chart([Rate::BytesIn, Rate::BytesOut], format::byte_rate as fn(f64) -> String)))
-        (card("Messages", "", &chart([Rate::RecordsIn, Rate::RecordsOut], format::rate)))
+            (card("Throughput", "", &chart(Rate::BytesIn, Rate::BytesOut, format::byte_rate)))
+            (card("Messages", "", &chart(Rate::RecordsIn, Rate::RecordsOut, format::rate)))
     }
 }
 
+/// Renders the throughput and latency that were sampled from the admin APIs.
 fn broker_charts(cx: &Context, period: Period) -> Markup {
     let history = &cx.console.history;
     let lines = PERCENTILES.map(|percentile| {
@@ -191,6 +206,7 @@ fn broker_charts(cx: &Context, period: Period) -> Markup {
     }
 }
 
+/// Samples the end offsets of the user's topics, and charts the session's history of their rate.
 async fn offset_rate_chart(cx: &mut Context, brokers: &Brokers, period: Period) -> Markup {
     let topics = brokers
         .cluster
@@ -202,6 +218,7 @@ async fn offset_rate_chart(cx: &mut Context, brokers: &Brokers, period: Period) 
         Ok(ends) => ends,
         Err(error) => return problem(&error),
     };
+
     let mut rate = lock(&cx.session.offset_rate);
     rate.sample(
         period.end_ms,

@@ -40,6 +40,7 @@ pub(super) async fn editor(
     Ok(page(session, location, &tables(console, session).await?))
 }
 
+/// Renders a link for each table, which fills in a query for its first rows.
 async fn tables(console: &Console, session: &Session) -> Result<Markup> {
     let mut tables = console.analytics(session, AnalyticsClient::tables).await?;
     tables.retain(|name| !name.starts_with('_'));
@@ -82,7 +83,9 @@ pub(crate) async fn export(
         format,
         ..request(fields)?
     };
-    // This is dropped when the browser disconnects.
+
+    // Stop reading if the browser disconnects. That drops this future and with it `connected`,
+    // which the worker thread sees through `browser`.
     let connected = Arc::new(());
     let browser = Arc::downgrade(&connected);
     let file = console.analytics(session, move |client| {
@@ -104,10 +107,12 @@ pub(crate) async fn export(
         }
         Ok(None)
     });
+
     let file = file.await?.ok_or_else(|| {
         let reason = "The result exceeds 16 MiB. Export it with `tailwater query --output FILE`.";
         ConsoleError::Invalid(reason.to_owned())
     })?;
+
     let disposition = format!("attachment; filename=\"result.{extension}\"");
     let headers = [
         (header::CONTENT_TYPE, content_type.to_owned()),
@@ -121,12 +126,13 @@ pub(crate) async fn run(console: &Console, session: &Session, fields: &Location)
     console.check_shows_messages()?;
     let request = request(fields)?;
     let sql = request.sql.clone();
-    // This is dropped when the browser disconnects.
+    // Stop reading if the browser disconnects, as in `export`.
     let connected = Arc::new(());
     let browser = Arc::downgrade(&connected);
     let result = console.analytics(session, move |client| {
         result(client.query(&request)?, &browser)
     });
+
     let result = result.await.unwrap_or_else(|error| html! {
         section.card {
             (problem(&error))
@@ -135,7 +141,8 @@ pub(crate) async fn run(console: &Console, session: &Session, fields: &Location)
             }
         }
     });
-    // The result already shows why the service is unavailable.
+
+    // Ignore an error here: the result already shows why the service is unavailable.
     let tables = tables(console, session).await.unwrap_or_default();
     Ok(page(session, fields, &html! { (result) (tables) }))
 }
@@ -160,6 +167,8 @@ fn page(session: &Session, fields: &Location, below: &Markup) -> Page {
     Page::new("Query", body).without_refresh()
 }
 
+/// Reads a query's events, and renders its rows as a table and, if possible, a chart. Stops at the
+/// size limits, or when `browser` has no strong reference left.
 fn result(
     mut events: QueryEvents,
     browser: &Weak<()>,
@@ -170,6 +179,7 @@ fn result(
     let mut html_bytes = 0;
     let mut statistics = None;
     let mut chart = ResultChart::default();
+
     'events: for event in events.take_while(|_| browser.strong_count() > 0) {
         match event? {
             QueryEvent::Command(tag) => {
@@ -180,7 +190,13 @@ fn result(
             QueryEvent::Columns(all) => columns = all,
             QueryEvent::Rows(batch) => {
                 for values in batch {
-                    let row = html! { tr { @for (column, value) in columns.iter().zip(&values) { (cell(column, value.get())) } } };
+                    let row = html! {
+                        tr {
+                            @for (column, value) in columns.iter().zip(&values) {
+                                (cell(column, value.get()))
+                            }
+                        }
+                    };
                     html_bytes += row.0.len();
                     if rows.len() == ROWS_MAX || html_bytes > HTML_BYTES_MAX {
                         break 'events;
@@ -193,6 +209,8 @@ fn result(
             _ => {}
         }
     }
+
+    // Only a complete result has statistics.
     let count = format::counted(rows.len(), "row");
     let note = statistics.map(|done| {
         let records = format::counted(done.records_read as usize, "record");
@@ -208,16 +226,31 @@ fn result(
             Some(skipped) => { p.banner.warning { "Skipped " (format::counted(skipped, "invalid record")) "." } }
         }
         div.scroll { table.rows {
-            thead { tr { @for column in &columns { th.number[column.is_numeric()] scope="col" title=(column.data_type) { (visible(&column.name)) } } } }
+            thead { tr {
+                @for column in &columns {
+                    th.number[column.is_numeric()] scope="col" title=(column.data_type) {
+                        (visible(&column.name))
+                    }
+                }
+            } }
             tbody { @for row in &rows { (row) } }
         } }
         @if rows.is_empty() && statistics.is_some() { (empty("The query returned no rows.")) }
     };
-    // A part of a result would look like all of it.
-    let chart = chart.render().filter(|_| statistics.is_some());
-    Ok(html! { (chart.unwrap_or_default()) (card("Result", &note.unwrap_or_default(), &body)) })
+
+    // Chart only a complete result, because a chart of a part would look like the whole.
+    let chart = if statistics.is_some() {
+        chart.render()
+    } else {
+        None
+    };
+    Ok(html! {
+        (chart.unwrap_or_default())
+        (card("Result", &note.unwrap_or_default(), &body))
+    })
 }
 
+/// Renders one value: a JSON string without its quotes, and any other JSON as it is.
 fn cell(column: &Column, json: &str) -> Markup {
     let text =
         serde_json::from_str::<Option<String>>(json).unwrap_or_else(|_| Some(json.to_owned()));

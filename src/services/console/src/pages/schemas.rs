@@ -38,6 +38,7 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
         );
         vec![Cell::link(subject, &Location::subject(subject)), topic]
     });
+
     let table = Table {
         id: "subjects",
         columns: &["Subject", "Topic"],
@@ -58,7 +59,7 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
 
 /// Renders the dialog that registers a schema. `subject` is the field that names the subject.
 fn register_dialog(session: &Session, title: &str, subject: &Markup) -> Markup {
-    let formats = SchemaType::ALL.map(|it| (it.name(), it.name()));
+    let formats = SchemaType::ALL.map(|format| (format.name(), format.name()));
     let fields = html! {
         div.fields { (subject) (form::select("Format", "format", &formats, None)) }
         (form::textarea("Schema", "schema", "", 16))
@@ -71,12 +72,12 @@ fn register_dialog(session: &Session, title: &str, subject: &Markup) -> Markup {
 fn actions(session: &Session, shown: &SubjectVersion, level: CompatibilityLevel) -> Markup {
     let source = &shown.source;
     let subject = ("subject", shown.subject.as_str());
-    let references = Vec::from_iter(
-        source
-            .references
-            .iter()
-            .map(|it| format!("{}={}:{}", it.name, it.subject, it.version)),
-    );
+    let references = Vec::from_iter(source.references.iter().map(|reference| {
+        format!(
+            "{}={}:{}",
+            reference.name, reference.subject, reference.version
+        )
+    }));
     let schema = indented(source);
     let references = references.join("\n");
     let filled = [
@@ -84,10 +85,12 @@ fn actions(session: &Session, shown: &SubjectVersion, level: CompatibilityLevel)
         ("schema", &schema),
         ("references", &references),
     ];
-    let levels = CompatibilityLevel::ALL.map(|it| (it.name(), it.name()));
+
+    let levels = CompatibilityLevel::ALL.map(|level| (level.name(), level.name()));
     let name = form::hidden("subject", &shown.subject);
     let level =
         html! { (name) (form::select("Compatibility", "level", &levels, Some(level.name()))) };
+
     html! {
         (form::change_button("delete-schema", "Delete subject", "danger", &[subject]))
         (form::change_button("delete-schema", "Delete version", "danger", &[subject, ("version", &shown.version.to_string())]))
@@ -104,15 +107,18 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let version = cx.location.number("version")?;
     let base = cx.location.number("base")?;
     let session = Arc::clone(&cx.session);
+
+    // Build the whole page on the worker thread that calls the registry.
     let page = cx.console.call_registry(&cx.session, move |registry| {
         let versions = registry.versions(&subject)?;
         let shown = registry.version(&subject, version)?;
-        let previous = versions.iter().copied().rfind(|one| *one < shown.version);
+        let previous = versions.iter().copied().rfind(|number| *number < shown.version);
         let base = base
             .or(previous)
-            .map(|one| registry.version(&subject, Some(one)));
+            .map(|number| registry.version(&subject, Some(number)));
         let base = base.transpose()?;
         let level = registry.compatibility(Some(&subject))?;
+
         let body = html! {
             (stats(&[
                 ("Version", shown.version.to_string()),
@@ -133,7 +139,10 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
 
 fn controls(shown: &SubjectVersion, base: Option<&SubjectVersion>, versions: &[i32]) -> Markup {
     let numbers: Vec<String> = versions.iter().rev().map(i32::to_string).collect();
-    let options: Vec<(&str, &str)> = numbers.iter().map(|one| (&**one, &**one)).collect();
+    let options: Vec<(&str, &str)> = numbers
+        .iter()
+        .map(|number| (&**number, &**number))
+        .collect();
     let version = shown.version;
     let base = base.unwrap_or(shown).version;
     html! {
@@ -146,6 +155,7 @@ fn controls(shown: &SubjectVersion, base: Option<&SubjectVersion>, versions: &[i
     }
 }
 
+/// Returns a schema's text, indented if it is JSON.
 fn indented(source: &SchemaSource) -> String {
     let json = Json::parse(&source.schema).and_then(|json| serde_json::to_string_pretty(&json));
     json.unwrap_or_else(|_| source.schema.clone())
@@ -154,10 +164,10 @@ fn indented(source: &SchemaSource) -> String {
 /// Returns a schema's text, with JSON indented, after a line for each reference.
 pub(crate) fn text(source: &SchemaSource) -> String {
     let references = source.references.iter();
-    let references = references.map(|one| {
+    let references = references.map(|reference| {
         format!(
             "// {} is {} version {}\n",
-            one.name, one.subject, one.version
+            reference.name, reference.subject, reference.version
         )
     });
     let lines = references.collect::<String>() + &indented(source);
@@ -169,12 +179,14 @@ fn schema(version: &SubjectVersion) -> Markup {
     let references = version.source.references.iter();
     html! {
         pre { (lines(text.split_inclusive('\n').map(|line| html! { (line) }))) }
-        @for one in references {
-            p { "References " a href=(Location::subject(&one.subject).with("version", one.version)) { (visible(&one.subject)) } }
+        @for reference in references {
+            @let link = Location::subject(&reference.subject).with("version", reference.version);
+            p { "References " a href=(link) { (visible(&reference.subject)) } }
         }
     }
 }
 
+/// Renders the differences between two texts, line by line.
 pub(crate) fn diff(old: &str, new: &str) -> Markup {
     let diff = TextDiff::configure()
         .timeout(DIFF_TIME_MAX)
@@ -187,6 +199,7 @@ pub(crate) fn diff(old: &str, new: &str) -> Markup {
     html! { pre { (lines(changes)) } }
 }
 
+/// Renders up to [`LINES_MAX`] lines, and a note if there are more.
 fn lines(mut all: impl Iterator<Item = Markup>) -> Markup {
     html! {
         @for line in all.by_ref().take(LINES_MAX) { (line) }

@@ -15,11 +15,14 @@ use crate::view::{Tone, form, format, problem, tabs};
 
 pub(super) async fn page(cx: &mut Context) -> Result<Page> {
     let tab = cx.location.get("tab").unwrap_or("users").to_owned();
+
+    // Each tab has a table, and a dialog for one kind of change.
     let (content, kind, label, fields) = match tab.as_str() {
         "acls" => (acls(cx).await, "create-acl", "Create ACL", acl_fields()),
         "quotas" => (quotas(cx).await, "set-quota", "Set quota", quota_fields()),
         _ => (users(cx).await, "set-password", "Add user", user_fields()),
     };
+
     let actions =
         html! { @if content.is_ok() { (form::open_button(kind, label, "primary", &[])) } };
     let title = if kind == "set-password" {
@@ -36,7 +39,8 @@ pub(super) async fn page(cx: &mut Context) -> Result<Page> {
 }
 
 async fn users(cx: &mut Context) -> Result<Markup> {
-    // Apache Kafka does not reject an unauthorized listing with an authorization error.
+    // Check the permission here, because Apache Kafka does not reject an unauthorized listing with
+    // an authorization error.
     cx.check_may_describe_cluster()?;
     let mut users: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for credential in cx.client.credentials().await? {
@@ -45,6 +49,7 @@ async fn users(cx: &mut Context) -> Result<Markup> {
             .or_default()
             .push(credential.mechanism.map_or("unknown", Scram::name));
     }
+
     let rows = users.iter().map(|(user, mechanisms)| {
         let actions = html! {
             a href=(Location::new("/security").with("tab", "acls").with("acls.q", format!("User:{user}"))) { "ACLs" }
@@ -53,6 +58,7 @@ async fn users(cx: &mut Context) -> Result<Markup> {
         };
         vec![Cell::text(user), Cell::text(&format::list(mechanisms)), Cell::actions(actions)]
     });
+
     let table = Table {
         id: "users",
         columns: &["User", "Mechanisms", ""],
@@ -74,6 +80,7 @@ async fn acls(cx: &mut Context) -> Result<Markup> {
     let mut acls = cx.client.acls().await?;
     acls.sort();
     let rows = acls.iter().map(|acl| {
+        // These are the fields that identify the ACL in the form that deletes it.
         let values = [
             ("principal", &*acl.principal),
             ("permission", acl.permission.name()),
@@ -83,27 +90,28 @@ async fn acls(cx: &mut Context) -> Result<Markup> {
             ("pattern", acl.pattern.name()),
             ("host", &*acl.host),
         ];
-        let cells = values.iter().map(|(field, value)| match *field {
-            "permission" => Cell::badge(
-                value,
-                if acl.permission == Permission::Allow {
-                    Tone::Good
-                } else {
-                    Tone::Bad
-                },
-            ),
-            "name" | "host" => Cell::code(value),
-            _ => Cell::text(value),
-        });
-        cells
-            .chain([Cell::actions(form::change_button(
+        let tone = if acl.permission == Permission::Allow {
+            Tone::Good
+        } else {
+            Tone::Bad
+        };
+        vec![
+            Cell::text(&acl.principal),
+            Cell::badge(acl.permission.name(), tone),
+            Cell::text(acl.operation.name()),
+            Cell::text(acl.resource.name()),
+            Cell::code(&acl.name),
+            Cell::text(acl.pattern.name()),
+            Cell::code(&acl.host),
+            Cell::actions(form::change_button(
                 "delete-acl",
                 "Delete",
                 "link danger",
                 &values,
-            ))])
-            .collect()
+            )),
+        ]
     });
+
     let columns = &[
         "Principal",
         "Permission",
@@ -123,6 +131,7 @@ async fn acls(cx: &mut Context) -> Result<Markup> {
     .render(&cx.location, rows.collect()))
 }
 
+/// Renders a drop-down list with the names of `all` values.
 fn choice<T: Copy>(
     label: &str,
     field: &str,
@@ -167,7 +176,8 @@ async fn quotas(cx: &mut Context) -> Result<Markup> {
                 (form::open_button("set-quota", "Edit", "link", &values))
                 (form::change_button("remove-quota", "Remove", "link danger", &values))
             };
-            let limit = match QuotaKey::from_name(key) {
+
+            let format_limit = match QuotaKey::from_name(key) {
                 Some(QuotaKey::Produce | QuotaKey::Fetch) => format::byte_rate,
                 Some(QuotaKey::Request) => |value| format!("{value}%"),
                 _ => format::rate,
@@ -175,11 +185,12 @@ async fn quotas(cx: &mut Context) -> Result<Markup> {
             rows.push(vec![
                 Cell::text(&entity_text(&entity)),
                 Cell::code(key),
-                Cell::number(Some(*value), limit),
+                Cell::number(Some(*value), format_limit),
                 Cell::actions(actions),
             ]);
         }
     }
+
     let table = Table {
         id: "quotas",
         columns: &["Entity", "Quota", "Limit", ""],
@@ -191,7 +202,11 @@ async fn quotas(cx: &mut Context) -> Result<Markup> {
 
 fn quota_fields() -> Markup {
     html! {
-        div.fields { (form::optional("User", "user", "")) (form::optional("Client ID", "client-id", "")) (form::optional("IP address", "ip", "")) }
+        div.fields {
+            (form::optional("User", "user", ""))
+            (form::optional("Client ID", "client-id", ""))
+            (form::optional("IP address", "ip", ""))
+        }
         p.muted { "Name a user, a client ID or both, or else an IP address. " code { "(default)" } " applies to all without their own quota." }
         div.fields {
             (choice("Quota", "key", &QuotaKey::ALL, QuotaKey::name, QuotaKey::Produce))

@@ -21,6 +21,8 @@ pub(super) async fn tab(cx: &mut Context, topic: &Topic) -> Markup {
         Ok(None) => (None, empty("These brokers do not report traffic.")),
         Err(error) => (None, problem(&error.into())),
     };
+
+    // Finding hot keys reads records, so it happens only on request.
     let keys = if cx.location.get("keys").is_some() {
         or_problem(Box::pin(hot_keys(cx, topic, load.as_ref())).await)
     } else {
@@ -32,7 +34,8 @@ pub(super) async fn tab(cx: &mut Context, topic: &Topic) -> Markup {
     html! { (traffic) (keys) }
 }
 
-/// Renders the advice for a topic with hot partitions or too few. The tab explains why the traffic may be unknown.
+/// Renders the advice for a topic with hot partitions or too few partitions. Errors are ignored
+/// here, because [`tab`] shows them.
 pub(super) async fn advice(cx: &mut Context, topic: &Topic) -> Markup {
     let load = Box::pin(cx.client.topic_load(topic)).await;
     let advice = load.unwrap_or_default().and_then(|load| load.advice());
@@ -46,12 +49,14 @@ fn partitions(cx: &Context, load: &TopicLoad) -> Markup {
             Cell::number(Some(traffic.in_bytes_per_s as f64), format::byte_rate),
             Cell::number(Some(traffic.out_bytes_per_s as f64), format::byte_rate),
             Cell::number(Some(load.share(index)), format::percent),
-            match load.is_hot(index) {
-                true => Cell::badge("Hot", Tone::Warning),
-                false => Cell::text(""),
+            if load.is_hot(index) {
+                Cell::badge("Hot", Tone::Warning)
+            } else {
+                Cell::text("")
             },
         ]
     });
+
     let table = Table {
         id: "load",
         columns: &["Partition", "In", "Out", "Share", "State"],
@@ -81,6 +86,7 @@ async fn hot_keys(cx: &mut Context, topic: &Topic, load: Option<&TopicLoad>) -> 
             ),
         ]
     });
+
     let table = Table {
         id: "hot-keys",
         columns: &["Partition", "Hot key", "Records", "Share of sample"],

@@ -42,16 +42,18 @@ impl Replication {
     }
 
     fn cell(&self) -> Cell {
-        match (self.offline, self.under_replicated) {
-            (0, 0) => Cell::badge("In sync", Tone::Good),
-            (0, _) => Cell::badge("Under-replicated", Tone::Warning),
-            _ => Cell::badge("Offline", Tone::Bad),
+        if self.offline > 0 {
+            Cell::badge("Offline", Tone::Bad)
+        } else if self.under_replicated > 0 {
+            Cell::badge("Under-replicated", Tone::Warning)
+        } else {
+            Cell::badge("In sync", Tone::Good)
         }
     }
 }
 
-/// The offsets and sizes of partitions. What cannot be determined is missing, so that a page still shows the metadata
-/// while a broker is down.
+/// The offsets and sizes of partitions. Values that cannot be determined are left out, so that a
+/// page still shows the metadata while a broker is down.
 struct Logs {
     starts: ByPartition,
     ends: ByPartition,
@@ -59,11 +61,19 @@ struct Logs {
     remote: BTreeMap<Position, RemoteStatus>,
 }
 
+/// The sizes of a tiered topic, summed over its partitions.
+struct RemoteBytes {
+    size: f64,
+    upload_lag: f64,
+}
+
 impl Logs {
     async fn load(client: &mut Kafka, cluster: &Cluster, partitions: &[Position]) -> Self {
         let starts = kafka::offsets(client, partitions, OffsetQuery::Earliest)
             .await
             .unwrap_or_default();
+
+        // If the first lookup failed, do not wait for the same broker again.
         let ends = if starts.is_empty() {
             ByPartition::new()
         } else {
@@ -71,6 +81,7 @@ impl Logs {
                 .await
                 .unwrap_or_default()
         };
+
         let disks = kafka::disks(client, cluster).await;
         Self {
             starts,
@@ -83,6 +94,7 @@ impl Logs {
         }
     }
 
+    /// Returns the number of offsets in a topic's logs, or `None` if it is unknown.
     fn messages(&self, topic: &Topic) -> Option<i64> {
         let bounds = kafka::of_topic(&self.starts, &topic.name)
             .zip(kafka::of_topic(&self.ends, &topic.name));
@@ -98,11 +110,17 @@ impl Logs {
     }
 
     /// Returns a topic's remote size and upload lag in bytes, or `None` if it is not tiered.
-    fn remote_bytes(&self, topic: &Topic) -> Option<(f64, f64)> {
+    fn remote_bytes(&self, topic: &Topic) -> Option<RemoteBytes> {
         self.remote
             .range((topic.name.clone(), 0)..=(topic.name.clone(), i32::MAX))
-            .map(|(_, it)| (it.size_bytes as f64, it.upload_lag_bytes as f64))
-            .reduce(|sum, next| (sum.0 + next.0, sum.1 + next.1))
+            .map(|(_, status)| RemoteBytes {
+                size: status.size_bytes as f64,
+                upload_lag: status.upload_lag_bytes as f64,
+            })
+            .reduce(|sum, next| RemoteBytes {
+                size: sum.size + next.size,
+                upload_lag: sum.upload_lag + next.upload_lag,
+            })
     }
 }
 
@@ -120,6 +138,7 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
         .topics
         .retain(|_, topic| shown == "all" || !topic.is_internal);
     let logs = Logs::load(&mut cx.client, &cluster, &kafka::all_online(&cluster)).await;
+
     let has_rates = cx.admin_apis().is_ok();
     let rates = lock(&cx.console.history.latest_topic_rates);
     let rows = cluster.topics.values().map(|topic| {
@@ -132,33 +151,38 @@ pub(super) async fn list(cx: &mut Context) -> Result<Page> {
             Cell::number(logs.bytes(topic), format::bytes),
         ];
         if has_rates {
-            let rate = |rate| rates.get(&(topic.name.to_string(), rate)).copied();
-            row.extend(
-                [Rate::BytesIn, Rate::BytesOut].map(|it| Cell::number(rate(it), format::byte_rate)),
-            );
+            for kind in [Rate::BytesIn, Rate::BytesOut] {
+                let rate = rates.get(&(topic.name.to_string(), kind)).copied();
+                row.push(Cell::number(rate, format::byte_rate));
+            }
         }
         row
     });
-    let columns = [
+
+    let mut columns = vec![
         "Topic",
         "State",
         "Partitions",
         "Replicas",
         "Messages",
         "Size",
-        "In",
-        "Out",
     ];
-    let columns = &columns[..if has_rates { 8 } else { 6 }];
+    if has_rates {
+        columns.extend(["In", "Out"]);
+    }
     let table = Table {
         id: "topics",
-        columns,
+        columns: &columns,
         order: "Topic",
         if_empty: "There are no topics that you may see. Create one to get started.",
     };
+
     let fields = html! {
         (form::required("Name", "topic", "orders"))
-        div.fields { (form::optional("Partitions", "partitions", "broker default")) (form::optional("Replication factor", "replicas", "broker default")) }
+        div.fields {
+            (form::optional("Partitions", "partitions", "broker default"))
+            (form::optional("Replication factor", "replicas", "broker default"))
+        }
         (form::textarea("Configuration, one key=value per line", "configs", "retention.ms=86400000", 3))
     };
     let body = html! {
@@ -176,6 +200,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let topic = kafka::topic(&mut cx.client, &name).await?;
     let cluster = cx.client.describe(Some(&[])).await?;
     let logs = Logs::load(&mut cx.client, &cluster, &kafka::online(&topic)).await;
+
     let tab = cx.location.get("tab").unwrap_or("partitions").to_owned();
     let content = match tab.as_str() {
         "consumers" => or_problem(
@@ -190,6 +215,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
             html! { (advice) (partitions(cx, &topic, &logs)) }
         }
     };
+
     let mut summary = vec![
         ("Partitions", format::count(topic.partitions.len())),
         (
@@ -204,18 +230,23 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     ];
     let size = format::or_unknown(logs.bytes(&topic), format::bytes);
     match logs.remote_bytes(&topic) {
-        Some((remote, lag)) => summary.extend([
+        Some(remote) => summary.extend([
             ("Storage mode", storage_mode(cx, &name).await),
             ("Local size", size),
-            ("Remote size", format::bytes(remote)),
-            ("Upload lag", format::bytes(lag)),
+            ("Remote size", format::bytes(remote.size)),
+            ("Upload lag", format::bytes(remote.upload_lag)),
         ]),
         None => summary.push(("Size", size)),
     }
+
     let points = |rate| cx.console.history.topic_rates.points(&(name.clone(), rate));
     let period = Period::of(&cx.location);
     let has_charts = tab == "partitions" && cx.admin_apis().is_ok();
-    let fields = html! { (form::hidden("topic", &name)) (form::required("New total number of partitions", "total", &(topic.partitions.len() + 1).to_string())) };
+    let next_total = (topic.partitions.len() + 1).to_string();
+    let fields = html! {
+        (form::hidden("topic", &name))
+        (form::required("New total number of partitions", "total", &next_total))
+    };
     let body = html! {
         (stats(&summary))
         (tabs(&Location::topic(&name), &[("partitions", "Partitions"), ("load", "Load"), ("consumers", "Consumers"), ("configs", "Configuration")], &tab))
@@ -223,6 +254,8 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         section.card { (content) }
         (form::dialog(&cx.session, "add-partitions", "Add partitions", &fields))
     };
+
+    // Each refresh would sample the hot keys again, so a page with them does not refresh.
     let page = match cx.location.get("keys") {
         Some(_) => Page::new(&name, body).without_refresh(),
         None => Page::new(&name, body),
@@ -239,17 +272,29 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
 fn partitions(cx: &Context, topic: &Topic, logs: &Logs) -> Markup {
     let is_tiered = logs.remote_bytes(topic).is_some();
     let rows = topic.partitions.iter().map(|partition| {
-        let at = (topic.name.clone(), partition.index);
-        let [start, end, size] = [&logs.starts, &logs.ends, &logs.sizes].map(|values| values.get(&at).copied());
+        let position = (topic.name.clone(), partition.index);
+        let start = logs.starts.get(&position).copied();
+        let end = logs.ends.get(&position).copied();
+        let size = logs.sizes.get(&position).copied();
+
+        let messages = Location::messages(&topic.name).with("partition", partition.index);
+        let leader = match partition.leader {
+            Some(id) => Cell::id(id.into(), None),
+            None => Cell::badge("Offline", Tone::Bad),
+        };
         let replicas = html! {
             @for id in &partition.replicas {
                 @let is_in_sync = partition.isr.contains(id);
-                a.badge.(if is_in_sync { "neutral" } else { "bad" }) href=(Location::broker(*id)) { (id) @if !is_in_sync { " out of sync" } } " "
+                a.badge.(if is_in_sync { "neutral" } else { "bad" }) href=(Location::broker(*id)) {
+                    (id) @if !is_in_sync { " out of sync" }
+                }
+                " "
             }
         };
+
         let mut cells = vec![
-            Cell::id(partition.index.into(), Some(&Location::messages(&topic.name).with("partition", partition.index))),
-            partition.leader.map_or_else(|| Cell::badge("Offline", Tone::Bad), |id| Cell::id(id.into(), None)),
+            Cell::id(partition.index.into(), Some(&messages)),
+            leader,
             Cell::custom(&format::list(&partition.replicas), replicas),
             Cell::integer(start),
             Cell::integer(end),
@@ -257,12 +302,19 @@ fn partitions(cx: &Context, topic: &Topic, logs: &Logs) -> Markup {
             Cell::number(size.map(|bytes| bytes as f64), format::bytes),
         ];
         if is_tiered {
-            let remote = logs.remote.get(&at);
-            cells.push(Cell::number(remote.map(|it| it.size_bytes as f64), format::bytes));
-            cells.push(Cell::number(remote.map(|it| it.upload_lag_bytes as f64), format::bytes));
+            let remote = logs.remote.get(&position);
+            cells.push(Cell::number(
+                remote.map(|status| status.size_bytes as f64),
+                format::bytes,
+            ));
+            cells.push(Cell::number(
+                remote.map(|status| status.upload_lag_bytes as f64),
+                format::bytes,
+            ));
         }
         cells
     });
+
     let mut columns = vec![
         "Partition",
         "Leader",
@@ -288,8 +340,10 @@ fn partitions(cx: &Context, topic: &Topic, logs: &Logs) -> Markup {
 /// Returns a topic's `storage.mode`, if the user may read it.
 async fn storage_mode(cx: &mut Context, topic: &str) -> String {
     let entries = cx.client.configs(topic).await.unwrap_or_default();
-    let entry = entries.into_iter().find(|it| it.name == "storage.mode");
+    let entry = entries
+        .into_iter()
+        .find(|entry| entry.name == "storage.mode");
     entry
-        .and_then(|it| it.value)
+        .and_then(|entry| entry.value)
         .unwrap_or_else(|| format::UNKNOWN.to_owned())
 }

@@ -45,6 +45,7 @@ pub(crate) async fn file(cx: &mut Context) -> Result<Response> {
     if wanted.len() > PAGE_RECORDS {
         return Err(too_large());
     }
+
     let topic = Arc::clone(
         &kafka::topic(&mut cx.client, cx.location.required("topic")?)
             .await?
@@ -53,17 +54,21 @@ pub(crate) async fn file(cx: &mut Context) -> Result<Response> {
     let _permits = cx.console.admit_scan(&cx.session).await?;
     let mut consumer = cx.console.consumer(&cx.session).await?;
     consumer.reset = Some(OffsetQuery::Latest);
-    let registry = cx
-        .console
-        .registry(&cx.session)
-        .filter(|_| cx.location.get("raw").is_none());
+    let is_raw = cx.location.get("raw").is_some();
+    let registry = if is_raw {
+        None
+    } else {
+        cx.console.registry(&cx.session)
+    };
     let mut decoder = RecordDecoder::new(registry);
+
+    // Fetch at the first record that is still wanted. One fetch may also return later ones.
     let mut file = String::new();
     while let Some(&(partition, offset)) = wanted.first() {
         consumer.clear();
         consumer.assign(&topic, partition, offset);
         let fetched = Box::pin(consumer.poll(Duration::ZERO)).await?;
-        for record in fetched.iter().flat_map(|it| &it.records) {
+        for record in fetched.iter().flat_map(|batch| &batch.records) {
             if wanted.remove(&(partition, record.offset)) {
                 file += &block_in_place(|| line(&topic, partition, &decoder.decode(record)))?;
             }
@@ -77,6 +82,7 @@ pub(crate) async fn file(cx: &mut Context) -> Result<Response> {
             )));
         }
     }
+
     let name = format!("attachment; filename=\"{topic}.jsonl\"");
     Ok((
         [
@@ -133,9 +139,9 @@ fn line(topic: &str, partition: i32, record: &Record) -> Result<String> {
     if record.bytes() > FILE_BYTES_MAX {
         return Err(too_large());
     }
-    let headers = record.headers.iter().map(|it| JsonHeader {
-        key: json_bytes(&it.key),
-        value: it.value.as_deref().map(json_bytes),
+    let headers = record.headers.iter().map(|header| JsonHeader {
+        key: json_bytes(&header.key),
+        value: header.value.as_deref().map(json_bytes),
     });
     let record = JsonRecord {
         topic,

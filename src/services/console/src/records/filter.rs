@@ -23,7 +23,8 @@ const JSON_BYTES_MAX: usize = 1 << 20;
 /// A condition on a record.
 pub(crate) enum Filter {
     All,
-    /// Matches the key, a header or the value, within the first `bytes_max` bytes of them all.
+    /// Matches the key, a header or the value. Only the first `bytes_max` bytes are examined,
+    /// counted over all those fields.
     Pattern {
         regex: Regex,
         bytes_max: usize,
@@ -36,6 +37,7 @@ pub(crate) enum Filter {
 }
 
 impl Filter {
+    /// Parses the URL's parameters `filter` and `match`.
     pub(crate) fn of(location: &Location) -> Result<Self> {
         let Some(text) = location.get("filter") else {
             return Ok(Self::All);
@@ -45,6 +47,7 @@ impl Filter {
                 "The filter is longer than {FILTER_BYTES_MAX} bytes."
             )));
         }
+
         let compile = |pattern: &str, ignores_case, bytes_max| {
             let built = RegexBuilder::new(pattern)
                 .case_insensitive(ignores_case)
@@ -54,6 +57,7 @@ impl Filter {
                 .map(|regex| Self::Pattern { regex, bytes_max })
                 .map_err(|error| ConsoleError::Invalid(error.to_string()))
         };
+
         match location.get("match") {
             Some("regex") => compile(text, false, REGEX_BYTES_MAX),
             Some("json") => {
@@ -64,6 +68,8 @@ impl Filter {
                     )
                 };
                 let (path, expected) = text.split_once('=').ok_or_else(invalid)?;
+
+                // Convert `a.b` into the JSON pointer `/a/b`, with the escapes of RFC 6901.
                 let steps = path.trim().trim_start_matches('.').split('.');
                 let pointer = steps
                     .flat_map(|step| ["/".to_owned(), step.replace('~', "~0").replace('/', "~1")])
@@ -85,15 +91,21 @@ impl Filter {
                     .headers
                     .iter()
                     .flat_map(|header| std::iter::once(&header.key).chain(&header.value));
-                let mut left = *bytes_max;
                 let fields = record.key.iter().chain(headers).chain(&record.value);
-                let mut prefixes = fields.map_while(|bytes| {
-                    let prefix = &bytes[..bytes.len().min(left)];
-                    // Empty headers take time too.
-                    left = left.checked_sub(prefix.len().max(1))?;
-                    Some(prefix)
-                });
-                prefixes.any(|bytes| regex.is_match(bytes))
+
+                let mut bytes_left = *bytes_max;
+                for field in fields {
+                    if bytes_left == 0 {
+                        break;
+                    }
+                    let prefix = &field[..field.len().min(bytes_left)];
+                    if regex.is_match(prefix) {
+                        return true;
+                    }
+                    // An empty field counts as one byte, because it takes time too.
+                    bytes_left -= prefix.len().max(1);
+                }
+                false
             }
             Self::Field { pointer, expected } => {
                 let value = record

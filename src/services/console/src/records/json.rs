@@ -15,7 +15,10 @@ pub(super) fn format(text: &str) -> Option<Markup> {
     if !text.trim_start().starts_with(['{', '[']) {
         return None;
     }
+
+    // Validate the text first. The loop below relies on closed strings and balanced brackets.
     serde_json::from_str::<serde::de::IgnoredAny>(text).ok()?;
+
     let mut out = String::new();
     let bytes_max = text.len() * GROWTH_MAX + ALLOWANCE_BYTES;
     let mut rest = text.trim_start();
@@ -25,36 +28,43 @@ pub(super) fn format(text: &str) -> Option<Markup> {
     while !rest.is_empty() {
         let (token, after) = rest.split_at(token_length(rest));
         rest = after.trim_start();
+
+        // Choose the token's CSS class and the whitespace around it. An empty object or array stays on one line.
         let is_opening = matches!(token, "{" | "[");
-        let (class, piece) = match token {
-            _ if is_opening => {
+        let mut class = None;
+        let piece = match token {
+            "{" | "[" => {
                 depth += 1;
-                (
-                    None,
-                    if rest.starts_with(['}', ']']) {
-                        token.to_owned()
-                    } else {
-                        token.to_owned() + &line(depth)
-                    },
-                )
+                if rest.starts_with(['}', ']']) {
+                    token.to_owned()
+                } else {
+                    token.to_owned() + &line(depth)
+                }
             }
             "}" | "]" => {
                 depth -= 1;
-                (
-                    None,
-                    if is_after_opening {
-                        token.to_owned()
-                    } else {
-                        line(depth) + token
-                    },
-                )
+                if is_after_opening {
+                    token.to_owned()
+                } else {
+                    line(depth) + token
+                }
             }
-            "," => (None, token.to_owned() + &line(depth)),
-            ":" => (None, ": ".to_owned()),
-            _ if rest.starts_with(':') => (Some("key"), visible(token)),
-            _ if token.starts_with('"') => (Some("string"), visible(token)),
-            _ => (Some("literal"), token.to_owned()),
+            "," => token.to_owned() + &line(depth),
+            ":" => ": ".to_owned(),
+            _ if token.starts_with('"') => {
+                class = Some(if rest.starts_with(':') {
+                    "key"
+                } else {
+                    "string"
+                });
+                visible(token)
+            }
+            _ => {
+                class = Some("literal");
+                token.to_owned()
+            }
         };
+
         let piece =
             html! { @if let Some(class) = class { span.(class) { (piece) } } @else { (piece) } };
         out.push_str(&piece.into_string());
@@ -68,12 +78,15 @@ pub(super) fn format(text: &str) -> Option<Markup> {
 
 /// Returns the length of the first token of valid JSON.
 fn token_length(text: &str) -> usize {
+    // A literal ends at the next delimiter, and a delimiter is a token of one byte.
     if !text.starts_with('"') {
         return text
             .find(|c| "{}[],: \t\r\n".contains(c))
             .unwrap_or(text.len())
             .max(1);
     }
+
+    // A string ends at the first quote that is not escaped.
     let mut length = 1;
     while text.as_bytes()[length] != b'"' {
         length += if text.as_bytes()[length] == b'\\' {

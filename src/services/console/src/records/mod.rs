@@ -26,6 +26,7 @@ pub(crate) fn encode_cursor(cursor: &Cursor) -> String {
     encode_positions(cursor.clone())
 }
 
+/// Encodes pairs of partition and offset for a URL, in the same form as a cursor.
 fn encode_positions(positions: impl IntoIterator<Item = (i32, i64)>) -> String {
     let pairs = positions
         .into_iter()
@@ -37,6 +38,7 @@ fn cursor_of(location: &Location) -> Result<Option<Cursor>> {
     location.get("cursor").map(decode_positions).transpose()
 }
 
+/// Parses the output of [`encode_positions`].
 fn decode_positions<T: FromIterator<(i32, i64)>>(text: &str) -> Result<T> {
     let pair = |text: &str| {
         let (partition, offset) = text.split_once('-')?;
@@ -53,7 +55,7 @@ fn decode_positions<T: FromIterator<(i32, i64)>>(text: &str) -> Result<T> {
 fn selected_partitions(topic: &Topic, location: &Location) -> Result<Vec<Position>> {
     let mut partitions = crate::kafka::online(topic);
     if let Some(index) = location.number::<i32>("partition")? {
-        partitions.retain(|partition| partition.1 == index);
+        partitions.retain(|(_, partition)| *partition == index);
     }
     match partitions.len() {
         0 => Err(ConsoleError::NotFound(

@@ -15,7 +15,8 @@ use crate::view::format;
 const SUMMARY_BYTES_MAX: usize = 200;
 const ROW_BYTES_MAX: usize = 8 << 10;
 pub(crate) const PAGE_BYTES_MAX: usize = 256 << 10;
-/// A header's key or value gets this fraction of the limit for a record's value, and this many headers are shown.
+/// The number of headers that are shown. Each header's key and value is cut off at the record's
+/// limit divided by this number.
 const HEADERS_MAX: usize = 32;
 
 /// Escapes control and bidirectional characters, except line breaks and tabs.
@@ -42,6 +43,7 @@ fn text_prefix(bytes: &[u8], limit: usize) -> Option<&str> {
     }
 }
 
+/// Formats up to `limit` bytes in hexadecimal, 32 to a line.
 fn hex(bytes: &[u8], limit: usize) -> String {
     let mut out = String::new();
     for (index, byte) in (1..).zip(bytes.iter().take(limit)) {
@@ -55,6 +57,7 @@ fn hex(bytes: &[u8], limit: usize) -> String {
     out
 }
 
+/// Renders up to `limit` bytes of a key or value inline, as text or in hexadecimal.
 pub(crate) fn summary(bytes: Option<&Bytes>, limit: usize) -> Markup {
     html! {
         @match bytes {
@@ -70,6 +73,7 @@ pub(crate) fn summary(bytes: Option<&Bytes>, limit: usize) -> Markup {
     }
 }
 
+/// Renders a key or value under a heading with its kind and size.
 fn field(label: &str, bytes: Option<&Bytes>, limit: usize) -> Markup {
     let Some(bytes) = bytes else {
         return html! { h3 { (label) " " span.muted { "null" } } };
@@ -84,7 +88,10 @@ fn field(label: &str, bytes: Option<&Bytes>, limit: usize) -> Markup {
     html! {
         h3 {
             (label) " "
-            span.muted { (kind) ", " (format::bytes(bytes.len() as f64)) @if bytes.len() > limit { ", showing the first " (format::bytes(limit as f64)) } }
+            span.muted {
+                (kind) ", " (format::bytes(bytes.len() as f64))
+                @if bytes.len() > limit { ", showing the first " (format::bytes(limit as f64)) }
+            }
         }
         pre { (content) }
     }
@@ -99,7 +106,10 @@ pub(crate) fn details(record: &Record, limit: usize) -> Markup {
                 (field("Key", record.key.as_ref(), limit))
                 h3 {
                     "Headers "
-                    span.muted { (record.headers.len()) @if record.headers.len() > HEADERS_MAX { ", showing the first " (HEADERS_MAX) } }
+                    span.muted {
+                        (record.headers.len())
+                        @if record.headers.len() > HEADERS_MAX { ", showing the first " (HEADERS_MAX) }
+                    }
                 }
                 dl.mono {
                     @for header in record.headers.iter().take(HEADERS_MAX) {
@@ -120,7 +130,15 @@ pub(crate) fn link(topic: &str, partition: i32, offset: i64) -> Location {
 }
 
 pub(crate) fn heading() -> Markup {
-    html! { div.record-heading { span { "Timestamp" } span.number { "Partition" } span.number { "Offset" } span { "Key" } span { "Value" } } }
+    html! {
+        div.record-heading {
+            span { "Timestamp" }
+            span.number { "Partition" }
+            span.number { "Offset" }
+            span { "Key" }
+            span { "Value" }
+        }
+    }
 }
 
 /// Renders a record as a row that expands.

@@ -1,8 +1,16 @@
 //! Reads one page of matching records, forwards or backwards, from several partitions.
 //!
-//! Each partition contributes up to a page of matches. These are merged by timestamp, keeping the offset order within
-//! each partition, and each partition's position is moved back to its first match that did not fit. Consecutive pages
-//! therefore contain every match exactly once.
+//! In [`scan`], each partition contributes up to a page of matches. These are merged by timestamp,
+//! keeping the offset order within each partition, and each partition's position is moved back to
+//! its first match that did not fit. Consecutive pages therefore contain every match exactly once.
+//!
+//! Kafka can only be read forwards, so a backward scan reads windows of growing length, each of
+//! which ends where the previous one began:
+//!
+//! ```text
+//!   limit                                  first position
+//!   |<------ 3rd: 800 ------>|<- 2nd: 200 ->|<- 1st: 50 ->|
+//! ```
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -41,6 +49,7 @@ pub(crate) struct ScanResult {
     pub(crate) is_backward: bool,
 }
 
+/// A record that passed the filter, already rendered.
 struct Match {
     timestamp: i64,
     offset: i64,
@@ -57,6 +66,21 @@ struct PartitionScan {
     matches: Vec<Match>,
 }
 
+/// The offsets `start..end` of one partition.
+struct OffsetRange {
+    partition: i32,
+    start: i64,
+    end: i64,
+}
+
+/// A row of the page, as a reference to one of a partition's matches.
+struct PageEntry {
+    partition: i32,
+    /// The index in [`PartitionScan::matches`].
+    rank: usize,
+}
+
+/// The state of one scan.
 struct Scanner {
     consumer: Consumer<Tokio>,
     topic: Arc<str>,
@@ -71,7 +95,9 @@ struct Scanner {
 /// Reads the page that the URL describes.
 pub(crate) async fn scan(cx: &mut Context, topic: &Topic) -> Result<ScanResult> {
     let filter = Filter::of(&cx.location)?;
-    let (partitions, is_backward) = starting_positions(cx, topic).await?;
+    let is_backward = cx.location.get("from").unwrap_or("newest") == "newest";
+    let partitions = starting_positions(cx, topic, is_backward).await?;
+
     let _permits = cx.console.admit_scan(&cx.session).await?;
     let mut consumer = cx.console.consumer(&cx.session).await?;
     consumer.reset = Some(OffsetQuery::Earliest);
@@ -88,6 +114,9 @@ pub(crate) async fn scan(cx: &mut Context, topic: &Topic) -> Result<ScanResult> 
         examined: 0,
         partitions,
     };
+
+    // Read a few partitions at a time, and trim the matches to one page after each group. That
+    // bounds the memory.
     let mut order = Vec::new();
     for indexes in indexes.chunks(CONCURRENT_PARTITIONS_MAX) {
         if is_backward {
@@ -97,6 +126,8 @@ pub(crate) async fn scan(cx: &mut Context, topic: &Topic) -> Result<ScanResult> 
         }
         order = keep_first_page(&mut scanner.partitions, is_backward);
     }
+
+    // The next page continues in the partitions that are not exhausted.
     let unfinished = scanner
         .partitions
         .iter()
@@ -104,83 +135,104 @@ pub(crate) async fn scan(cx: &mut Context, topic: &Topic) -> Result<ScanResult> 
     let next: Cursor = unfinished
         .map(|(index, scan)| (*index, scan.position))
         .collect();
-    let found = |(index, rank): (i32, usize)| &scanner.partitions[&index].matches[rank];
+
+    let mut rows = Vec::new();
+    let mut positions = Vec::new();
+    for PageEntry { partition, rank } in order {
+        let found = &scanner.partitions[&partition].matches[rank];
+        rows.push(found.row.clone());
+        positions.push((partition, found.offset));
+    }
     Ok(ScanResult {
-        rows: order.iter().map(|it| found(*it).row.clone()).collect(),
-        positions: order.iter().map(|it| (it.0, found(*it).offset)).collect(),
+        rows,
+        positions,
         is_timed_out: !next.is_empty() && Instant::now() >= deadline,
-        next: (!next.is_empty()).then_some(next),
+        next: if next.is_empty() { None } else { Some(next) },
         examined: scanner.examined,
         is_backward,
     })
 }
 
-/// Returns where each partition starts, and whether the scan goes backward.
+/// Returns the initial state of each selected partition, from the URL's cursor or else from its `from` parameter.
 async fn starting_positions(
     cx: &mut Context,
     topic: &Topic,
-) -> Result<(BTreeMap<i32, PartitionScan>, bool)> {
+    is_backward: bool,
+) -> Result<BTreeMap<i32, PartitionScan>> {
     let selected = selected_partitions(topic, &cx.location)?;
     let starts = kafka::offsets(&mut cx.client, &selected, OffsetQuery::Earliest).await?;
     let ends = kafka::offsets(&mut cx.client, &selected, OffsetQuery::Latest).await?;
-    let from = cx.location.get("from").unwrap_or("newest");
-    let is_backward = from == "newest";
-    let mut positions = match from {
+
+    let first_page_positions = match cx.location.get("from").unwrap_or("newest") {
         "newest" => ends.clone(),
         "time" => {
-            kafka::offsets(
-                &mut cx.client,
-                &selected,
-                OffsetQuery::At(cx.location.time_ms("at")?),
-            )
-            .await?
+            let query = OffsetQuery::At(cx.location.time_ms("at")?);
+            kafka::offsets(&mut cx.client, &selected, query).await?
+        }
+        "offset" => {
+            let offset: i64 = cx.location.required_number("at")?;
+            starts
+                .keys()
+                .map(|partition| (partition.clone(), offset))
+                .collect()
         }
         _ => starts.clone(),
     };
-    if from == "offset" {
-        let offset = cx.location.required_number("at")?;
-        positions
-            .values_mut()
-            .for_each(|position| *position = offset);
-    }
+
     let cursor = cursor_of(&cx.location)?;
-    let scans = selected.iter().filter_map(|partition| {
+    let mut scans = BTreeMap::new();
+    for partition in &selected {
+        let (_, index) = partition;
+        let position = match &cursor {
+            Some(cursor) => cursor.get(index),
+            None => Some(&first_page_positions[partition]),
+        };
         // A cursor omits the partitions that are exhausted.
-        let position = cursor
-            .as_ref()
-            .map_or(Some(positions[partition]), |cursor| {
-                cursor.get(&partition.1).copied()
-            })?;
+        let Some(&position) = position else {
+            continue;
+        };
+
         let start = starts[partition];
-        let end = ends[partition].max(starts[partition]);
-        let limit = if is_backward { start } else { end };
-        Some((
-            partition.1,
-            PartitionScan {
-                position: position.clamp(start, end),
-                limit,
-                matches: Vec::new(),
-            },
-        ))
-    });
-    Ok((scans.collect(), is_backward))
+        let end = ends[partition].max(start);
+        let scan = PartitionScan {
+            position: position.clamp(start, end),
+            limit: if is_backward { start } else { end },
+            matches: Vec::new(),
+        };
+        scans.insert(*index, scan);
+    }
+    Ok(scans)
 }
 
 impl Scanner {
-    /// Returns the position and limit of those of `indexes` that need more matches.
-    fn unfilled(&self, indexes: &[i32]) -> Vec<(i32, i64, i64)> {
-        let scans = indexes
-            .iter()
-            .map(|index| (*index, &self.partitions[index]));
-        let unfilled = scans
-            .filter(|(_, scan)| scan.position != scan.limit && scan.matches.len() < PAGE_RECORDS);
-        unfilled
-            .map(|(index, scan)| (index, scan.position, scan.limit))
-            .collect()
+    /// Returns the unexamined offsets of each partition in `indexes` that needs more matches.
+    fn unexamined(&self, indexes: &[i32]) -> Vec<OffsetRange> {
+        let mut ranges = Vec::new();
+        for &partition in indexes {
+            let scan = &self.partitions[&partition];
+            if scan.position == scan.limit || scan.matches.len() >= PAGE_RECORDS {
+                continue;
+            }
+            ranges.push(if self.is_backward {
+                OffsetRange {
+                    partition,
+                    start: scan.limit,
+                    end: scan.position,
+                }
+            } else {
+                OffsetRange {
+                    partition,
+                    start: scan.position,
+                    end: scan.limit,
+                }
+            });
+        }
+        ranges
     }
 
+    /// Reads each partition in `indexes` until it has a page of matches or is exhausted, or the time is up.
     async fn read_forward(&mut self, indexes: &[i32]) -> Result<()> {
-        let ranges = self.unfilled(indexes);
+        let ranges = self.unexamined(indexes);
         for (index, range) in self.read(&ranges).await? {
             if let Some(scan) = self.partitions.get_mut(&index) {
                 scan.position = range.next;
@@ -190,22 +242,23 @@ impl Scanner {
         Ok(())
     }
 
+    /// Does the same as [`Self::read_forward`] towards older records, one window at a time.
     async fn read_backward(&mut self, indexes: &[i32]) -> Result<()> {
         let mut window = PAGE_RECORDS as i64;
         loop {
-            let ranges = self.unfilled(indexes).into_iter();
-            let ranges: Vec<_> = ranges
-                .map(|(index, position, limit)| (index, limit.max(position - window), position))
-                .collect();
+            let mut ranges = self.unexamined(indexes);
             if ranges.is_empty() || Instant::now() >= self.deadline {
                 return Ok(());
             }
+
+            // Read only the newest `window` offsets of each range.
+            for range in &mut ranges {
+                range.start = range.start.max(range.end - window);
+            }
             for (index, range) in self.read(&ranges).await? {
-                // An incomplete range lacks its newest records, so it is read again by the next scan.
-                if let Some(scan) = self
-                    .partitions
-                    .get_mut(&index)
-                    .filter(|_| range.next == range.end)
+                // Discard an incomplete range, which lacks its newest records. The next scan reads it again.
+                if range.next == range.end
+                    && let Some(scan) = self.partitions.get_mut(&index)
                 {
                     scan.position = range.start;
                     scan.matches.extend(range.found.into_iter().rev());
@@ -216,13 +269,18 @@ impl Scanner {
     }
 
     /// Reads a range of offsets in each of some partitions, until they are done or the time is up.
-    async fn read(&mut self, ranges: &[(i32, i64, i64)]) -> Result<BTreeMap<i32, RangeRead>> {
+    async fn read(&mut self, ranges: &[OffsetRange]) -> Result<BTreeMap<i32, RangeRead>> {
         let mut reads = BTreeMap::new();
         self.consumer.clear();
-        for &(index, start, end) in ranges {
-            self.consumer.assign(&self.topic, index, start);
+        for &OffsetRange {
+            partition,
+            start,
+            end,
+        } in ranges
+        {
+            self.consumer.assign(&self.topic, partition, start);
             reads.insert(
-                index,
+                partition,
                 RangeRead {
                     start,
                     next: start,
@@ -231,12 +289,17 @@ impl Scanner {
                 },
             );
         }
+
+        // Poll until every partition has been dropped from the consumer, which happens when its
+        // range needs no more records.
         while !self.consumer.positions().is_empty() && Instant::now() < self.deadline {
             let fetched = Box::pin(self.consumer.poll(POLL_WAIT)).await?;
             let mut records: BTreeMap<_, _> = fetched
                 .into_iter()
-                .map(|it| (it.partition, it.records))
+                .map(|batch| (batch.partition, batch.records))
                 .collect();
+
+            // Visit the partitions without records too, because their positions may have advanced.
             for ((_, index), fetched_to) in self.consumer.positions().clone() {
                 let Some(read) = reads.get_mut(&index) else {
                     continue;
@@ -267,7 +330,7 @@ impl Scanner {
             read.next = record.offset + 1;
             let record = self.decoder.decode(&record);
             if self.filter.matches(&record) {
-                // A row is much smaller than a large record.
+                // Render the record now, because a row is much smaller than a large record.
                 let row = render::row(&self.topic, partition, &record);
                 read.found.push_back(Match {
                     timestamp: record.timestamp,
@@ -275,6 +338,9 @@ impl Scanner {
                     row,
                 });
             }
+
+            // A backward scan wants the last matches of the range, so it continues and drops the
+            // oldest. A forward scan stops at a full page.
             if read.found.len() > PAGE_RECORDS {
                 read.found.pop_front();
             }
@@ -282,6 +348,8 @@ impl Scanner {
                 return false;
             }
         }
+
+        // The consumer's position can be beyond the last record, as after compaction.
         read.next = fetched_to.min(end);
         read.next < end
     }
@@ -290,47 +358,52 @@ impl Scanner {
 /// The progress in one range of offsets.
 struct RangeRead {
     start: i64,
+    /// The first offset that has not been examined.
     next: i64,
     end: i64,
     /// Up to a page of matches: the first ones in a forward scan, and the last ones in a backward scan.
     found: VecDeque<Match>,
 }
 
-/// Drops the matches beyond the first page, and moves the positions back to them. Returns the page as pairs of
-/// partition and index into its matches.
+/// Merges the partitions' matches into one page, and returns the page in display order. Drops the other matches, and moves the positions back so that the next page finds them again.
 fn keep_first_page(
     partitions: &mut BTreeMap<i32, PartitionScan>,
     is_backward: bool,
-) -> Vec<(i32, usize)> {
+) -> Vec<PageEntry> {
+    // Repeatedly take the oldest, or for a backward scan the newest, of the partitions' next matches.
     let mut taken: BTreeMap<i32, usize> = partitions.keys().map(|index| (*index, 0)).collect();
     let mut order = Vec::new();
     while order.len() < PAGE_RECORDS {
-        let heads = taken.iter().filter_map(|(index, rank)| {
-            Some((
-                partitions[index].matches.get(*rank)?.timestamp,
-                *index,
-                *rank,
-            ))
+        let heads = taken.iter().filter_map(|(&partition, &rank)| {
+            let head = partitions[&partition].matches.get(rank)?;
+            Some((head.timestamp, partition, rank))
         });
-        let Some((_, index, rank)) = (if is_backward {
+        let next = if is_backward {
             heads.max()
         } else {
             heads.min()
-        }) else {
+        };
+        let Some((_, partition, rank)) = next else {
             break;
         };
-        order.push((index, rank));
-        taken.insert(index, rank + 1);
+        order.push(PageEntry { partition, rank });
+        taken.insert(partition, rank + 1);
     }
+
     for (index, scan) in partitions {
-        if let Some(first_dropped) = scan.matches.drain(taken[index]..).next() {
-            scan.position = first_dropped.offset + i64::from(is_backward);
-        } else if let Some(last) = scan
-            .matches
-            .last()
-            .filter(|_| is_backward && taken[index] == PAGE_RECORDS)
+        let taken_count = taken[index];
+        if let Some(first_dropped) = scan.matches.drain(taken_count..).next() {
+            // A backward scan's position is an exclusive end, so it must be above the match.
+            scan.position = if is_backward {
+                first_dropped.offset + 1
+            } else {
+                first_dropped.offset
+            };
+        } else if is_backward
+            && taken_count == PAGE_RECORDS
+            && let Some(last) = scan.matches.last()
         {
-            // Its range may have had more matches than were kept.
+            // The partition's last window may have had older matches that `examine` dropped.
             scan.position = last.offset;
         }
     }

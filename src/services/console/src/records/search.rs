@@ -30,12 +30,14 @@ pub(crate) fn mode(location: &Location) -> Option<SearchMode> {
     }
 }
 
+/// Searches the topic's index for the URL's filter, and renders the hits.
 pub(crate) async fn results(cx: &mut Context, topic: &str, mode: SearchMode) -> Result<Markup> {
     let Some(query) = cx.location.get("filter") else {
         return Ok(empty(
             "Enter a search as the filter, such as `customer:alice AND price:>10`.",
         ));
     };
+
     let (sort, order) = match mode {
         SearchMode::Text => (SearchSort::Newest, "newest"),
         _ => (SearchSort::Relevance, "best"),
@@ -49,6 +51,7 @@ pub(crate) async fn results(cx: &mut Context, topic: &str, mode: SearchMode) -> 
             ));
         }
     };
+
     let partition = cx.location.number::<u32>("partition")?;
     let request = SearchRequest {
         topic: topic.to_owned(),
@@ -64,6 +67,7 @@ pub(crate) async fn results(cx: &mut Context, topic: &str, mode: SearchMode) -> 
         .console
         .analytics(&cx.session, move |client| client.search(&request))
         .await?;
+
     let shown = found.hits.len();
     Ok(html! {
         @for warning in &found.warnings { p.banner.warning { (render::visible(warning)) } }

@@ -32,6 +32,7 @@ const IDLE_PAUSE: Duration = Duration::from_millis(500);
 const EVENT_RECORDS_MAX: usize = 50;
 const FILTER_TIME_MAX: Duration = Duration::from_millis(200);
 
+/// The state of one event stream.
 struct Tail {
     consumer: Consumer<Tokio>,
     decoder: RecordDecoder,
@@ -43,6 +44,7 @@ struct Tail {
     _permit: UserPermit,
 }
 
+/// Opens a consumer as the session's user, and returns the stream of its events.
 pub(crate) async fn start(
     console: &Console,
     session: &Arc<Session>,
@@ -51,6 +53,8 @@ pub(crate) async fn start(
     console.check_shows_messages()?;
     let permit = console.tails.try_acquire(session.user.clone());
     let permit = permit.ok_or(ConsoleError::Busy("live tails"))?;
+
+    // Start each partition at the browser's cursor, or else at its end.
     let filter = Filter::of(location)?;
     let cursor = cursor_of(location)?.unwrap_or_default();
     let mut consumer = console.consumer(session).await?;
@@ -65,6 +69,7 @@ pub(crate) async fn start(
             cursor.get(&partition).copied().unwrap_or(end),
         );
     }
+
     let tail = Tail {
         consumer,
         decoder: RecordDecoder::new(console.registry(session)),
@@ -95,6 +100,7 @@ fn problem(error: &ConsoleError) -> Event {
 }
 
 impl Tail {
+    /// Polls once and returns the event for the result, or `None` when the stream should end.
     async fn next_event(&mut self) -> Option<Event> {
         if Instant::now() >= self.ends || self.session.has_ended() {
             return None;
@@ -104,6 +110,7 @@ impl Tail {
         let _permit = Arc::clone(&self.polls).acquire_owned().await.ok()?;
         let polled = self.consumer.poll(Duration::ZERO).await;
         self.consumer.release_buffers();
+
         Some(match polled {
             Ok(fetched) => {
                 self.pause = if fetched.is_empty() {
@@ -114,29 +121,35 @@ impl Tail {
                 block_in_place(|| self.event_of(&fetched))
             }
             Err(error) => {
+                // End the stream after this event.
                 self.ends = Instant::now();
                 problem(&error.into())
             }
         })
     }
 
+    /// Builds an event with the newest matching records, the number of records skipped, and the
+    /// cursor.
     fn event_of(&mut self, fetched: &[Fetched]) -> Event {
         let mut records: Vec<_> = fetched
             .iter()
-            .flat_map(|of| of.records.iter().map(move |record| (of, record)))
+            .flat_map(|batch| batch.records.iter().map(move |record| (batch, record)))
             .collect();
         records.sort_by_key(|(_, record)| record.timestamp);
+
+        // Take records from the newest end until a limit is reached. The rest are skipped.
         let deadline = Instant::now() + FILTER_TIME_MAX;
         let mut rows = Vec::new();
         while rows.len() < EVENT_RECORDS_MAX
             && Instant::now() < deadline
-            && let Some((of, record)) = records.pop()
+            && let Some((batch, record)) = records.pop()
         {
             let record = &*self.decoder.decode(record);
             if self.filter.matches(record) {
-                rows.push(render::row(&of.topic, of.partition, record).into_string());
+                rows.push(render::row(&batch.topic, batch.partition, record).into_string());
             }
         }
+
         let cursor = self
             .consumer
             .positions()

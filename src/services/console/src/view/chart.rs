@@ -31,6 +31,8 @@ pub(crate) struct Period {
 }
 
 impl Period {
+    /// Returns the period that ends now and is as long as the URL's `last` parameter says, in
+    /// seconds.
     pub(crate) fn of(location: &Location) -> Self {
         let seconds = location
             .get("last")
@@ -48,10 +50,17 @@ impl Period {
 
     /// Returns round times for the axis labels.
     pub(crate) fn ticks_ms(self) -> Vec<i64> {
-        let round = [1, 5, 15, 60, 180, 600, 3600, 10_800, 43_200]
+        const STEPS_S: [i64; 9] = [1, 5, 15, 60, 180, 600, 3600, 10_800, 43_200];
+        const TICKS_MAX: i64 = 8;
+        const DAY_S: i64 = 86_400;
+
+        // Take the smallest step that gives few enough ticks. Long periods use whole days.
+        let step_s = STEPS_S
             .into_iter()
-            .find(|it| self.seconds <= 8 * it);
-        let step = 1000 * round.unwrap_or((self.seconds / 8 / 86_400 + 1) * 86_400);
+            .find(|step_s| self.seconds <= TICKS_MAX * step_s);
+        let step_s = step_s.unwrap_or((self.seconds / TICKS_MAX / DAY_S + 1) * DAY_S);
+        let step = 1000 * step_s;
+
         let range = self.range_ms();
         (range.start / step + 1..=range.end / step)
             .map(|index| index * step)
@@ -65,6 +74,7 @@ impl Period {
 
 /// A chart of up to [`LINES_MAX`] series with one unit.
 pub(crate) struct Chart {
+    /// The label and the points of each line.
     pub(crate) lines: Vec<(String, Vec<Point>)>,
     pub(crate) format: fn(f64) -> String,
     /// Whether the chart spans the page instead of half of it.
@@ -72,21 +82,25 @@ pub(crate) struct Chart {
 }
 
 impl Chart {
+    /// Renders the chart and its legend, or the message `if_empty` if no point is in the period.
     pub(crate) fn render(mut self, period: Period, if_empty: &str) -> Markup {
         let range = period.range_ms();
         self.lines.truncate(LINES_MAX);
         for (_, points) in &mut self.lines {
-            points.retain(|point| point.0 >= range.start);
+            points.retain(|(at_ms, _)| *at_ms >= range.start);
         }
         self.lines.retain(|(_, points)| !points.is_empty());
+
         let width = if self.is_wide { 1140 } else { 550 };
         let mut svg = String::new();
         if self.lines.is_empty() || self.draw(&mut svg, width, period).is_err() {
             return html! { div.no-chart { (empty(if_empty)) } };
         }
-        // The script uses these to show the values under the pointer.
-        let plot = [AXIS_WIDTH + MARGIN, width - MARGIN].map(|x| f64::from(x) / f64::from(width));
-        let axis = serde_json::json!({"left": plot[0], "right": plot[1], "start": range.start, "end": range.end});
+
+        // The page's script uses the axis to show the values under the pointer. Its ends are fractions of the width.
+        let left = f64::from(AXIS_WIDTH + MARGIN) / f64::from(width);
+        let right = f64::from(width - MARGIN) / f64::from(width);
+        let axis = serde_json::json!({"left": left, "right": right, "start": range.start, "end": range.end});
         html! {
             figure.chart data-axis=(axis) {
                 // plotters escapes its text, which is only numbers and times.
@@ -105,20 +119,23 @@ impl Chart {
     }
 
     fn draw(&self, svg: &mut String, width: u32, period: Period) -> Result<(), Box<dyn Error>> {
-        let values = self.lines.iter().flat_map(|(_, points)| points);
-        let top = values
-            .clone()
-            .map(|point| point.1)
-            .fold(4.0, f64::max)
-            .min(1e18)
-            * 1.15;
-        let bottom = values.map(|point| point.1).fold(0.0, f64::min).max(-1e18) * 1.15;
+        const HEADROOM: f64 = 1.15;
+
+        // The vertical axis covers at least 0 to 4, and is bounded against extreme values.
+        let values = self
+            .lines
+            .iter()
+            .flat_map(|(_, points)| points)
+            .map(|(_, value)| *value);
+        let top = values.clone().fold(4.0, f64::max).min(1e18) * HEADROOM;
+        let bottom = values.fold(0.0, f64::min).max(-1e18) * HEADROOM;
         let pattern = match period.seconds {
             ..=120 => "%H:%M:%S",
             121..=86_400 => "%H:%M",
             86_401..=345_600 => "%a %H:%M",
             _ => "%b %-d",
         };
+
         let area = SVGBackend::with_string(svg, (width, HEIGHT)).into_drawing_area();
         let mut chart = ChartBuilder::on(&area)
             .margin(MARGIN)
@@ -139,9 +156,14 @@ impl Chart {
             .x_label_formatter(&|at| format::time(*at, pattern))
             .y_label_formatter(&|value| (self.format)(*value))
             .draw()?;
+
+        // Draw each run of points without a gap as its own line, with a dot at its end. The area
+        // below is filled only if there are at most two lines.
         for (index, (_, points)) in (0..).zip(&self.lines) {
             let colour = RGBColor(1, 0, index);
-            for run in points.chunk_by(|a, b| b.0 - a.0 <= period.gap_ms) {
+            for run in points
+                .chunk_by(|(earlier_ms, _), (later_ms, _)| later_ms - earlier_ms <= period.gap_ms)
+            {
                 let fill = colour.mix(if self.lines.len() <= 2 { 0.1 } else { 0.0 });
                 chart.draw_series(
                     AreaSeries::new(run.iter().copied(), 0.0, fill)

@@ -67,9 +67,9 @@ pub(crate) fn change_button(
     class: &str,
     values: &[(&str, &str)],
 ) -> Markup {
-    let action = Location::new(&format!("/changes/{kind}"));
-    let action = values
-        .iter()
-        .fold(action, |action, (name, value)| action.with(name, value));
+    let mut action = Location::new(&format!("/changes/{kind}"));
+    for (name, value) in values {
+        action = action.with(name, value);
+    }
     html! { button.(class) form="change" formaction=(action) { (label) } }
 }

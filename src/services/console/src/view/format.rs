@@ -31,12 +31,18 @@ pub(crate) fn counted(value: usize, noun: &str) -> String {
 
 /// Formats three significant digits with the unit that fits. Each unit is 1,000 times the previous one.
 fn scaled(mut value: f64, units: &[&str]) -> String {
+    // Values from 999.5 would be rounded to four digits.
     let mut unit = 0;
     while value.abs() >= 999.5 && unit + 1 < units.len() {
         value /= 1000.0;
         unit += 1;
     }
-    let decimals = usize::from(value.abs() < 100.0) + usize::from(value.abs() < 10.0);
+
+    let decimals = match value.abs() {
+        ..10.0 => 2,
+        10.0..100.0 => 1,
+        _ => 0,
+    };
     let number = format!("{value:.decimals$}");
     let number = if decimals > 0 {
         number.trim_end_matches('0').trim_end_matches('.')

@@ -1,5 +1,6 @@
-//! The latency heat map: one column per interval, and a logarithmic latency axis. Each column is a link, which
-//! plotters cannot draw.
+//! The latency heat map: one column per interval, and a logarithmic latency axis.
+//!
+//! The SVG is written by hand, because each column is a link and plotters cannot draw links.
 
 use maud::{Markup, html};
 
@@ -33,12 +34,11 @@ fn height(nanos: f64) -> f64 {
 pub(crate) fn render(intervals: &[Interval], period: Period, location: &Location) -> Markup {
     let range = period.range_ms();
     let x = |at_ms: i64| {
-        (LEFT
-            + (RIGHT - LEFT)
-                * ((at_ms - range.start) as f64 / (range.end - range.start) as f64).clamp(0.0, 1.0))
-        .round()
+        let fraction = (at_ms - range.start) as f64 / (range.end - range.start) as f64;
+        (LEFT + (RIGHT - LEFT) * fraction.clamp(0.0, 1.0)).round()
     };
     let selected: Option<i64> = location.get("since").and_then(|since| since.parse().ok());
+
     html! {
         figure.heat-map {
             svg viewBox={ "0 0 " (WIDTH) " " (BOTTOM + 34.0) } role="img" aria-label="Latency over time" {
@@ -69,11 +69,17 @@ pub(crate) fn render(intervals: &[Interval], period: Period, location: &Location
     }
 }
 
+/// Draws one interval: a cell for each row that has requests, and below them a mark for each kind
+/// of event.
 fn column(interval: &Interval, since_ms: i64, x: f64, width: f64) -> Markup {
+    // Add each histogram bucket to the row that contains its upper bound.
     let mut rows = [0.0; ROWS];
     for (_, upper_ns, count) in &interval.buckets {
-        rows[((height(*upper_ns) * ROWS as f64) as usize).min(ROWS - 1)] += count;
+        let row = (height(*upper_ns) * ROWS as f64) as usize;
+        rows[row.min(ROWS - 1)] += count;
     }
+
+    // A cell's opacity grows with the logarithm of its count, relative to the fullest row.
     let most = rows.into_iter().fold(1.0, f64::max);
     html! {
         title { (format::time(since_ms, "%H:%M:%S")) ": " (format::compact(rows.iter().sum())) " requests" }

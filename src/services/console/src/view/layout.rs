@@ -10,87 +10,111 @@ use crate::error::ConsoleError;
 use crate::location::Location;
 use crate::session::Session;
 
-/// The label, paths and icon outline of each navigation entry. The first path is the link's target.
-const SECTIONS: [(&str, &[&str], &str); 19] = [
-    (
-        "Overview",
-        &["/"],
-        "M3 3h6v8H3zM13 3h6v4h-6zM13 11h6v8h-6zM3 15h6v4H3z",
-    ),
-    (
-        "Topics",
-        &["/topics", "/topic", "/lineage"],
-        "M3 7l8-4 8 4-8 4zM3 11l8 4 8-4M3 15l8 4 8-4",
-    ),
-    (
-        "Messages",
-        &["/messages", "/message"],
-        "M3 5h16v12H3zM3 6l8 6 8-6",
-    ),
-    ("Query", &["/query"], "M3 4h16v14H3zM7 8l3 3-3 3M12 14h3"),
-    (
-        "Schemas",
-        &["/schemas", "/schema"],
-        "M8 4H6v5l-2 2 2 2v5h2M14 4h2v5l2 2-2 2v5h-2",
-    ),
-    (
-        "Consumer groups",
-        &["/groups", "/group"],
-        "M2 11h6M8 11l5-6h3M8 11h8M8 11l5 6h3M17 4h2v2h-2zM17 10h2v2h-2zM17 16h2v2h-2z",
-    ),
-    (
-        "Connectors",
-        &["/connectors", "/connector", "/connector-class"],
-        "M8 3v4M14 3v4M5 7h12v3a6 6 0 0 1-12 0zM11 16v4",
-    ),
-    ("CDC", &["/cdc"], "M3 4h9v14H3zM3 9h9M12 13h7M16 10l3 3-3 3"),
-    (
-        "Transforms",
-        &["/transforms", "/transform"],
-        "M3 4h16l-6 8v5l-4 2v-7z",
-    ),
-    (
-        "Pipelines",
-        &["/pipelines", "/pipeline"],
-        "M2 8h5v6H2zM15 8h5v6h-5zM7 11h8M11 9l2 2-2 2",
-    ),
-    ("Views", &["/views", "/view"], "M3 4h16v14H3zM3 9h16M9 9v9"),
-    (
-        "Sinks",
-        &["/sinks", "/sink"],
-        "M11 3v10M7 9l4 4 4-4M3 13v6h16v-6",
-    ),
-    (
-        "Indexes",
-        &["/indexes", "/index"],
-        "M4 10a6 6 0 1 0 12 0 6 6 0 0 0-12 0M14.5 14.5L19 19",
-    ),
-    (
-        "Gateways",
-        &["/gateways"],
-        "M3 5h4l5 6-5 6H3M3 11h16M16 8l3 3-3 3",
-    ),
-    (
-        "Links",
-        &["/links", "/link"],
-        "M3 7h16M16 4l3 3-3 3M19 15H3M6 12l-3 3 3 3",
-    ),
-    (
-        "Fleet",
-        &["/fleet", "/site"],
-        "M8 3h6v5H8zM3 14h5v5H3zM14 14h5v5h-5zM11 8v3M5.5 14v-3h11v3",
-    ),
-    (
-        "Brokers",
-        &["/brokers", "/broker"],
-        "M3 4h16v6H3zM3 13h16v6H3zM6 7h1M6 16h1",
-    ),
-    ("Latency", &["/latency"], "M2 12h4l3-8 4 14 3-6h4"),
-    (
-        "Security",
-        &["/security"],
-        "M5 10h12v9H5zM8 10V6a3 3 0 0 1 6 0v4M11 13v3",
-    ),
+/// An entry of the navigation.
+struct Section {
+    label: &'static str,
+    /// The pages that belong to the section. The first is the link's target.
+    paths: &'static [&'static str],
+    /// The icon's outline, as an SVG path.
+    icon: &'static str,
+}
+
+const SECTIONS: &[Section] = &[
+    Section {
+        label: "Overview",
+        paths: &["/"],
+        icon: "M3 3h6v8H3zM13 3h6v4h-6zM13 11h6v8h-6zM3 15h6v4H3z",
+    },
+    Section {
+        label: "Topics",
+        paths: &["/topics", "/topic", "/lineage"],
+        icon: "M3 7l8-4 8 4-8 4zM3 11l8 4 8-4M3 15l8 4 8-4",
+    },
+    Section {
+        label: "Messages",
+        paths: &["/messages", "/message"],
+        icon: "M3 5h16v12H3zM3 6l8 6 8-6",
+    },
+    Section {
+        label: "Query",
+        paths: &["/query"],
+        icon: "M3 4h16v14H3zM7 8l3 3-3 3M12 14h3",
+    },
+    Section {
+        label: "Schemas",
+        paths: &["/schemas", "/schema"],
+        icon: "M8 4H6v5l-2 2 2 2v5h2M14 4h2v5l2 2-2 2v5h-2",
+    },
+    Section {
+        label: "Consumer groups",
+        paths: &["/groups", "/group"],
+        icon: "M2 11h6M8 11l5-6h3M8 11h8M8 11l5 6h3M17 4h2v2h-2zM17 10h2v2h-2zM17 16h2v2h-2z",
+    },
+    Section {
+        label: "Connectors",
+        paths: &["/connectors", "/connector", "/connector-class"],
+        icon: "M8 3v4M14 3v4M5 7h12v3a6 6 0 0 1-12 0zM11 16v4",
+    },
+    Section {
+        label: "CDC",
+        paths: &["/cdc"],
+        icon: "M3 4h9v14H3zM3 9h9M12 13h7M16 10l3 3-3 3",
+    },
+    Section {
+        label: "Transforms",
+        paths: &["/transforms", "/transform"],
+        icon: "M3 4h16l-6 8v5l-4 2v-7z",
+    },
+    Section {
+        label: "Pipelines",
+        paths: &["/pipelines", "/pipeline"],
+        icon: "M2 8h5v6H2zM15 8h5v6h-5zM7 11h8M11 9l2 2-2 2",
+    },
+    Section {
+        label: "Views",
+        paths: &["/views", "/view"],
+        icon: "M3 4h16v14H3zM3 9h16M9 9v9",
+    },
+    Section {
+        label: "Sinks",
+        paths: &["/sinks", "/sink"],
+        icon: "M11 3v10M7 9l4 4 4-4M3 13v6h16v-6",
+    },
+    Section {
+        label: "Indexes",
+        paths: &["/indexes", "/index"],
+        icon: "M4 10a6 6 0 1 0 12 0 6 6 0 0 0-12 0M14.5 14.5L19 19",
+    },
+    Section {
+        label: "Gateways",
+        paths: &["/gateways"],
+        icon: "M3 5h4l5 6-5 6H3M3 11h16M16 8l3 3-3 3",
+    },
+    Section {
+        label: "Links",
+        paths: &["/links", "/link"],
+        icon: "M3 7h16M16 4l3 3-3 3M19 15H3M6 12l-3 3 3 3",
+    },
+    Section {
+        label: "Fleet",
+        paths: &["/fleet", "/site"],
+        icon: "M8 3h6v5H8zM3 14h5v5H3zM14 14h5v5h-5zM11 8v3M5.5 14v-3h11v3",
+    },
+    Section {
+        label: "Brokers",
+        paths: &["/brokers", "/broker"],
+        icon: "M3 4h16v6H3zM3 13h16v6H3zM6 7h1M6 16h1",
+    },
+    Section {
+        label: "Latency",
+        paths: &["/latency"],
+        icon: "M2 12h4l3-8 4 14 3-6h4",
+    },
+    Section {
+        label: "Security",
+        paths: &["/security"],
+        icon: "M5 10h12v9H5zM8 10V6a3 3 0 0 1 6 0v4M11 13v3",
+    },
 ];
 
 /// The content of a page.
@@ -148,6 +172,7 @@ pub(crate) fn brand() -> Markup {
     html! { a.brand href="/" { img src="/assets/icon.svg" alt="" width="26" height="26"; "Tailwater" } }
 }
 
+/// Returns a complete HTML document as a response.
 pub(crate) fn document(status: StatusCode, title: &str, body: &Markup) -> Response {
     let document = html! {
         (DOCTYPE)
@@ -166,6 +191,7 @@ pub(crate) fn document(status: StatusCode, title: &str, body: &Markup) -> Respon
     (status, Html(document.into_string())).into_response()
 }
 
+/// Renders a page inside the frame. A page without a title gets the label of its section.
 pub(crate) fn render(
     console: &Console,
     session: &Session,
@@ -174,23 +200,24 @@ pub(crate) fn render(
 ) -> Response {
     let section = SECTIONS
         .iter()
-        .find(|(_, paths, _)| paths.contains(&location.path.as_str()));
+        .find(|section| section.paths.contains(&location.path.as_str()));
     let title = match page.title.as_str() {
-        "" => section.map_or("Error", |section| section.0),
+        "" => section.map_or("Error", |section| section.label),
         title => title,
     };
     let notice = location
         .get("notice")
         .and_then(|id| session.notices.get(id));
+
     let body = html! {
-        (sidebar(console, session, section.map(|section| section.0)))
+        (sidebar(console, session, section.map(|section| section.label)))
         div.content {
             p.banner.bad #offline role="alert" hidden { "The console is not responding. This page may be out of date." }
             @if let Some(notice) = notice { p.banner.good #notice role="status" { (prose(&notice)) } }
             main data-refresh[page.is_refreshed] {
                 header.heading {
                     h1 {
-                        @if let Some((label, paths, _)) = section.filter(|section| section.0 != title) {
+                        @if let Some(Section { label, paths, .. }) = section.filter(|section| section.label != title) {
                             a href=(paths[0]) { (label) } span.muted { " / " }
                         }
                         (title)
@@ -224,14 +251,14 @@ fn is_available(console: &Console, path: &str) -> bool {
 
 fn sidebar(console: &Console, session: &Session, current: Option<&str>) -> Markup {
     let sections = SECTIONS
-        .into_iter()
-        .filter(|(_, paths, _)| is_available(console, paths[0]));
+        .iter()
+        .filter(|section| is_available(console, section.paths[0]));
     html! {
         aside {
             (brand())
             nav aria-label="Main" {
-                @for (label, paths, icon) in sections {
-                    a href=(paths[0]) aria-current=[(Some(label) == current).then_some("page")] {
+                @for Section { label, paths, icon } in sections {
+                    a href=(paths[0]) aria-current=[(Some(*label) == current).then_some("page")] {
                         svg viewBox="0 0 22 22" aria-hidden="true" { path d=(icon) {} }
                         (label)
                     }

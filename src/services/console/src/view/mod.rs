@@ -55,6 +55,7 @@ pub(crate) fn prose(text: &str) -> Markup {
     html! { @for (index, part) in text.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } } }
 }
 
+/// Renders an error with its heading and advice.
 pub(crate) fn problem(error: &ConsoleError) -> Markup {
     let explanation = error.explain();
     let message = error.to_string();
@@ -108,6 +109,8 @@ pub(crate) fn segmented(
 /// Renders a bar that starts at `start` and has the length `length`, both as fractions of the width.
 pub(crate) fn bar(start: f64, length: f64, tone: Tone) -> Markup {
     let percent = |ratio: f64| format!("{:.1}%", ratio.clamp(0.0, 1.0) * 100.0);
+
+    // A bar is at least 0.4% wide, so that it is always visible.
     html! {
         svg.bar.(tone.class()) aria-hidden="true" {
             rect x=(percent(start.min(0.996))) width=(percent(length.max(0.004))) height="100%" rx="2" {}

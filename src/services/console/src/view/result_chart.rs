@@ -1,4 +1,8 @@
-//! The chart of a query's result: a line over its first time column for each numeric column and each combination of texts.
+//! The chart of a query's result.
+//!
+//! The first time column is the horizontal axis. There is one line for each numeric column and each
+//! combination of values in the text columns. For example, `SELECT day, item, total` gives the
+//! lines `apple total` and `pear total`.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +22,7 @@ pub(crate) struct ResultChart {
     omits_lines: bool,
 }
 
+/// Parses a timestamp with an offset, a timestamp in UTC without one, or a date.
 fn time_ms(text: &str) -> Option<i64> {
     ["", "Z", "T00:00Z"]
         .iter()
@@ -26,6 +31,7 @@ fn time_ms(text: &str) -> Option<i64> {
 }
 
 impl ResultChart {
+    /// Adds a row's points to the lines. A row without a time is ignored.
     pub(crate) fn push(&mut self, columns: &[Column], row: &[Box<RawValue>]) {
         let cells = || {
             columns
@@ -33,20 +39,20 @@ impl ResultChart {
                 .zip(row)
                 .map(|(column, value)| (column, value.get().trim_matches('"')))
         };
-        let Some(at) = cells()
-            .find(|it| matches!(&*it.0.data_type, "timestamp" | "date"))
-            .and_then(|it| time_ms(it.1))
-        else {
+        let time = cells().find(|(column, _)| matches!(&*column.data_type, "timestamp" | "date"));
+        let Some(at) = time.and_then(|(_, text)| time_ms(text)) else {
             return;
         };
-        let fields = || cells().filter(|it| !it.0.name.starts_with('_'));
-        let labels = String::from_iter(
-            fields()
-                .filter(|it| it.0.data_type == "text")
-                .map(|it| format!("{:.40} ", it.1)),
-        );
-        for (column, text) in fields().filter(|it| it.0.is_numeric()) {
-            let Some(value) = text.parse().ok().filter(|it: &f64| it.is_finite()) else {
+
+        // The row's text values select the lines. Columns such as `_partition` are not charted.
+        let fields = || cells().filter(|(column, _)| !column.name.starts_with('_'));
+        let labels: String = fields()
+            .filter(|(column, _)| column.data_type == "text")
+            .map(|(_, text)| format!("{text:.40} "))
+            .collect();
+
+        for (column, text) in fields().filter(|(column, _)| column.is_numeric()) {
+            let Some(value) = text.parse().ok().filter(|value: &f64| value.is_finite()) else {
                 continue;
             };
             let name = visible(&format!("{labels}{}", column.name)).to_string();
@@ -60,29 +66,33 @@ impl ResultChart {
 
     /// Returns the chart, if a line has several points.
     pub(crate) fn render(mut self) -> Option<Markup> {
-        self.lines
-            .values_mut()
-            .for_each(|it| it.sort_by_key(|point| point.0));
-        self.lines.values().find(|it| it.len() > 1)?;
-        let times = || self.lines.values().flatten().map(|it| it.0);
+        if self.lines.values().all(|points| points.len() <= 1) {
+            return None;
+        }
+        for points in self.lines.values_mut() {
+            points.sort_by_key(|(at_ms, _)| *at_ms);
+        }
+
+        // Cover all points, and connect them however far apart they are.
+        let times = || self.lines.values().flatten().map(|(at_ms, _)| *at_ms);
+        let start_ms = times().min()?;
+        let end_ms = times().max()?;
         let period = Period {
-            seconds: (times().max()? - times().min()?) / 1000 + 1,
-            end_ms: times().max()?,
+            seconds: (end_ms - start_ms) / 1000 + 1,
+            end_ms,
             gap_ms: i64::MAX,
+        };
+
+        let note = if self.omits_lines {
+            "Only the first series"
+        } else {
+            ""
         };
         let chart = Chart {
             lines: self.lines.into_iter().collect(),
             format: format::compact,
             is_wide: true,
         };
-        Some(card(
-            "Chart",
-            if self.omits_lines {
-                "Only the first series"
-            } else {
-                ""
-            },
-            &chart.render(period, ""),
-        ))
+        Some(card("Chart", note, &chart.render(period, "")))
     }
 }

@@ -10,9 +10,12 @@ use crate::location::Location;
 const PAGE_ROWS: usize = 50;
 /// Tables with at most this many rows need no search field.
 const UNSEARCHED_ROWS_MAX: usize = 5;
+/// Further words of a search are ignored.
+const SEARCH_WORDS_MAX: usize = 8;
 
 /// A value with its rendering. Text is searched, and unknown values sort first.
 pub(crate) struct Cell {
+    /// The lowercase text by which the cell is searched, and sorted among equal numbers.
     text: String,
     number: Option<f64>,
     is_numeric: bool,
@@ -129,23 +132,29 @@ pub(crate) struct Table<'a> {
 }
 
 impl Table<'_> {
+    /// Renders the page of `rows` that the URL selects, after searching and sorting them.
     pub(crate) fn render(&self, location: &Location, mut rows: Vec<Vec<Cell>>) -> Markup {
         if rows.is_empty() {
             return empty(self.if_empty);
         }
+
         let [search_key, sort_key, page_key] =
             ["q", "sort", "page"].map(|key| format!("{}.{key}", self.id));
         let is_numeric: Vec<bool> = rows[0].iter().map(|cell| cell.is_numeric).collect();
+
+        // Keep the rows that contain every word of the search.
         let search = location.get(&search_key);
         let is_searchable = rows.len() > UNSEARCHED_ROWS_MAX || search.is_some();
         if let Some(search) = search.map(str::to_lowercase) {
-            let words: Vec<_> = search.split_whitespace().take(8).collect();
+            let words: Vec<_> = search.split_whitespace().take(SEARCH_WORDS_MAX).collect();
             rows.retain(|row| {
                 words
                     .iter()
                     .all(|word| row.iter().any(|cell| cell.text.contains(word)))
             });
         }
+
+        // Sort by the column that the URL names, or else in the table's default order.
         let order = location.get(&sort_key).unwrap_or(self.order);
         let (sorted, is_descending) = order
             .strip_prefix('-')
@@ -159,20 +168,25 @@ impl Table<'_> {
                 }
             });
         }
+
         let pages = rows.len().div_ceil(PAGE_ROWS).max(1);
         let page = location
             .get(&page_key)
             .and_then(|page| page.parse().ok())
             .unwrap_or(1)
             .clamp(1, pages);
+
+        // A heading links to the first page, sorted by its column. Numbers descend at first and
+        // text ascends, and a second click reverses the order.
         let first_page = location.clone().without(&page_key);
         let heading = |title: &str, is_numeric: bool| {
-            let direction = (title == sorted).then_some(if is_descending {
+            let is_sorted = title == sorted;
+            let direction = if is_descending {
                 "descending"
             } else {
                 "ascending"
-            });
-            let next_descends = if title == sorted {
+            };
+            let next_descends = if is_sorted {
                 !is_descending
             } else {
                 is_numeric
@@ -181,8 +195,13 @@ impl Table<'_> {
                 &sort_key,
                 format!("{}{title}", if next_descends { "-" } else { "" }),
             );
-            html! { th.number[is_numeric] scope="col" aria-sort=[direction] { @if !title.is_empty() { a href=(next) { (title) } } } }
+            html! {
+                th.number[is_numeric] scope="col" aria-sort=[is_sorted.then_some(direction)] {
+                    @if !title.is_empty() { a href=(next) { (title) } }
+                }
+            }
         };
+
         html! {
             @if is_searchable {
                 form.search action=(location.path) data-search=(self.id) {
@@ -192,7 +211,11 @@ impl Table<'_> {
             }
             div data-rows=(self.id) {
                 div.scroll { table {
-                    thead { tr { @for (title, is_numeric) in self.columns.iter().zip(&is_numeric) { (heading(title, *is_numeric)) } } }
+                    thead { tr {
+                        @for (title, is_numeric) in self.columns.iter().zip(&is_numeric) {
+                            (heading(title, *is_numeric))
+                        }
+                    } }
                     tbody {
                         @for row in rows.iter().skip((page - 1) * PAGE_ROWS).take(PAGE_ROWS) {
                             tr { @for cell in row { td.number[cell.is_numeric] { (cell.markup) } } }
@@ -206,6 +229,7 @@ impl Table<'_> {
     }
 }
 
+/// Renders the range of rows shown, and links to other pages. `page` counts from 1.
 fn pagination(location: &Location, key: &str, page: usize, rows: usize) -> Markup {
     let pages = rows.div_ceil(PAGE_ROWS);
     let links = [
