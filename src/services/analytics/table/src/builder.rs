@@ -1,4 +1,8 @@
 //! Conversion of records to record batches.
+//!
+//! [`BatchBuilder::append`] decodes a record's value to JSON and parses the JSON straight into the
+//! column buffers. It then fills the metadata columns. If a step fails, all columns are truncated
+//! to the previous row, so a rejected record leaves nothing behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -12,7 +16,7 @@ use tailwater_schema::{SchemaType, ValueType};
 use tailwater_source::{DecodedValue, Record, RegistryClient, SourceError, ValueDecoder};
 
 use crate::TopicTypes;
-use crate::column::{Column, ROW_BYTES_MAX, RowContext};
+use crate::column::{ROW_BYTES_MAX, RowContext};
 use crate::decimals::DecimalDecoder;
 use crate::error::RowResult;
 use crate::inference::payload;
@@ -51,6 +55,7 @@ pub struct BatchBuilder {
     keys: ValueDecoder,
     values: FilteringDecoder,
     decimals: Option<DecimalDecoder>,
+    /// The topic's name, for the column `_topic`.
     topic: String,
     is_sink: bool,
     /// `None` unless the sink merges.
@@ -58,8 +63,11 @@ pub struct BatchBuilder {
     has_overflow: bool,
     skips_unknown_fields: bool,
     has_fixed_columns: bool,
+    /// Whether the value's fields are parsed, to fill columns or to check them.
     reads_fields: bool,
+    /// Whether the column `_value` is projected.
     reads_whole_value: bool,
+    /// The size of a row without its variable-length parts.
     fixed_row_bytes: usize,
     rows: usize,
     size_bytes: usize,
@@ -68,8 +76,9 @@ pub struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// Creates a builder for the columns at the positions in `projection`, or for all. Unless it has all value columns,
-    /// other fields are skipped, and values are not even decoded if no column needs them.
+    /// Creates a builder for the columns at the positions in `projection`, or for all columns. If
+    /// the projection omits some value columns, fields without a column are skipped. Values are not
+    /// even decoded if no column needs them.
     ///
     /// # Panics
     /// A position is not in the schema.
@@ -83,10 +92,16 @@ impl BatchBuilder {
         let fields = schema.arrow().fields();
         let projection = projection.map_or_else(|| (0..fields.len()).collect(), <[_]>::to_vec);
         let projected: BTreeSet<_> = projection.iter().copied().collect();
+
+        // Create the column buffers, and map the name of each field to its column.
         let positions = if schema.has_metadata {
             ColumnNames::new(fields, true).positions
         } else {
-            fields.iter().map(|it| it.name().clone()).zip(0..).collect()
+            fields
+                .iter()
+                .map(|field| field.name().clone())
+                .zip(0..)
+                .collect()
         };
         let mut table = StructColumns::new(fields, String::new(), positions, |position| {
             projected.contains(&position)
@@ -95,29 +110,40 @@ impl BatchBuilder {
         if let Some(rules) = &schema.sink {
             table.apply_hints(rules, "");
         }
-        let metadata: Vec<_> = projected
-            .iter()
-            .filter(|_| schema.has_metadata)
-            .filter_map(|&position| Some((position, MetadataColumn::of(&fields[position])?)))
-            .collect();
+
+        let mut metadata = Vec::new();
+        if schema.has_metadata {
+            for &position in &projected {
+                if let Some(kind) = MetadataColumn::of(&fields[position]) {
+                    metadata.push((position, kind));
+                }
+            }
+        }
+
         let reads_whole_value = metadata
             .iter()
-            .any(|column| column.1 == MetadataColumn::Value);
+            .any(|&(_, kind)| kind == MetadataColumn::Value);
         let is_sink = schema.sink.is_some();
         let value_columns = projected.len() - metadata.len();
+        let key_registry = if schema.decodes_keys {
+            registry.clone()
+        } else {
+            None
+        };
+
         Self {
             schema: schema
                 .arrow()
                 .project(&projection)
                 .expect("the positions are in the schema")
                 .into(),
-            keys: ValueDecoder::new(registry.clone().filter(|_| schema.decodes_keys)),
+            keys: ValueDecoder::new(key_registry),
             values: FilteringDecoder::new(registry, schema.sink.as_deref()),
             decimals: schema.decodes_decimals.then(DecimalDecoder::default),
             topic: topic.to_owned(),
-            merge_rules: schema.sink.clone().filter(|it| it.merges),
+            merge_rules: schema.sink.clone().filter(|rules| rules.merges),
             is_sink,
-            has_overflow: schema.sink.as_ref().is_some_and(|it| it.has_overflow),
+            has_overflow: schema.sink.as_ref().is_some_and(|rules| rules.has_overflow),
             skips_unknown_fields: value_columns < schema.value_column_count(),
             has_fixed_columns: false,
             reads_fields: value_columns > 0 || (is_sink && !reads_whole_value),
@@ -152,9 +178,9 @@ impl BatchBuilder {
 
     /// Makes top-level fields with these names an [`AppendError::UnknownField`], even if others without a column are skipped.
     pub fn watch_fields(&mut self, types: &TopicTypes, names: impl Iterator<Item = String>) {
-        self.table
-            .watched
-            .extend(names.filter(|_| !types.is_unstructured));
+        if !types.is_unstructured {
+            self.table.watched.extend(names);
+        }
     }
 
     /// Appends a row. The value columns of a tombstone are null.
@@ -182,7 +208,10 @@ impl BatchBuilder {
         record: &Record,
     ) -> Result<(), AppendError> {
         let mut columns = self.metadata.iter();
-        assert!(columns.any(|column| column.1 == MetadataColumn::Overflow));
+        assert!(columns.any(|&(_, kind)| kind == MetadataColumn::Overflow));
+
+        // If the value cannot be split into columns, put all of it in `_overflow`. If that fails
+        // too, report the first error.
         match self.convert(partition, record, Conversion::Partial) {
             Err(error @ (AppendError::Rejected(_) | AppendError::Mismatch(_))) => self
                 .convert(partition, record, Conversion::Whole)
@@ -191,6 +220,7 @@ impl BatchBuilder {
         }
     }
 
+    /// Appends a row. A sink first matches fields to columns in any case, and then exactly.
     #[inline]
     fn convert(
         &mut self,
@@ -200,7 +230,8 @@ impl BatchBuilder {
     ) -> Result<(), AppendError> {
         let mut context = self.context(conversion, self.is_sink);
         match self.try_convert(partition, record, conversion, &mut context) {
-            // The record has a column's name in two cases.
+            // Two fields whose names differ only in case may have filled the same column, so retry
+            // with exact names.
             Err(AppendError::Rejected(_)) if context.has_ignored_case => {
                 let mut context = self.context(conversion, false);
                 self.try_convert(partition, record, conversion, &mut context)
@@ -226,6 +257,7 @@ impl BatchBuilder {
         }
     }
 
+    /// Appends a row, or removes the partly written row after an error.
     fn try_convert(
         &mut self,
         partition: i32,
@@ -237,23 +269,29 @@ impl BatchBuilder {
             self.size_bytes + ROW_BYTES_MAX <= i32::MAX as usize,
             "a full batch was not finished"
         );
+
         if let Err(error) = self.write_row(partition, record, conversion, context) {
-            self.table
-                .columns
-                .iter_mut()
-                .for_each(|column| column.truncate(self.rows));
+            for column in &mut self.table.columns {
+                column.truncate(self.rows);
+            }
+
+            // Truncation keeps the buffers' capacity, so free it from time to time.
             self.rejected_bytes += context.size_bytes;
             if self.rejected_bytes > BATCH_BYTES {
-                self.table.columns.iter_mut().for_each(Column::shrink);
+                for column in &mut self.table.columns {
+                    column.shrink();
+                }
                 self.rejected_bytes = 0;
             }
             return Err(*error);
         }
+
         self.rows += 1;
         self.size_bytes += context.size_bytes;
         Ok(())
     }
 
+    /// Writes the value columns and then the metadata columns of the next row.
     fn write_row(
         &mut self,
         partition: i32,
@@ -263,6 +301,7 @@ impl BatchBuilder {
     ) -> RowResult {
         let row = self.rows;
         context.record_timestamp_ms = record.timestamp;
+
         let mut value = None;
         if self.reads_fields || self.values.is_filtering() {
             value = self.values.value(record).map_err(AppendError::from)?;
@@ -277,14 +316,17 @@ impl BatchBuilder {
             }
         } else if self.reads_whole_value || !self.table.watched.is_empty() {
             value = or_undecoded(self.values.value(record), record.value.as_deref())?;
-            // No column needs the value's fields, so it may be invalid.
-            if let Some(value) = value.as_ref().filter(|_| !self.table.watched.is_empty())
+            // No column needs the value's fields, so the value may be invalid. Only look for
+            // watched fields.
+            if let Some(value) = &value
+                && !self.table.watched.is_empty()
                 && let Err(error) = self.write_fields(value, context)
                 && matches!(*error, AppendError::UnknownField(_))
             {
                 return Err(error);
             }
         }
+
         for &(position, kind) in &self.metadata {
             let column = &mut self.table.columns[position];
             match kind {
@@ -308,9 +350,10 @@ impl BatchBuilder {
                 MetadataColumn::RawKey => column.set_bytes(row, record.key.as_deref(), context),
                 MetadataColumn::Topic => column.set_text(row, Some(self.topic.as_bytes()), context),
                 MetadataColumn::Overflow => {
-                    let overflow = context.overflow.as_ref().zip(value.as_ref());
-                    let json =
-                        overflow.and_then(|(overflow, value)| overflow.to_json(&value.bytes));
+                    let json = match (&context.overflow, &value) {
+                        (Some(overflow), Some(value)) => overflow.to_json(&value.bytes),
+                        _ => None,
+                    };
                     column.set_text(row, json.as_deref(), context)
                 }
                 MetadataColumn::Tombstone => {
@@ -328,38 +371,43 @@ impl BatchBuilder {
         record: &Record,
         value: Option<&DecodedValue<'_>>,
     ) -> RowResult {
-        if let (Some(rules), Some(rows), Some(value)) =
+        let (Some(rules), Some(rows), Some(value)) =
             (&self.merge_rules, &mut self.values.rows, value)
-            && !rows.is_checked
-        {
-            let declared = rows.connect_type.clone().or_else(|| {
-                let schema = &value.schema.as_ref()?.schema;
-                Some(rows.row_type(schema.value_type(payload(record).as_deref())))
-            });
-            if let Some(reason) = misread_field(
-                self.schema.fields(),
-                &declared.unwrap_or_default(),
-                "",
-                rules,
-            ) {
-                return Err(AppendError::Rejected(reason).into());
-            }
-            rows.is_checked = true;
+        else {
+            return Ok(());
+        };
+        if rows.is_checked {
+            return Ok(());
         }
+
+        // The type comes from Connect's wrapper, or else from the registered schema.
+        let declared = rows.connect_type.clone().or_else(|| {
+            let schema = &value.schema.as_ref()?.schema;
+            Some(rows.row_type(schema.value_type(payload(record).as_deref())))
+        });
+        let declared = declared.unwrap_or_default();
+        if let Some(reason) = misread_field(self.schema.fields(), &declared, "", rules) {
+            return Err(AppendError::Rejected(reason).into());
+        }
+
+        rows.is_checked = true;
         Ok(())
     }
 
+    /// Puts the whole value in `_overflow`, and leaves the value columns null.
     fn write_whole(&mut self, value: &DecodedValue<'_>, context: &mut RowContext) -> RowResult {
-        // This parser has no limit on the depth of what it skips.
+        // Validate with `serde_json`, which has no limit on the depth of what it skips.
         let text = str::from_utf8(&value.bytes).ok();
         if text.is_none_or(|text| serde_json::from_str::<IgnoredAny>(text).is_err()) {
             return Err(AppendError::Rejected("the value is not valid JSON".to_owned()).into());
         }
+
         let overflow = context.overflow.get_or_insert_default();
         overflow.push(0..value.bytes.len());
         self.table.check_required(self.rows)
     }
 
+    /// Parses the value, which must be a JSON object, into the value columns.
     fn write_fields(&mut self, value: &DecodedValue<'_>, context: &mut RowContext) -> RowResult {
         let format = value
             .schema
@@ -368,11 +416,13 @@ impl BatchBuilder {
         context.has_schema = format.is_some();
         context.keeps_originals = self.has_overflow && !context.has_schema;
         context.allows_quotes = format == Some(SchemaType::Protobuf);
-        let decoded = self
-            .decimals
-            .as_mut()
-            .filter(|_| format.is_none())
-            .and_then(|it| it.decode(&value.bytes));
+
+        // A value without a registered schema may have Connect's decimals in Base64.
+        let decoded = match &mut self.decimals {
+            Some(decimals) if format.is_none() => decimals.decode(&value.bytes),
+            _ => None,
+        };
+
         let mut json = Jiter::new(decoded.as_deref().unwrap_or(&value.bytes));
         if !matches!(json.peek(), Ok(Peek::Object)) {
             return Err(AppendError::Rejected("the value is not a JSON object".to_owned()).into());
@@ -415,6 +465,7 @@ impl BatchBuilder {
     pub fn finish(&mut self) -> RecordBatch {
         let rows = take(&mut self.rows);
         self.size_bytes = 0;
+
         // A projection may repeat a column.
         let mut finished = BTreeMap::new();
         let arrays = self.projection.iter().map(|&position| {
@@ -423,6 +474,7 @@ impl BatchBuilder {
                 .or_insert_with(|| self.table.columns[position].finish(rows))
                 .clone()
         });
+
         let options = RecordBatchOptions::new().with_row_count(Some(rows));
         RecordBatch::try_new_with_options(self.schema.clone(), arrays.collect(), &options)
             .expect("the columns were built from the schema")

@@ -1,6 +1,15 @@
-//! Records as changes to the row with their key: Debezium's envelopes, or plain values and tombstones.
+//! Interprets records as changes to the row with their key.
 //!
-//! See "Data change events" in <https://debezium.io/documentation/reference/stable/connectors/postgresql.html>.
+//! [`ChangeDecoder::decode`] classifies a record as an upsert, a delete or a truncate. The value is
+//! a plain row, a tombstone, or an *envelope*: Debezium's change event with `op`, `source`,
+//! `before` and `after`. Kafka Connect's JSON converter may put any of them in a *wrapper* with
+//! `schema` and `payload`.
+//!
+//! PostgreSQL does not log a large (TOAST) value that an update leaves unchanged. The event then
+//! has a *placeholder* in that field, and the row keeps its previous value.
+//!
+//! See "Data change events" in
+//! <https://debezium.io/documentation/reference/stable/connectors/postgresql.html>.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,10 +53,14 @@ static PLACEHOLDERS: LazyLock<[Value; 8]> = LazyLock::new(|| {
     ]
 });
 
+/// Returns whether a field's value is one of the [`PLACEHOLDERS`].
 fn is_placeholder(json: &RawValue) -> bool {
-    (PLACEHOLDER.len()..256).contains(&json.get().len())
-        && json
-            .get()
+    /// Every form of the placeholder is shorter than this.
+    const BYTES_LIMIT: usize = 256;
+
+    let text = json.get();
+    (PLACEHOLDER.len()..BYTES_LIMIT).contains(&text.len())
+        && text
             .parse()
             .is_ok_and(|value| PLACEHOLDERS.contains(&value))
 }
@@ -55,14 +68,15 @@ fn is_placeholder(json: &RawValue) -> bool {
 /// Returns the strings in JSON that are valid Base64.
 fn base64_strings(json: &RawValue) -> impl Iterator<Item = &str> {
     let strings = json.get().split('"').skip(1).step_by(2);
-    strings.filter(|it| !it.is_empty() && BASE64_STANDARD.decode(it).is_ok())
+    strings.filter(|text| !text.is_empty() && BASE64_STANDARD.decode(text).is_ok())
 }
 
+/// Returns whether JSON contains short, padded Base64, which is how Connect encodes a decimal.
 fn resembles_decimal(json: &RawValue) -> bool {
     /// The length of 38 digits in Base64.
     const CHARS_MAX: usize = 24;
     json.get().contains("=\"")
-        && base64_strings(json).any(|it| it.ends_with('=') && it.len() <= CHARS_MAX)
+        && base64_strings(json).any(|text| text.ends_with('=') && text.len() <= CHARS_MAX)
 }
 
 /// The effect of a record on a table. A key is the text of the column [`KEY`](crate::KEY).
@@ -106,44 +120,68 @@ struct Parts<'a> {
 }
 
 impl<'a> Parts<'a> {
-    /// Returns the positions of the row's fields that stand for their previous values. A new row has none, and MySQL logs all values,
-    /// so there the placeholder is real text.
+    /// Returns the positions of the row's fields that stand for their previous values.
     fn unchanged(&self, row: &[(&RawValue, &RawValue)], record: &Record) -> BTreeSet<usize> {
-        let found = BTreeSet::from_iter((0..row.len()).filter(|it| is_placeholder(row[*it].1)));
+        let mut placeholders = BTreeSet::new();
+        for (position, (_, json)) in row.iter().enumerate() {
+            if is_placeholder(json) {
+                placeholders.insert(position);
+            }
+        }
+
+        // A new row has no previous values, and MySQL logs all values. In both cases the
+        // placeholder is real text.
         let is_new =
             matches!(self.operation, Some("r" | "c")) && header(record, OLD_KEY_HEADER).is_none();
         let is_mysql = |source: &str| {
-            source
-                .parse::<Value>()
-                .is_ok_and(|it| matches!(it["connector"].as_str(), Some("mysql" | "mariadb")))
+            source.parse::<Value>().is_ok_and(|source| {
+                matches!(source["connector"].as_str(), Some("mysql" | "mariadb"))
+            })
         };
-        if found.is_empty() || is_new || self.source.is_some_and(is_mysql) {
+        if placeholders.is_empty() || is_new || self.source.is_some_and(is_mysql) {
             return BTreeSet::new();
         }
+
+        // If a header lists the unchanged fields, the other placeholders are real values.
         let Some(listed) = listed_unchanged(record) else {
-            return found;
+            return placeholders;
         };
-        let named = BTreeSet::from_iter(
-            found
-                .iter()
-                .copied()
-                .filter(|it| listed.contains(&unquote(row[*it].0))),
-        );
-        // A listed field that is missing may have been renamed.
+        let mut named = BTreeSet::new();
+        for &position in &placeholders {
+            let (name, _) = row[position];
+            if listed.contains(&unquote(name)) {
+                named.insert(position);
+            }
+        }
+
+        // A listed field that is missing may have been renamed, so the list is not reliable then.
         if named.len() < listed.len() {
-            found
+            placeholders
         } else {
             named
         }
     }
 
+    /// Returns the names of the fields that [`Self::unchanged`] finds.
+    fn unchanged_names(&self, row: &[(&RawValue, &RawValue)], record: &Record) -> Vec<String> {
+        let positions = self.unchanged(row, record);
+        positions
+            .into_iter()
+            .map(|position| unquote(row[position].0))
+            .collect()
+    }
+
+    /// Splits a key or value. Anything that is neither a wrapper nor an envelope is the row itself.
     fn new(mut payload: &'a [u8]) -> Self {
         let parse =
             |json| serde_json::from_slice::<BTreeMap<&str, &RawValue>>(json).unwrap_or_default();
         let mut members = parse(payload);
+
+        // Remove Connect's wrapper, which has exactly the members `schema` and `payload`.
         let mut schema = None;
-        if let (2, Some(&declared), Some(&content)) =
-            (members.len(), members.get("schema"), members.get("payload"))
+        if members.len() == 2
+            && let Some(&declared) = members.get("schema")
+            && let Some(&content) = members.get("payload")
             && (declared.get() == "null"
                 || declared.get().starts_with('{') && declared.get().contains("\"type\""))
         {
@@ -151,20 +189,27 @@ impl<'a> Parts<'a> {
             payload = content.get().as_bytes();
             members = parse(payload);
         }
-        let member = |name| members.get(name).map(|&it| it.get());
-        let has_source = member("source").is_some_and(|it| it.starts_with('{'));
-        let operation = member("op").and_then(|it| serde_json::from_str::<&str>(it).ok());
-        let operation = operation.filter(|&it| {
-            has_source && (it == "t" || member("after").or(member("before")).is_some())
-        });
-        let row = match operation {
-            Some(_) => member("after")
-                .filter(|it| it.starts_with('{'))
-                .map(str::as_bytes),
-            None => Some(payload).filter(|it| schema.is_none() || *it != b"null"),
+
+        // An envelope has `op` and `source`, and a row image unless it is a truncate.
+        let member = |name| members.get(name).map(|&json| json.get());
+        let has_source = member("source").is_some_and(|json| json.starts_with('{'));
+        let has_image = member("after").is_some() || member("before").is_some();
+        let operation = member("op")
+            .and_then(|json| serde_json::from_str::<&str>(json).ok())
+            .filter(|&operation| has_source && (operation == "t" || has_image));
+
+        let row = if operation.is_some() {
+            member("after")
+                .filter(|json| json.starts_with('{'))
+                .map(str::as_bytes)
+        } else if schema.is_some() && payload == b"null" {
+            // A wrapper around null is a tombstone.
+            None
+        } else {
+            Some(payload)
         };
         Self {
-            schema: schema.filter(|it| *it != "null"),
+            schema: schema.filter(|json| *json != "null"),
             payload,
             operation,
             source: operation.and(member("source")),
@@ -173,6 +218,7 @@ impl<'a> Parts<'a> {
     }
 }
 
+/// Returns the field names in the record's [`UNCHANGED_HEADER`], if it has that header.
 fn listed_unchanged(record: &Record) -> Option<BTreeSet<String>> {
     serde_json::from_slice(header(record, UNCHANGED_HEADER)?).ok()
 }
@@ -182,9 +228,10 @@ pub fn check_unchanged<'a>(
     record: &Record,
     unchanged: impl IntoIterator<Item = &'a String>,
 ) -> Result<(), SourceError> {
-    match listed_unchanged(record)
-        .and_then(|listed| unchanged.into_iter().find(|it| !listed.contains(*it)))
-    {
+    let Some(listed) = listed_unchanged(record) else {
+        return Ok(());
+    };
+    match unchanged.into_iter().find(|name| !listed.contains(*name)) {
         Some(name) => undecodable(&format!(
             "cannot tell whether field {name:.100} is unchanged: a step that renames or removes a field must also do so in the header {UNCHANGED_HEADER}"
         )),
@@ -192,6 +239,7 @@ pub fn check_unchanged<'a>(
     }
 }
 
+/// Returns the JSON of an object's names and values, in order. Other JSON has no members.
 pub(crate) fn members(json: &[u8]) -> Vec<(&RawValue, &RawValue)> {
     serde_json::Deserializer::from_slice(json)
         .deserialize_map(RawMembers)
@@ -202,6 +250,7 @@ pub(crate) fn unquote(name: &RawValue) -> String {
     serde_json::from_str(name.get()).unwrap_or_default()
 }
 
+/// Returns a row's identity: the key without Connect's wrapper, as text.
 fn key_text(key: &[u8]) -> String {
     let mut text = Vec::new();
     scalar::write_as_text(Parts::new(key).payload, &mut text);
@@ -252,7 +301,8 @@ impl ChangeDecoder {
         }
     }
 
-    /// Returns the first field with short, padded Base64 in a change event without a schema. Only that could tell its scale.
+    /// Returns the first field that had short, padded Base64 in a change event without a schema.
+    /// The field is probably a decimal, whose scale only a schema could tell.
     #[must_use]
     pub fn suspected_decimal(&self) -> Option<&str> {
         self.suspected_decimal.as_deref()
@@ -267,6 +317,8 @@ impl ChangeDecoder {
         let Some(value) = self.values.value(record)? else {
             return self.key(record).map(Change::Delete);
         };
+
+        // Debezium's operations are truncate, delete, snapshot read, create and update.
         let parts = Parts::new(&value.bytes);
         self.was_envelope = parts.operation.is_some();
         let row = match (parts.operation, parts.row) {
@@ -283,17 +335,14 @@ impl ChangeDecoder {
                 ));
             }
         };
+
         let has_schema = value.schema.is_some() || parts.schema.is_some();
         if parts.operation.is_some() && !has_schema && self.suspected_decimal.is_none() {
-            let found = row.iter().find(|it| resembles_decimal(it.1));
-            self.suspected_decimal = found.map(|it| unquote(it.0));
+            let found = row.iter().find(|(_, json)| resembles_decimal(json));
+            self.suspected_decimal = found.map(|(name, _)| unquote(name));
         }
-        let unchanged = Vec::from_iter(
-            parts
-                .unchanged(&row, record)
-                .into_iter()
-                .map(|it| unquote(row[it].0)),
-        );
+
+        let unchanged = parts.unchanged_names(&row, record);
         check_unchanged(record, &unchanged)?;
         Ok(Change::Upsert {
             key: self.key(record)?,
@@ -307,9 +356,13 @@ impl ChangeDecoder {
     /// # Errors
     /// [`SourceError::Registry`].
     pub fn is_truncate(&mut self, record: &Record) -> Result<bool, SourceError> {
-        match record.key.is_none().then(|| self.decode(record)) {
-            None | Some(Err(SourceError::Undecodable(_))) => Ok(false),
-            Some(change) => Ok(change? == Change::Truncate),
+        if record.key.is_some() {
+            return Ok(false);
+        }
+        match self.decode(record) {
+            Ok(change) => Ok(change == Change::Truncate),
+            Err(SourceError::Undecodable(_)) => Ok(false),
+            Err(error) => Err(error),
         }
     }
 
@@ -318,34 +371,37 @@ impl ChangeDecoder {
     /// # Errors
     /// [`SourceError::Registry`].
     pub fn unchanged_fields(&mut self, record: &Record) -> Result<Vec<String>, SourceError> {
-        /// The start of each form, so that other records need not be decoded. The last is that of integers in Avro.
+        /// The first bytes of each form of the placeholder, so that other records need not be
+        /// decoded. The last form is an array of integers in Avro.
         const STARTS: [&[u8; 4]; 5] = [b"__de", b"X19k", b"b68a", b"[95,", b"\xbe\x01\xbe\x01"];
         let bytes = record.value.as_deref().unwrap_or_default();
         let is_likely = bytes
             .windows(4)
-            .any(|it| STARTS.iter().any(|start| it == *start));
-        let value = match is_likely.then(|| self.values.value(record)) {
-            None | Some(Ok(None) | Err(SourceError::Undecodable(_))) => return Ok(Vec::new()),
-            Some(Ok(Some(value))) => value,
-            Some(Err(error)) => return Err(error),
+            .any(|window| STARTS.iter().any(|start| window == *start));
+        if !is_likely {
+            return Ok(Vec::new());
+        }
+
+        let value = match self.values.value(record) {
+            Ok(Some(value)) => value,
+            Ok(None) | Err(SourceError::Undecodable(_)) => return Ok(Vec::new()),
+            Err(error) => return Err(error),
         };
         let parts = Parts::new(&value.bytes);
         let row = members(parts.row.unwrap_or_default());
-        Ok(parts
-            .unchanged(&row, record)
-            .into_iter()
-            .map(|it| unquote(row[it].0))
-            .collect())
+        Ok(parts.unchanged_names(&row, record))
     }
 
     /// Returns the names of the key's fields, up to 1,000 characters, if the last result of [`Self::decode`] is from an envelope.
     #[must_use]
     pub fn primary_key_columns(&self, last: &Change) -> Option<String> {
-        let (true, Change::Upsert { key, .. } | Change::Delete(key)) = (self.was_envelope, last)
-        else {
+        if !self.was_envelope {
+            return None;
+        }
+        let (Change::Upsert { key, .. } | Change::Delete(key)) = last else {
             return None;
         };
-        let names = Vec::from_iter(members(key.as_bytes()).iter().map(|it| it.0.get()));
+        let names = Vec::from_iter(members(key.as_bytes()).iter().map(|(name, _)| name.get()));
         Some(format!("{:.1000}", names.join(", ")))
     }
 
@@ -360,12 +416,15 @@ impl ChangeDecoder {
         {
             return Ok(id.to_be_bytes().into());
         }
-        // The payload is a slice of the key.
+
+        // The payload is a slice of the key, so the wrapper is the bytes before and after it.
         let payload = Parts::new(key).payload;
         let (before, rest) = key.split_at(payload.as_ptr().addr() - key.as_ptr().addr());
         Ok([before, &rest[payload.len()..]].concat())
     }
 
+    /// Returns whether keys are decoded with schemas. Asks the registry once, at the first key that
+    /// seems to have a schema ID.
     fn decodes_key(&mut self, key: &[u8], record: &Record) -> Result<bool, SourceError> {
         if self.decodes_keys.is_none()
             && split_schema_id(key, header(record, schema_id_header(true))).is_some()
@@ -387,15 +446,18 @@ impl ChangeDecoder {
         } else {
             None
         };
-        Ok(key_text(decoded.as_ref().map_or(key, |it| &it.bytes)))
+        Ok(key_text(
+            decoded.as_ref().map_or(key, |decoded| &decoded.bytes),
+        ))
     }
 }
 
+/// Returns the value of the record's last header with this name.
 pub(crate) fn header<'a>(record: &'a Record, name: &str) -> Option<&'a [u8]> {
     record
         .headers
         .iter()
-        .rfind(|it| it.key == name)?
+        .rfind(|header| header.key == name)?
         .value
         .as_deref()
 }
@@ -422,35 +484,34 @@ pub struct RowFields {
 /// A reader of [`RowFields`]. It blocks while it requests a schema, and fails like [`ChangeDecoder::decode`].
 #[derive(Debug)]
 pub struct RowReader {
-    keys: (ValueDecoder, RowExtractor),
-    values: (ValueDecoder, RowExtractor),
+    keys: ValueDecoder,
+    key_rows: RowExtractor,
+    values: ValueDecoder,
+    value_rows: RowExtractor,
 }
 
 impl RowReader {
     /// Creates a reader.
     #[must_use]
     pub fn new(registry: Option<RegistryClient>) -> Self {
-        let part = || (ValueDecoder::new(registry.clone()), RowExtractor::default());
         Self {
-            keys: part(),
-            values: part(),
+            keys: ValueDecoder::new(registry.clone()),
+            key_rows: RowExtractor::default(),
+            values: ValueDecoder::new(registry),
+            value_rows: RowExtractor::default(),
         }
     }
 
     /// Reads a record's key.
     pub fn key(&mut self, record: &Record) -> Result<RowFields, SourceError> {
-        Ok(self
-            .keys
-            .1
-            .fields(record, self.keys.0.key(record)?.as_ref()))
+        let key = self.keys.key(record)?;
+        Ok(self.key_rows.fields(record, key.as_ref()))
     }
 
     /// Reads a record's value.
     pub fn value(&mut self, record: &Record) -> Result<RowFields, SourceError> {
-        Ok(self
-            .values
-            .1
-            .fields(record, self.values.0.value(record)?.as_ref()))
+        let value = self.values.value(record)?;
+        Ok(self.value_rows.fields(record, value.as_ref()))
     }
 }
 
@@ -479,32 +540,29 @@ impl RowExtractor {
         self.use_schema(&value, &parts);
         let members = members(row);
         let unchanged = parts.unchanged(&members, record);
-        let is_plain = members.is_empty() || self.logical.is_empty() && unchanged.is_empty();
-        let convert = |(index, (name, json)): (usize, (&RawValue, &RawValue))| {
-            if unchanged.contains(&index) {
-                format!("{name}:null")
+
+        let is_plain = members.is_empty() || (self.logical.is_empty() && unchanged.is_empty());
+        if is_plain {
+            value.bytes = Cow::Owned(row.to_vec());
+            return Some(value);
+        }
+
+        // Rebuild the object with nulls for placeholders, and with logical types converted.
+        let mut rewritten = Vec::with_capacity(members.len());
+        for (position, (name, json)) in members.into_iter().enumerate() {
+            if unchanged.contains(&position) {
+                rewritten.push(format!("{name}:null"));
             } else {
-                format!(
-                    "{name}:{}",
-                    self.logical
-                        .convert(&unquote(name), json.get())
-                        .as_deref()
-                        .unwrap_or(json.get())
-                )
+                let converted = self.logical.convert(&unquote(name), json.get());
+                let json = converted.as_deref().unwrap_or(json.get());
+                rewritten.push(format!("{name}:{json}"));
             }
-        };
-        value.bytes = Cow::Owned(if is_plain {
-            row.to_vec()
-        } else {
-            format!(
-                "{{{}}}",
-                Vec::from_iter(members.into_iter().enumerate().map(convert)).join(",")
-            )
-            .into_bytes()
-        });
+        }
+        value.bytes = Cow::Owned(format!("{{{}}}", rewritten.join(",")).into_bytes());
         Some(value)
     }
 
+    /// Describes the fields of a decoded key or value. `None` is a tombstone.
     fn fields(&mut self, record: &Record, value: Option<&DecodedValue<'_>>) -> RowFields {
         let Some(value) = value else {
             return RowFields {
@@ -512,67 +570,79 @@ impl RowExtractor {
                 ..RowFields::default()
             };
         };
+
         let parts = Parts::new(&value.bytes);
         self.use_schema(value, &parts);
         let members = members(parts.row.unwrap_or_default());
         let unchanged = parts.unchanged(&members, record);
-        let fields = members.iter().enumerate().map(|(index, (name, json))| {
-            let name = unquote(name);
-            let json = self
-                .logical
-                .convert_with_times(&name, json.get())
-                .unwrap_or_else(|| json.get().to_owned());
-            (name, (!unchanged.contains(&index)).then_some(json))
-        });
-        let text = parts
-            .row
-            .filter(|_| members.is_empty())
-            .and_then(|it| str::from_utf8(it).ok());
-        let names = || members.iter().map(|it| unquote(it.0));
         let declared = match &self.connect_type {
-            Some(ValueType::Struct(fields)) => fields.iter().map(|it| it.0.as_str()).collect(),
+            Some(ValueType::Struct(fields)) => {
+                fields.iter().map(|(name, _)| name.as_str()).collect()
+            }
             _ => BTreeSet::new(),
         };
-        let is_json = value.schema.is_some() || parts.payload.len() < value.bytes.len();
-        RowFields {
-            undeclared: names()
-                .filter(|it| value.schema.is_none() && !declared.contains(it.as_str()))
-                .collect(),
-            encoded_decimals: members
-                .iter()
-                .filter(|it| self.logical.is_decimal(&unquote(it.0)))
-                .flat_map(|it| base64_strings(it.1))
-                .map(str::to_owned)
-                .collect(),
-            bits: names().filter(|it| self.logical.is_bits(it)).collect(),
-            operation: parts
-                .operation
-                .or(parts.row.is_none().then_some("d"))
-                .map(str::to_owned),
-            fields: fields.collect(),
-            scalar: text.map(|it| {
-                if is_json {
-                    it.to_owned()
-                } else {
-                    json!(it).to_string()
-                }
-            }),
-            is_typed: value.schema.is_some() || parts.schema.or(parts.operation).is_some(),
+
+        // A value that has neither an operation nor a row is a wrapped tombstone.
+        let operation = match (parts.operation, parts.row) {
+            (None, None) => Some("d"),
+            (operation, _) => operation,
+        };
+        let mut row = RowFields {
+            operation: operation.map(str::to_owned),
+            is_typed: value.schema.is_some() || parts.schema.is_some() || parts.operation.is_some(),
+            ..RowFields::default()
+        };
+
+        for (position, (name, json)) in members.iter().enumerate() {
+            let name = unquote(name);
+            if value.schema.is_none() && !declared.contains(name.as_str()) {
+                row.undeclared.insert(name.clone());
+            }
+            if self.logical.is_decimal(&name) {
+                row.encoded_decimals
+                    .extend(base64_strings(json).map(str::to_owned));
+            }
+            if self.logical.is_bits(&name) {
+                row.bits.insert(name.clone());
+            }
+
+            if unchanged.contains(&position) {
+                row.fields.insert(name, None);
+            } else {
+                let converted = self.logical.convert_with_times(&name, json.get());
+                row.fields.insert(
+                    name,
+                    Some(converted.unwrap_or_else(|| json.get().to_owned())),
+                );
+            }
         }
+
+        // A scalar is already JSON if a schema decoded it or it was in a wrapper. Quote other text.
+        if members.is_empty()
+            && let Some(bytes) = parts.row
+            && let Ok(text) = str::from_utf8(bytes)
+        {
+            let is_json = value.schema.is_some() || parts.payload.len() < value.bytes.len();
+            row.scalar = Some(if is_json {
+                text.to_owned()
+            } else {
+                json!(text).to_string()
+            });
+        }
+        row
     }
 
+    /// Reads the logical types of a value's schema, unless the previous value had the same schema.
     fn use_schema(&mut self, value: &DecodedValue<'_>, parts: &Parts<'_>) {
-        let schema_id = value.schema.as_ref().map(|it| it.id);
+        let schema_id = value.schema.as_ref().map(|writer| writer.id);
         let is_envelope = parts.operation.is_some();
-        if (schema_id, parts.schema, is_envelope)
-            == (
-                self.schema_id,
-                self.connect_schema.as_deref(),
-                self.is_envelope,
-            )
-        {
+        let is_cached = schema_id == self.schema_id
+            && parts.schema == self.connect_schema.as_deref()
+            && is_envelope == self.is_envelope;
+        if is_cached {
             return;
         }
+
         *self = Self {
             schema_id,
             connect_schema: parts.schema.map(str::to_owned),
@@ -582,11 +652,11 @@ impl RowExtractor {
         if let Some(Ok(schema)) = parts.schema.map(str::parse) {
             self.logical = LogicalTypes::of_connect(&schema, is_envelope);
             self.connect_type = Some(self.row_type(connect::value_type(&schema)))
-                .filter(|it| matches!(it, ValueType::Struct(_)));
+                .filter(|row_type| matches!(row_type, ValueType::Struct(_)));
         } else if let Some(Ok(schema)) = value
             .schema
             .as_ref()
-            .map(|it| it.schema.canonical().parse())
+            .map(|writer| writer.schema.canonical().parse())
         {
             self.logical = LogicalTypes::of_avro(&schema, is_envelope);
         }
@@ -596,11 +666,8 @@ impl RowExtractor {
     pub(crate) fn row_type(&self, declared: ValueType) -> ValueType {
         let mut row = match declared {
             ValueType::Struct(fields) if self.is_envelope => {
-                fields
-                    .into_iter()
-                    .find(|it| it.0 == "after")
-                    .unwrap_or_default()
-                    .1
+                let after = fields.into_iter().find(|(name, _)| name == "after");
+                after.map(|(_, row)| row).unwrap_or_default()
             }
             other => other,
         };

@@ -40,12 +40,13 @@ pub(crate) struct RowContext {
     pub(crate) allows_quotes: bool,
     /// Whether a top-level field without a column is skipped.
     pub(crate) skips_unknown_fields: bool,
-    /// Whether nested ones are skipped too.
+    /// Whether nested fields without a column are skipped too.
     pub(crate) has_fixed_columns: bool,
-    /// Whether a field may fill a column whose name differs in case, and whether one has.
+    /// Whether a field may fill a column whose name differs in case.
     pub(crate) ignores_case: bool,
+    /// Whether a field has filled such a column.
     pub(crate) has_ignored_case: bool,
-    /// The values that fit no column, or `None` if the first one rejects the record.
+    /// The values that fit no column, or `None` if such a value rejects the record.
     pub(crate) overflow: Option<Overflow>,
     pub(crate) size_bytes: usize,
 }
@@ -56,21 +57,26 @@ impl RowContext {
         self.overflow.as_ref().map_or(0, Overflow::len)
     }
 
-    /// Names the member or item that has the values which have overflowed since there were `first`.
+    /// Prepends a member's name or an item's index to the pointers of the overflowed values, from
+    /// index `first` on.
     #[inline]
     pub(crate) fn nest_overflow(
         &mut self,
         first: usize,
         name: impl FnOnce() -> String,
     ) -> RowResult {
-        let Some(overflow) = self.overflow.as_ref().filter(|it| it.len() > first) else {
+        let Some(overflow) = self
+            .overflow
+            .as_ref()
+            .filter(|overflow| overflow.len() > first)
+        else {
             return Ok(());
         };
         let name = name();
         self.reserve(overflow.pointer_bytes(first, &name))?;
-        self.overflow
-            .iter_mut()
-            .for_each(|it| it.nest(first, &name));
+        if let Some(overflow) = &mut self.overflow {
+            overflow.nest(first, &name);
+        }
         Ok(())
     }
 
@@ -96,6 +102,7 @@ enum Values {
     Decimal {
         values: Vec<i128>,
         scale: i8,
+        /// The exclusive upper bound of an unscaled value's magnitude: 10 to the precision.
         limit: u128,
     },
     Bytes {
@@ -128,6 +135,7 @@ pub(crate) struct Column {
 }
 
 impl Column {
+    /// Creates an empty buffer. `prefix` is the parent's path and a dot, or empty at the top level.
     pub(crate) fn new(field: &FieldRef, prefix: &str) -> Result<Self, UnsupportedColumn> {
         use DataType as T;
         let path = format!("{prefix}{}", field.name());
@@ -142,6 +150,7 @@ impl Column {
             bytes: Vec::new(),
             is_text,
         };
+
         let values = match field.data_type() {
             T::Boolean
             | T::Int8
@@ -168,6 +177,8 @@ impl Column {
             )?),
             _ => return Err(UnsupportedColumn(field.clone())),
         };
+
+        // Every row costs a validity byte, and a value or an offset.
         let value_bytes = match &values {
             Values::Integer(_) | Values::Float(_) => 8,
             Values::Decimal { .. } => 16,
@@ -185,7 +196,8 @@ impl Column {
         })
     }
 
-    /// Marks the columns that have the hint `json`, or a unit of time. `path` is this one's name in hints.
+    /// Marks the columns that have the hint `json`, or a unit of time. `path` is this column's name
+    /// in hints.
     pub(crate) fn apply_hints(&mut self, rules: &SinkRules, path: &str) {
         self.is_json = rules.hints.get(path) == Some(&ValueType::Any);
         self.time_unit = rules.time_unit(path);
@@ -228,10 +240,11 @@ impl Column {
                 offsets.truncate(rows + 1);
                 item.truncate(end(offsets));
             }
-            Values::Struct(fields) => fields
-                .columns
-                .iter_mut()
-                .for_each(|column| column.truncate(rows)),
+            Values::Struct(fields) => {
+                for column in &mut fields.columns {
+                    column.truncate(rows);
+                }
+            }
         }
     }
 
@@ -250,7 +263,11 @@ impl Column {
                 offsets.shrink_to_fit();
                 item.shrink();
             }
-            Values::Struct(fields) => fields.columns.iter_mut().for_each(Self::shrink),
+            Values::Struct(fields) => {
+                for column in &mut fields.columns {
+                    column.shrink();
+                }
+            }
         }
     }
 
@@ -320,13 +337,17 @@ impl Column {
         else {
             unreachable!("{} is not a text or binary column", self.path);
         };
+
         context.reserve(value.len())?;
         if *is_text {
             write_text(value, bytes);
+
+            // The text may be longer than the value, so count the difference too.
             context.reserve(bytes.len() - end(offsets) - value.len())?;
         } else {
             bytes.extend_from_slice(value);
         }
+
         offsets.push(bytes.len() as i32);
         self.validity.push(true);
         Ok(())
@@ -342,12 +363,14 @@ impl Column {
         let Values::List { offsets, item } = &mut self.values else {
             unreachable!("{} is not a list", self.path);
         };
+
         for header in headers {
             let index = item.add_entry(context)?;
             let [key, value] = item.entry_columns();
             key.set_bytes(index, Some(&header.key), context)?;
             value.set_bytes(index, header.value.as_deref(), context)?;
         }
+
         offsets.push(item.validity.len() as i32);
         self.validity.push(true);
         Ok(())
@@ -380,14 +403,18 @@ impl Column {
         if self.validity.len() > row {
             return Err(rejected(format!("the field {} occurs twice", self.path)));
         }
+
         let peek = json.peek()?;
         if peek == Peek::Null {
             json.known_null()?;
             return self.set_null(row);
         }
+
         self.pad(row);
         let start = json.current_index();
         let data_type = self.field.data_type();
+
+        // Append the value to the buffer. `None` means that the value does not fit this column.
         let converted = match (&mut self.values, peek) {
             (Values::Integer(values), _) => {
                 scalar::integer(json, peek, data_type, self.time_unit, context)
@@ -398,7 +425,8 @@ impl Column {
                     .filter(|&value| {
                         matches!(data_type, DataType::Float64) || scalar::fits_float32(value)
                     })
-                    // SQL has no negative zero in comparisons, and Arrow has.
+                    // Adding zero turns -0.0 into 0.0 for a query. Arrow compares the two as
+                    // different, but SQL does not.
                     .map(|value| values.push(if context.is_sink { value } else { value + 0.0 }))
             }
             (
@@ -419,11 +447,15 @@ impl Column {
                 },
                 _,
             ) => {
-                let text = match self.is_json || !context.is_sink && *data_type == JSON {
-                    true => read_json(json, peek)?,
-                    false if peek == Peek::String => json.known_str()?,
-                    false if context.is_sink || context.allows_quotes => read_json(json, peek)?,
-                    false => return self.mismatch(row, json, start, context),
+                let keeps_json = self.is_json || (!context.is_sink && *data_type == JSON);
+                let text = if keeps_json {
+                    read_json(json, peek)?
+                } else if peek == Peek::String {
+                    json.known_str()?
+                } else if context.is_sink || context.allows_quotes {
+                    read_json(json, peek)?
+                } else {
+                    return self.mismatch(row, json, start, context);
                 };
                 context.reserve(text.len())?;
                 bytes.extend_from_slice(text.as_bytes());
@@ -453,6 +485,8 @@ impl Column {
         if converted.is_none() {
             return self.mismatch(row, json, start, context);
         }
+
+        // Keep the original in `_overflow` too if the column may not represent it faithfully.
         let original = json.slice_to_current(start);
         let is_guess = matches!(data_type, DataType::Timestamp(..))
             && self.time_unit.is_none()
@@ -491,9 +525,11 @@ impl Column {
         start: usize,
         context: &mut RowContext,
     ) -> RowResult {
+        // Skip the value, unless the failed conversion has consumed it.
         if json.current_index() == start {
             json.next_skip()?;
         }
+
         if let Some(overflow) = &mut context.overflow
             && self.field.is_nullable()
         {
@@ -501,6 +537,9 @@ impl Column {
             self.truncate(row);
             return self.set_null(row);
         }
+
+        // Reject the record. A number in a timestamp column only lacks its unit, so say how to name
+        // it.
         let value = excerpt(json.slice_to_current(start));
         let data_type = excerpt(self.field.data_type().to_string().as_bytes());
         let is_unix_time = context.is_sink
@@ -541,13 +580,17 @@ impl Column {
             let index = self.add_entry(context)?;
             let [key, value] = self.entry_columns();
             key.set_text(index, Some(name.as_bytes()), context)?;
+
+            // Copy the name for the overflow pointer, because reading the value invalidates it.
             let name = context.overflow.is_some().then(|| name.to_owned());
             let overflowed = context.overflow_count();
             value.read(index, json, context)?;
             context.nest_overflow(overflowed, || name.unwrap_or_default())?;
             next = json.next_key()?;
         }
-        // Some readers fail on a whole Parquet file if one map in it has a duplicate key.
+
+        // Reject duplicate keys. Some readers fail on a whole Parquet file if one map in it has
+        // them.
         let Values::Bytes { offsets, bytes, .. } = &self.entry_columns()[0].values else {
             unreachable!("a map's keys are text");
         };
@@ -576,6 +619,8 @@ impl Column {
         let nulls = validity
             .contains(&false)
             .then(|| NullBuffer::from(validity));
+
+        // Build the array in the buffer's physical type, and then cast it to the column's type.
         let take_offsets =
             |offsets: &mut Vec<i32>| OffsetBuffer::new(replace(offsets, vec![0]).into());
         let data_type = self.field.data_type();
@@ -618,6 +663,7 @@ impl Column {
     }
 }
 
+/// Returns the last offset, which is where the next value starts.
 fn end(offsets: &[i32]) -> usize {
     offsets[offsets.len() - 1] as usize
 }

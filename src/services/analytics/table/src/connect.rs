@@ -9,6 +9,9 @@ use bigdecimal::num_bigint::BigInt;
 use serde_json::Value;
 use tailwater_schema::ValueType;
 
+const MICROS_PER_MILLI: i64 = 1000;
+const MICROS_PER_DAY: i64 = 86_400_000_000;
+
 /// The representation of a logical type in JSON.
 #[derive(Debug, Clone, Copy)]
 enum Encoding {
@@ -34,18 +37,21 @@ enum Encoding {
 impl Encoding {
     /// Finds the logical type of a Connect or Avro schema, or of its items.
     fn of(schema: &Value) -> Option<Self> {
+        // An Avro union is an array of branches.
         if let Some(branches) = schema.as_array() {
             return branches.iter().find_map(Self::of);
         } else if let Some(items) = schema.get("items") {
             return Self::of(items);
         }
+
         // Avro defines a record only at its first use, and then names it.
         if [schema, &schema["name"], &schema["connect.name"]]
             .iter()
-            .any(|it| *it == "io.debezium.data.VariableScaleDecimal")
+            .any(|name| *name == "io.debezium.data.VariableScaleDecimal")
         {
             return Some(Self::WideDecimal(None));
         }
+
         let name = schema
             .get("connect.name")
             .unwrap_or(&schema["name"])
@@ -80,6 +86,7 @@ impl Encoding {
         })
     }
 
+    /// Replaces a physical type, or that of a list's items, with the logical type.
     fn declare(self, of: &mut ValueType) {
         match (of, self) {
             (ValueType::List(item), _) => self.declare(item),
@@ -96,19 +103,17 @@ impl Encoding {
     /// Returns the JSON that a column of the logical type reads, or `None` to keep the value.
     fn convert(self, value: &Value) -> Option<String> {
         if let Some(items) = value.as_array() {
-            let convert = |it: &Value| {
-                self.convert(it)
-                    .or_else(|| it.is_null().then(|| it.to_string()))
-            };
-            return Some(format!(
-                "[{}]",
-                items
-                    .iter()
-                    .map(convert)
-                    .collect::<Option<Vec<_>>>()?
-                    .join(",")
-            ));
+            let mut converted = Vec::with_capacity(items.len());
+            for item in items {
+                if item.is_null() {
+                    converted.push(item.to_string());
+                } else {
+                    converted.push(self.convert(item)?);
+                }
+            }
+            return Some(format!("[{}]", converted.join(",")));
         }
+
         let scaled = |micros: i64| {
             Some(timestamp_us_to_datetime(
                 value.as_i64()?.saturating_mul(micros),
@@ -127,7 +132,9 @@ impl Encoding {
                 let bytes = BASE64_STANDARD
                     .decode(value.as_str()?)
                     .ok()
-                    .filter(|it| it.len() <= size_of::<i128>())?;
+                    .filter(|bytes| bytes.len() <= size_of::<i128>())?;
+
+                // The first byte is signed, which extends the sign to all 128 bits.
                 let (first, rest) = bytes.split_first()?;
                 let unscaled = rest
                     .iter()
@@ -136,15 +143,17 @@ impl Encoding {
                     });
                 return Some(BigDecimal::new(unscaled.into(), scale.into()).to_plain_string());
             }
-            Self::Days => (scaled(86_400_000_000)?, "days"),
-            Self::Millis => (scaled(1000)?, "ms"),
+            Self::Days => (scaled(MICROS_PER_DAY)?, "days"),
+            Self::Millis => (scaled(MICROS_PER_MILLI)?, "ms"),
             Self::Micros => (scaled(1)?, "us"),
             Self::Nanos => (timestamp_ns_to_datetime(value.as_i64()?), "ns"),
         };
+
         Some(match (time, self) {
             (Some(time), Self::Days) => format!("\"{}\"", time.date()),
             (Some(time), _) => format!("\"{time:?}Z\""),
-            // This fits no column, whereas a bare number could be read in another unit.
+            // The time is out of range. Return text that fits no column, because a bare number
+            // could be read in another unit.
             (None, _) => format!("\"{value} {unit}\""),
         })
     }
@@ -166,12 +175,12 @@ fn time_text(time_us: i64) -> String {
 /// Returns a decimal as a JSON string, unless printing it would be too much work.
 fn decimal_text(unscaled: &Value, scale: i64) -> Option<String> {
     const BYTES_MAX: usize = 1024;
-    /// Beyond it, an exponent keeps a few bytes from becoming many zeros.
+    /// Larger scales are printed with an exponent, so that a few bytes cannot become many zeros.
     const PLAIN_SCALE_MAX: u64 = 100;
     let bytes = BASE64_STANDARD
         .decode(unscaled.as_str()?)
         .ok()
-        .filter(|it| it.len() <= BYTES_MAX)?;
+        .filter(|bytes| bytes.len() <= BYTES_MAX)?;
     let number = BigDecimal::new(
         BigInt::from_signed_bytes_be(&bytes),
         i32::try_from(scale).ok()?.into(),
@@ -194,11 +203,13 @@ impl LogicalTypes {
     /// Reads the schema of a row or an envelope, as Connect's JSON converter writes it.
     pub(crate) fn of_connect(schema: &Value, is_envelope: bool) -> Self {
         let row = fields(schema)
-            .find(|it| is_envelope && it["field"] == "after")
+            .find(|field| is_envelope && field["field"] == "after")
             .unwrap_or(schema);
         Self(
             fields(row)
-                .filter_map(|it| Some((it["field"].as_str()?.to_owned(), Encoding::of(it)?)))
+                .filter_map(|field| {
+                    Some((field["field"].as_str()?.to_owned(), Encoding::of(field)?))
+                })
                 .collect(),
         )
     }
@@ -206,24 +217,32 @@ impl LogicalTypes {
     /// Reads an Avro schema. An envelope defines its row in `before`, and `after` refers to that by name.
     pub(crate) fn of_avro(schema: &Value, is_envelope: bool) -> Self {
         let images = fields(schema)
-            .filter(|it| is_envelope && (it["name"] == "before" || it["name"] == "after"));
+            .filter(|field| is_envelope && (field["name"] == "before" || field["name"] == "after"));
         let row = images
-            .filter_map(|it| it["type"].as_array())
+            .filter_map(|image| image["type"].as_array())
             .flatten()
-            .find(|it| it.is_object())
+            .find(|branch| branch.is_object())
             .unwrap_or(schema);
         Self(
             fields(row)
-                .filter_map(|it| {
-                    Some((it["name"].as_str()?.to_owned(), Encoding::of(&it["type"])?))
+                .filter_map(|field| {
+                    Some((
+                        field["name"].as_str()?.to_owned(),
+                        Encoding::of(&field["type"])?,
+                    ))
                 })
                 .collect(),
         )
     }
 
+    /// Drops all types but the decimals.
     pub(crate) fn into_decimals(mut self) -> Self {
-        self.0
-            .retain(|_, it| matches!(it, Encoding::Decimal { .. } | Encoding::WideDecimal(_)));
+        self.0.retain(|_, encoding| {
+            matches!(
+                encoding,
+                Encoding::Decimal { .. } | Encoding::WideDecimal(_)
+            )
+        });
         self
     }
 
@@ -284,10 +303,10 @@ pub(crate) fn value_type(schema: &Value) -> ValueType {
         }
         "struct" => {
             let named = fields(schema)
-                .filter_map(|it| Some((it["field"].as_str()?.to_owned(), value_type(it))));
+                .filter_map(|field| Some((field["field"].as_str()?.to_owned(), value_type(field))));
             ValueType::Struct(
                 named
-                    .filter(|it| it.0.len() <= ValueType::NAME_BYTES_MAX)
+                    .filter(|(name, _)| name.len() <= ValueType::NAME_BYTES_MAX)
                     .take(ValueType::FIELDS_MAX)
                     .collect(),
             )

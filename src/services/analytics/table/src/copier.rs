@@ -14,12 +14,15 @@ use crate::overflow::pointer_token;
 
 /// A copier of top-level fields, whose values are in their columns, in `_overflow`, or partly in both.
 #[derive(Debug)]
-pub struct FieldCopier(ColumnNames);
+pub struct FieldCopier {
+    names: ColumnNames,
+}
 
+/// Parses the `_overflow` of a batch's first row into values by JSON Pointer.
 fn overflow(row: &RecordBatch) -> serde_json::Result<BTreeMap<String, &RawValue>> {
     let text = row
         .column_by_name(OVERFLOW)
-        .and_then(|it| it.as_string_opt::<i32>()?.iter().next()?);
+        .and_then(|column| column.as_string_opt::<i32>()?.iter().next()?);
     serde_json::from_str(text.unwrap_or("{}"))
 }
 
@@ -27,7 +30,9 @@ impl FieldCopier {
     /// Creates a copier for rows with this schema.
     #[must_use]
     pub fn new(schema: &Schema) -> Self {
-        Self(ColumnNames::new(schema.fields(), true))
+        Self {
+            names: ColumnNames::new(schema.fields(), true),
+        }
     }
 
     /// Returns `new` with the value that `field` has in `old`, or `None` if that is null. Both batches have one row and the copier's schema.
@@ -43,16 +48,15 @@ impl FieldCopier {
         let invalid = |error| ArrowError::JsonError(format!("invalid {OVERFLOW}: {error}"));
         let mut columns = new.columns().to_vec();
         let mut has_value = false;
-        if let Some(position) = self
-            .0
-            .positions
-            .get(field)
-            .copied()
-            .or_else(|| self.0.ignoring_case(field))
-        {
+
+        // Copy the field's column, if it has one.
+        let exact = self.names.positions.get(field).copied();
+        if let Some(position) = exact.or_else(|| self.names.ignoring_case(field)) {
             columns[position] = Arc::clone(old.column(position));
             has_value = columns[position].is_valid(0);
         }
+
+        // Add the old overflow values that are the field or a part of it to those of the new row.
         let mut values = overflow(old).map_err(invalid)?;
         let token = pointer_token(field);
         values.retain(|pointer, _| {
@@ -65,8 +69,10 @@ impl FieldCopier {
             let text = serde_json::to_string(&values).map_err(invalid)?;
             columns[new.schema_ref().index_of(OVERFLOW)?] = Arc::new(StringArray::from(vec![text]));
         }
-        (has_value || !values.is_empty())
-            .then(|| RecordBatch::try_new(new.schema(), columns))
-            .transpose()
+
+        if !has_value && values.is_empty() {
+            return Ok(None);
+        }
+        RecordBatch::try_new(new.schema(), columns).map(Some)
     }
 }

@@ -27,13 +27,15 @@ impl DecimalDecoder {
         self.replace(json, LogicalTypes::convert)
     }
 
-    /// Like [`Self::decode`], but with nulls, from which no type is inferred.
+    /// Like [`Self::decode`], but replaces decimals with nulls, from which no type is inferred.
     pub(crate) fn erase(&mut self, json: &[u8]) -> Option<Vec<u8>> {
         self.replace(json, |decimals, field, json| {
             decimals.convert(field, json).map(|_| "null".to_owned())
         })
     }
 
+    /// Replaces each field of the row images for which `convert` returns text. Returns `None`
+    /// unless the value is a Connect wrapper whose schema has decimals.
     fn replace(
         &mut self,
         json: &[u8],
@@ -43,7 +45,9 @@ impl DecimalDecoder {
         let is_cached = self
             .schema
             .as_ref()
-            .is_some_and(|it| rest.starts_with(it.as_bytes()));
+            .is_some_and(|schema| rest.starts_with(schema.as_bytes()));
+
+        // Skip parsing if the value starts with the cached schema, and that schema has no decimals.
         if is_cached && self.decimals.is_empty() {
             return None;
         }
@@ -51,19 +55,19 @@ impl DecimalDecoder {
         if !is_cached {
             *self = Self::new(wrapper.get("schema")?.get());
         }
-        let envelope = members(
-            wrapper
-                .get("payload")
-                .filter(|_| !self.decimals.is_empty())?
-                .get()
-                .as_bytes(),
-        );
-        let rows = envelope
+        let payload = wrapper.get("payload")?;
+        if self.decimals.is_empty() {
+            return None;
+        }
+        let rows = members(payload.get().as_bytes())
             .into_iter()
-            .filter(|it| ROWS.contains(&unquote(it.0).as_str()));
+            .filter(|(name, _)| ROWS.contains(&unquote(name).as_str()));
+
+        // Copy the JSON piece by piece, with the replacements in between. Each value is a slice of
+        // `json`, so its address gives its position.
         let mut replaced = Vec::with_capacity(json.len());
         let mut copied = 0;
-        for (name, value) in rows.flat_map(|it| members(it.1.get().as_bytes())) {
+        for (name, value) in rows.flat_map(|(_, row)| members(row.get().as_bytes())) {
             if let Some(text) = convert(&self.decimals, &unquote(name), value.get()) {
                 let start = value.get().as_ptr().addr() - json.as_ptr().addr();
                 replaced.extend_from_slice(&json[copied..start]);
@@ -75,19 +79,22 @@ impl DecimalDecoder {
         Some(replaced)
     }
 
+    /// Creates a decoder for the Connect schema in `text`. Only an envelope's schema declares
+    /// anything.
     fn new(text: &str) -> Self {
         let schema = text.parse().unwrap_or_default();
         let mut decoder = Self {
             schema: Some(text.to_owned()),
             ..Self::default()
         };
+
         if let ValueType::Struct(mut envelope) = as_json(connect::value_type(&schema))
-            && envelope.iter().any(|it| it.0 == "after")
+            && envelope.iter().any(|(name, _)| name == "after")
         {
             decoder.decimals = LogicalTypes::of_connect(&schema, true).into_decimals();
             for (_, row) in envelope
                 .iter_mut()
-                .filter(|it| ROWS.contains(&it.0.as_str()))
+                .filter(|(name, _)| ROWS.contains(&name.as_str()))
             {
                 decoder.decimals.declare(row);
             }
@@ -108,7 +115,7 @@ fn as_json(declared: ValueType) -> ValueType {
         ValueType::Struct(fields) => ValueType::Struct(
             fields
                 .into_iter()
-                .map(|(name, it)| (name, as_json(it)))
+                .map(|(name, field)| (name, as_json(field)))
                 .collect(),
         ),
         other => other,

@@ -1,4 +1,8 @@
 //! The choice of columns for the types of a topic.
+//!
+//! [`SchemaExtension::apply`] walks a topic's types together with the existing columns. A field
+//! that has a column may widen it, and any other field gets a new column while the limits allow. An
+//! object that is too deep or too wide for a struct becomes one column of JSON text.
 
 use std::sync::Arc;
 
@@ -15,7 +19,7 @@ pub(crate) const COLUMNS_MAX: usize = 1000;
 pub(crate) const DEPTH_MAX: usize = 10;
 /// Maximum number of fields of a nested object. One with more is probably a map.
 pub(crate) const NESTED_FIELDS_MAX: usize = 200;
-/// The columns of a sink that nested fields leave to top-level ones.
+/// The number of a sink's columns that only top-level fields may use.
 const RESERVED_COLUMNS: usize = 200;
 /// The number of names with digits from which a sink takes an object for a map, whose keys are data.
 const NUMBERED_FIELDS_MAX: usize = 32;
@@ -80,7 +84,8 @@ impl<'a> SchemaExtension<'a> {
         extension.extend_struct(&declared, &types.inferred, "", 0)
     }
 
-    /// `prefix` is the struct's path and a dot, or empty for the table.
+    /// Returns the `existing` columns of a struct, extended for the fields of `value`. `prefix` is
+    /// the struct's path and a dot, or empty for the table.
     fn extend_struct(
         &mut self,
         existing: &Fields,
@@ -94,16 +99,24 @@ impl<'a> SchemaExtension<'a> {
         let mut names = ColumnNames::new(existing, depth == 0);
         let mut columns = existing.to_vec();
         let mut added = Vec::new();
-        let mut numbered = existing.iter().filter(|it| has_digit(it.name())).count();
+        let mut numbered = existing
+            .iter()
+            .filter(|column| has_digit(column.name()))
+            .count();
+
         for (name, field) in fields {
             let path = format!("{prefix}{name}");
+
+            // A sink uses a column whose name differs only in case, unless the column belongs to
+            // another field of this value and such fields are kept apart.
             let is_separate = |position: usize| {
                 let twin = existing.get(position).map(|column| column.name());
                 self.separates_cases
-                    && twin.is_none_or(|twin| fields.iter().any(|it| it.0 == *twin))
+                    && twin.is_none_or(|twin| fields.iter().any(|(name, _)| name == twin))
             };
             let similar = names.ignoring_case(name);
-            let similar = similar.filter(|&it| self.sink.is_some() && !is_separate(it));
+            let similar = similar.filter(|&position| self.sink.is_some() && !is_separate(position));
+
             let position = columns.len() + added.len();
             if let Some(known) = names.positions.get(name).copied().or(similar) {
                 if let Some(column) = columns.get_mut(known) {
@@ -114,17 +127,23 @@ impl<'a> SchemaExtension<'a> {
                 && let Some(column) = names.add(name, position)
             {
                 self.columns_left -= 1;
-                numbered += usize::from(has_digit(name));
+                if has_digit(name) {
+                    numbered += 1;
+                }
                 added.push((column, path, field));
             }
         }
-        // Every field has reserved one column by now, so a large nested type cannot displace its siblings.
+
+        // Choose the types only after every field has reserved one column, so that a large nested
+        // type cannot displace its siblings.
         for (name, path, field) in added {
             columns.push(Field::new(name, self.data_type(field, &path, depth + 1), true).into());
         }
         columns.into()
     }
 
+    /// Returns whether a field should get a column now. A sink waits until the field's type is
+    /// known or hinted.
     fn wants_column(&self, path: &str, value: &ValueType) -> bool {
         self.sink.is_none_or(|rules| {
             let waits = *value == ValueType::Null
@@ -133,7 +152,8 @@ impl<'a> SchemaExtension<'a> {
         })
     }
 
-    /// Returns whether a struct with `fields` gets another. `numbered` counts its names with digits, if the new one has some.
+    /// Returns whether a struct that has `fields` fields may get another. `numbered` is the number
+    /// of its names with digits if the new name has a digit too, and otherwise `None`.
     fn has_room(&self, fields: usize, numbered: Option<usize>, depth: usize) -> bool {
         if self.sink.is_none() || !self.is_inferred {
             return self.columns_left > 0;
@@ -151,6 +171,8 @@ impl<'a> SchemaExtension<'a> {
         }
     }
 
+    /// Returns an existing column with new nested fields, and widened for `value` if the rules
+    /// allow that.
     fn extend_column(
         &mut self,
         column: &FieldRef,
@@ -160,14 +182,21 @@ impl<'a> SchemaExtension<'a> {
     ) -> FieldRef {
         let with_type =
             |field: &Field, data_type| Arc::new(field.clone().with_data_type(data_type));
+
+        // A column with a hint, or one that the table is partitioned by, keeps its type.
         let promotes = self.sink.is_some_and(|rules| {
             (rules.promotes_types || rules.merges)
                 && !rules.hints.contains_key(path)
-                && !rules.partition_values.iter().any(|it| it == path)
+                && !rules
+                    .partition_values
+                    .iter()
+                    .any(|partitioned| partitioned == path)
         });
-        // A merge rewrites the files of a format that has no promotions, and can then convert more.
+        // If the format has no promotions, a merge rewrites the files, which allows more
+        // conversions.
         let converts =
-            promotes && !self.is_inferred && self.sink.is_some_and(|it| !it.promotes_types);
+            promotes && !self.is_inferred && self.sink.is_some_and(|rules| !rules.promotes_types);
+
         let data_type = match (column.data_type(), value) {
             (DataType::Struct(fields), _) => {
                 DataType::Struct(self.extend_struct(fields, value, &format!("{path}."), depth))
@@ -212,7 +241,8 @@ impl<'a> SchemaExtension<'a> {
         let Some(rules) = self.sink else {
             return (self.is_inferred && *value == Int32).then_some(Int64);
         };
-        let is_in = |paths: &[String]| paths.iter().any(|it| it == path);
+        let is_in = |paths: &[String]| paths.iter().any(|listed| listed == path);
+
         Some(match (rules.hints.get(path), value) {
             (Some(hint), List(_)) if *hint != Any => return None,
             (Some(hint), _) => hint.clone(),
@@ -263,23 +293,28 @@ impl<'a> SchemaExtension<'a> {
                 )
             }
             ValueType::Struct(fields) if depth < DEPTH_MAX => {
-                let wanted = fields.iter();
-                let wanted =
-                    wanted.filter(|(name, it)| self.wants_column(&format!("{path}.{name}"), it));
-                let wanted = wanted.count();
+                let wanted = fields
+                    .iter()
+                    .filter(|(name, field)| self.wants_column(&format!("{path}.{name}"), field))
+                    .count();
                 let columns_left = self.columns_left;
                 let columns =
                     self.extend_struct(&Fields::empty(), value, &format!("{path}."), depth);
+
                 // A query could not find a renamed field with the JSON operators.
                 let is_renamed =
-                    |column: &FieldRef| !fields.iter().any(|it| it.0 == *column.name());
+                    |column: &FieldRef| !fields.iter().any(|(name, _)| name == column.name());
                 let hides_names =
                     self.sink.is_none() && self.is_inferred && columns.iter().any(is_renamed);
-                // A struct holds all of its fields or none, and Parquet has no empty structs.
+
+                // Fall back to JSON text. A struct holds all of its fields or none, and Parquet
+                // has no empty structs.
                 if columns.is_empty() || columns.len() < wanted || hides_names {
                     self.columns_left = columns_left;
                     return json;
                 }
+
+                // The fields have counted themselves, so return the struct's own reservation.
                 self.columns_left += 1;
                 DataType::Struct(columns)
             }

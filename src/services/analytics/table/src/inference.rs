@@ -1,4 +1,8 @@
 //! The types of a sample of records, from their schemas and from their JSON.
+//!
+//! [`TopicTypes::discover`] starts with the type `Null` and *widens* it for each record: integers
+//! become floats, structs gain fields, and incompatible types become `Any`. The records are
+//! untrusted, so the work is counted in steps, and the rest of a sample is ignored at the limit.
 
 use std::collections::BTreeSet;
 
@@ -23,6 +27,10 @@ const UNDECODABLE_MAX: usize = 100;
 const TRACKED_FIELDS_MAX: usize = 10 * COLUMNS_MAX;
 /// Maximum work for a sample, in bytes of JSON and comparisons of names.
 const STEPS_MAX: usize = 64 << 20;
+/// The number of decimal digits of the largest `i64`.
+const INT64_DIGITS: u8 = 19;
+/// The number of bits up to which every integer has at most 38 digits.
+const DECIMAL_BITS_MAX: u64 = 126;
 
 /// The types of a topic's values, as far as they have been seen. Each is a struct, or `Null` if there was none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -52,8 +60,9 @@ impl TopicTypes {
     ) -> Result<Self, SourceError> {
         let mut types = Self::default();
         let last_payload = types.observe_for(sink, registry, sample)?;
+
         // The columns of a merged table come from inside the envelopes.
-        if sink.is_none_or(|it| !it.merges)
+        if sink.is_none_or(|rules| !rules.merges)
             && let Some(latest) = latest_schema(registry, &subject_name(topic, false))?
         {
             // The latest version decides the order of the columns.
@@ -61,6 +70,7 @@ impl TopicTypes {
             types.declare(latest.schema.value_type(last_payload.as_deref()));
             types.declare(earlier);
         }
+
         types.has_key_schema =
             sink.is_none() && latest_schema(registry, &subject_name(topic, true))?.is_some();
         Ok(types)
@@ -94,7 +104,11 @@ impl TopicTypes {
             match value {
                 ValueType::Int32 | ValueType::Int64 => *value = ValueType::Float64,
                 ValueType::List(item) => replace(item),
-                ValueType::Struct(fields) => fields.iter_mut().for_each(|it| replace(&mut it.1)),
+                ValueType::Struct(fields) => {
+                    for (_, field) in fields {
+                        replace(field);
+                    }
+                }
                 _ => {}
             }
         }
@@ -123,6 +137,7 @@ impl TopicTypes {
         let mut objects = 0;
         let mut others = 0;
         let mut undecodable = 0;
+
         for record in sample {
             if inference.steps > STEPS_MAX || undecodable == UNDECODABLE_MAX {
                 break;
@@ -137,19 +152,31 @@ impl TopicTypes {
                 Err(error) => return Err(error),
             };
             inference.steps += value.bytes.len();
-            if let Some(declared) = decoder.rows.as_ref().and_then(|it| it.connect_type.clone()) {
+
+            // A row in Connect's wrapper has a complete declared type, so nothing is inferred from
+            // it.
+            if let Some(declared) = decoder
+                .rows
+                .as_ref()
+                .and_then(|rows| rows.connect_type.clone())
+            {
                 inference.steps += count_fields(&declared) * count_fields(&self.declared);
                 self.declare(declared);
                 continue;
             }
+
+            // Add the type of each distinct schema once. A Protobuf schema has a type for each
+            // message.
             let format = value
                 .schema
                 .as_ref()
                 .map(|writer| writer.schema.schema_type());
             if let Some(writer) = &value.schema {
-                let payload = (format == Some(SchemaType::Protobuf))
-                    .then(|| payload(record))
-                    .flatten();
+                let payload = if format == Some(SchemaType::Protobuf) {
+                    payload(record)
+                } else {
+                    None
+                };
                 if seen.len() < SCHEMAS_MAX
                     && seen.insert((writer.id, payload.as_deref().map(message_indexes)))
                 {
@@ -161,19 +188,23 @@ impl TopicTypes {
                 }
                 last_payload = payload;
             }
+
+            // Infer from the JSON too, unless the format allows only declared fields.
             match format {
                 Some(SchemaType::Avro | SchemaType::Protobuf) => {}
                 _ if is_object(&value.bytes) => {
                     objects += 1;
-                    inference.observe_value(
-                        &value.bytes,
-                        decimals.as_mut().filter(|_| format.is_none()),
-                        &mut self.inferred,
-                    );
+                    let decimals = if format.is_none() {
+                        decimals.as_mut()
+                    } else {
+                        None
+                    };
+                    inference.observe_value(&value.bytes, decimals, &mut self.inferred);
                 }
                 _ => others += 1,
             }
         }
+
         self.is_unstructured = others > objects;
         self.members_max = inference.members_max;
         Ok(last_payload)
@@ -186,6 +217,8 @@ impl TopicTypes {
     }
 }
 
+/// Returns the latest version of a subject, or `None` if there is no registry, no such subject, or
+/// no usable schema.
 pub(crate) fn latest_schema(
     registry: Option<&RegistryClient>,
     subject: &str,
@@ -201,20 +234,20 @@ pub(crate) fn latest_schema(
 
 fn count_fields(value: &ValueType) -> usize {
     match value {
-        ValueType::Struct(fields) => fields.iter().map(|it| 1 + count_fields(&it.1)).sum(),
+        ValueType::Struct(fields) => fields
+            .iter()
+            .map(|(_, field)| 1 + count_fields(field))
+            .sum(),
         ValueType::List(item) => count_fields(item),
         _ => 0,
     }
 }
 
+/// Returns a record's value without its schema ID, or `None` if it has no ID.
 pub(crate) fn payload(record: &Record) -> Option<Vec<u8>> {
-    Some(
-        split_schema_id(
-            record.value.as_deref()?,
-            header(record, schema_id_header(false)),
-        )?
-        .1,
-    )
+    let value = record.value.as_deref()?;
+    let (_, payload) = split_schema_id(value, header(record, schema_id_header(false)))?;
+    Some(payload)
 }
 
 /// Returns the start of a Protobuf payload, which identifies its message: a zigzag count, and about a byte per index.
@@ -237,7 +270,7 @@ fn widen(known: &mut ValueType, other: ValueType) {
         (List(item), List(other)) | (Map(item), Map(other)) => widen(item, *other),
         (Struct(fields), Struct(others)) => {
             for (name, other) in others {
-                match fields.iter().position(|field| field.0 == name) {
+                match fields.iter().position(|(known, _)| *known == name) {
                     Some(position) => widen(&mut fields[position].1, other),
                     None if fields.len() < ValueType::FIELDS_MAX => fields.push((name, other)),
                     None => {}
@@ -254,7 +287,7 @@ fn widen(known: &mut ValueType, other: ValueType) {
         (Decimal { .. }, Int32 | Int64) => widen(
             known,
             Decimal {
-                precision: 19,
+                precision: INT64_DIGITS,
                 scale: 0,
             },
         ),
@@ -290,9 +323,14 @@ impl JsonInference {
         decimals: Option<&mut DecimalDecoder>,
         known: &mut ValueType,
     ) {
-        let (erased, declared) = decimals
-            .map(|it| (it.erase(json), std::mem::take(&mut it.value_type)))
-            .unwrap_or_default();
+        // Hide Connect's decimals, which would be inferred as strings, and use their declared types.
+        let mut erased = None;
+        let mut declared = ValueType::Null;
+        if let Some(decimals) = decimals {
+            erased = decimals.erase(json);
+            declared = std::mem::take(&mut decimals.value_type);
+        }
+
         self.observe(&mut Jiter::new(erased.as_deref().unwrap_or(json)), known, 0);
         if declared != ValueType::Null {
             self.steps += count_fields(&declared) * count_fields(known);
@@ -303,6 +341,8 @@ impl JsonInference {
     /// Widens `known` to hold the next value. Returns `None` if the rest of the record is to be ignored.
     fn observe(&mut self, json: &mut Jiter<'_>, known: &mut ValueType, depth: usize) -> Option<()> {
         let peek = json.peek().ok()?;
+
+        // Find the type of the value itself, without its items or fields.
         let outline = match peek {
             Peek::Null => ValueType::Null,
             Peek::True | Peek::False => ValueType::Boolean,
@@ -314,6 +354,7 @@ impl JsonInference {
                 Ok(NumberAny::Int(NumberInt::Int(value))) if i32::try_from(value).is_ok() => {
                     ValueType::Int32
                 }
+                // A float column cannot hold this integer exactly.
                 Ok(NumberAny::Int(_))
                     if self.is_exact
                         && *known == ValueType::Float64
@@ -326,7 +367,7 @@ impl JsonInference {
                 Ok(NumberAny::Int(NumberInt::BigInt(big))) if i64::try_from(&big).is_ok() => {
                     ValueType::Int64
                 }
-                Ok(NumberAny::Int(NumberInt::BigInt(big))) if big.bits() <= 126 => {
+                Ok(NumberAny::Int(NumberInt::BigInt(big))) if big.bits() <= DECIMAL_BITS_MAX => {
                     ValueType::Decimal {
                         precision: ValueType::PRECISION_MAX,
                         scale: 0,
@@ -337,6 +378,8 @@ impl JsonInference {
             },
         };
         widen(known, outline);
+
+        // Consume the value, and descend into it if the type is still a list or a struct.
         match (peek, &mut *known) {
             (Peek::Array, ValueType::List(item)) => {
                 let mut next = json.known_array().ok()?;
@@ -347,6 +390,8 @@ impl JsonInference {
             }
             (Peek::Object, ValueType::Struct(fields)) => {
                 let is_complete = self.observe_fields(json, fields, depth)?;
+
+                // A nested object with too many fields is probably a map.
                 if depth > 0 && (!is_complete || fields.len() > NESTED_FIELDS_MAX) {
                     *known = ValueType::Any;
                 }
@@ -356,7 +401,8 @@ impl JsonInference {
         Some(())
     }
 
-    /// Returns whether all members are among `fields` now.
+    /// Widens `fields` to hold the members of an object, and returns whether all members are among
+    /// `fields` now. Returns `None` like [`Self::observe`].
     fn observe_fields(
         &mut self,
         json: &mut Jiter<'_>,
@@ -368,29 +414,38 @@ impl JsonInference {
         let mut is_complete = true;
         let mut next = json.known_object().ok()?;
         while let Some(name) = next {
+            // Records usually repeat the order of their members, so try the next field before
+            // searching.
             let mut position = expected;
-            if fields.get(expected).is_none_or(|field| field.0 != name) {
+            if fields.get(expected).is_none_or(|(known, _)| known != name) {
                 self.steps += fields.len();
                 position = fields
                     .iter()
-                    .position(|field| field.0 == name)
+                    .position(|(known, _)| known == name)
                     .unwrap_or(fields.len());
             }
+
+            // Track a new field if the limits allow.
             let has_room = fields.len() < ValueType::FIELDS_MAX && self.fields < TRACKED_FIELDS_MAX;
             if position == fields.len() && has_room && name.len() <= ValueType::NAME_BYTES_MAX {
                 self.fields += 1;
                 fields.push((name.to_owned(), ValueType::Null));
             }
+
+            if self.steps > STEPS_MAX {
+                return None;
+            }
             match fields.get_mut(position) {
-                _ if self.steps > STEPS_MAX => return None,
-                Some(field) => self.observe(json, &mut field.1, depth + 1)?,
+                Some((_, field)) => self.observe(json, field, depth + 1)?,
                 None => json.next_skip().ok()?,
             }
+
             is_complete &= position < fields.len();
             expected = position + 1;
-            members = members + 1;
+            members += 1;
             next = json.next_key().ok()?;
         }
+
         if depth == 0 {
             self.members_max = self.members_max.max(members);
         }

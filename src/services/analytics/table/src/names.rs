@@ -69,18 +69,17 @@ impl ColumnNames {
         self.taken.contains(&column.to_lowercase())
     }
 
-    /// Returns the field that a column holds if it is the next one.
+    /// Returns the name of the field that `column` would hold if it were added next.
+    ///
+    /// `NAME__2` holds the field `NAME` only if that name is taken and the field has no column yet.
     fn field_of<'a>(&self, column: &'a str) -> &'a str {
-        match column
-            .rsplit_once("__")
-            .map(|(field, number)| (field, number.parse()))
+        if let Some((field, number)) = column.rsplit_once("__")
+            && let Ok(2..=SUFFIX_MAX) = number.parse()
+            && self.is_taken(field)
+            && !self.positions.contains_key(field)
         {
-            Some((field, Ok(2..=SUFFIX_MAX)))
-                if self.is_taken(field) && !self.positions.contains_key(field) =>
-            {
-                field
-            }
-            _ => column,
+            return field;
         }
+        column
     }
 }

@@ -2,9 +2,19 @@
 
 use std::ops::Range;
 
-/// The JSON Pointer (RFC 6901) of each value, and its position in the record's JSON.
+/// The values of one record that go to `_overflow`.
 #[derive(Debug, Default)]
-pub(crate) struct Overflow(Vec<(String, Range<usize>)>);
+pub(crate) struct Overflow {
+    values: Vec<OverflowValue>,
+}
+
+#[derive(Debug)]
+struct OverflowValue {
+    /// The value's JSON Pointer (RFC 6901).
+    pointer: String,
+    /// The value's position in the record's JSON.
+    range: Range<usize>,
+}
 
 /// Returns the part of a pointer that selects a member.
 pub(crate) fn pointer_token(name: &str) -> String {
@@ -13,37 +23,46 @@ pub(crate) fn pointer_token(name: &str) -> String {
 
 impl Overflow {
     pub(crate) fn len(&self) -> usize {
-        self.0.len()
+        self.values.len()
     }
 
     /// Adds a value. Its pointer is completed from the inside out, by [`Overflow::nest`].
     pub(crate) fn push(&mut self, range: Range<usize>) {
-        self.0.push((String::new(), range));
+        self.values.push(OverflowValue {
+            pointer: String::new(),
+            range,
+        });
     }
 
-    /// Says that the values from index `first` on are in the member or item `name`.
+    /// Prepends the member or item `name` to the pointers of the values from index `first` on.
     #[cold]
     pub(crate) fn nest(&mut self, first: usize, name: &str) {
         let token = pointer_token(name);
-        for (pointer, _) in &mut self.0[first..] {
-            pointer.insert_str(0, &token);
+        for value in &mut self.values[first..] {
+            value.pointer.insert_str(0, &token);
         }
     }
 
     /// Returns an upper bound on the size of the pointers.
     pub(crate) fn pointer_bytes(&self, first: usize, name: &str) -> usize {
-        (self.0.len() - first) * (2 * name.len() + size_of::<(String, Range<usize>)>())
+        // Escaping can double the length of the name.
+        (self.values.len() - first) * (2 * name.len() + size_of::<OverflowValue>())
     }
 
     /// Returns a JSON object with a member for each value, or `None` if there is none.
     pub(crate) fn to_json(&self, record: &[u8]) -> Option<Vec<u8>> {
         let mut json = Vec::new();
-        for (pointer, range) in &self.0 {
+        for OverflowValue { pointer, range } in &self.values {
             json.push(if json.is_empty() { b'{' } else { b',' });
             serde_json::to_writer(&mut json, pointer).expect("a string can be written to memory");
             json.push(b':');
             json.extend_from_slice(&record[range.clone()]);
         }
-        (!json.is_empty()).then(|| [json, vec![b'}']].concat())
+
+        if json.is_empty() {
+            return None;
+        }
+        json.push(b'}');
+        Some(json)
     }
 }

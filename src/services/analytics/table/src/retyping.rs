@@ -1,4 +1,8 @@
-//! The declared types whose JSON a merged table's column would accept, but with another meaning.
+//! Detects fields whose type has changed in the source of a merged table.
+//!
+//! A column may accept the JSON of a new type, but with another meaning: a timestamp column would
+//! read an integer as a Unix time, and a binary column would read text as Base64. [`misread_field`]
+//! compares declared types with the columns to find these cases.
 
 use arrow::datatypes::{DataType, Fields};
 use tailwater_schema::ValueType;
@@ -35,6 +39,8 @@ pub(crate) fn misread_field(
     })
 }
 
+/// Returns the reason why a column of the `stored` type would misread values of the `declared`
+/// type, if it would.
 fn misread(
     stored: &DataType,
     declared: &ValueType,
@@ -65,7 +71,11 @@ fn misread(
         (_, Timestamp | Date | ValueType::String) => true,
         // A number would be read as a Unix time.
         (DataType::Timestamp(..), _) => {
-            hint == Some(&Timestamp) || rules.event_times.iter().any(|it| it == path)
+            hint == Some(&Timestamp)
+                || rules
+                    .event_times
+                    .iter()
+                    .any(|event_time| event_time == path)
         }
         _ => true,
     };

@@ -56,18 +56,25 @@ impl SinkRules {
     /// # Errors
     /// The hint is malformed. The error is a message for the user.
     pub fn add_hint(&mut self, text: &str) -> Result<(), String> {
-        let hint = text.rsplit_once('=');
-        let unit = hint.and_then(|(_, name)| parse_time_unit(name.trim()));
-        let type_of = |name: &str| parse_type(name.trim()).or(unit.map(|_| ValueType::Timestamp));
-        let hint = hint.and_then(|(path, name)| Some((path.trim(), type_of(name)?)));
-        let (path, hint) = hint.filter(|(path, _)| !path.is_empty()).ok_or_else(|| {
+        let invalid = || {
             format!(
                 "invalid type hint {text:?}: expected FIELD=TYPE with boolean, int, long, float, double, decimal(P,S), \
                  string, json, binary, date, timestamp or timestamp(s|ms|us|ns)"
             )
-        })?;
-        self.hints.insert(path.to_owned(), hint);
-        self.time_units.extend(unit.map(|it| (path.to_owned(), it)));
+        };
+        let (path, type_name) = text.rsplit_once('=').ok_or_else(invalid)?;
+        let path = path.trim();
+        if path.is_empty() {
+            return Err(invalid());
+        }
+
+        if let Some(unit) = parse_time_unit(type_name.trim()) {
+            self.hints.insert(path.to_owned(), ValueType::Timestamp);
+            self.time_units.insert(path.to_owned(), unit);
+        } else {
+            let hint = parse_type(type_name.trim()).ok_or_else(invalid)?;
+            self.hints.insert(path.to_owned(), hint);
+        }
         Ok(())
     }
 
@@ -83,8 +90,8 @@ impl SinkRules {
     /// # Errors
     /// The error is a message for the user.
     pub fn check_paths(&self) -> Result<(), String> {
-        match self.paths().find(|it| {
-            it.starts_with(['/', '.']) || it.starts_with("$.") || it.contains(['[', '*'])
+        match self.paths().find(|path| {
+            path.starts_with(['/', '.']) || path.starts_with("$.") || path.contains(['[', '*'])
         }) {
             Some(path) => Err(format!(
                 "invalid field {path:?}: expected names with dots and without list indexes, such as items.price"
@@ -100,8 +107,11 @@ impl SinkRules {
         records: impl Iterator<Item = &'a Record>,
     ) -> Vec<&str> {
         let mut paths = Vec::from_iter(self.paths());
+
+        // Keep the excluded fields in the values, since those are among the paths to look for.
         let mut decoder = FilteringDecoder::new(registry, Some(self));
         decoder.rules = None;
+
         for record in records {
             if !paths.is_empty()
                 && let Ok(Some(value)) = decoder.value(record)
@@ -118,44 +128,53 @@ impl SinkRules {
         let similar = self
             .time_units
             .iter()
-            .find(|it| it.0.eq_ignore_ascii_case(path));
+            .find(|(hinted, _)| hinted.eq_ignore_ascii_case(path));
         self.time_units
             .get(path)
-            .or(similar.map(|it| it.1))
+            .or(similar.map(|(_, unit)| unit))
             .copied()
     }
 
     /// Returns whether the field with this path is left out.
     #[must_use]
     pub fn excludes(&self, path: &str) -> bool {
-        self.excluded.iter().any(|it| it.eq_ignore_ascii_case(path))
+        self.excluded
+            .iter()
+            .any(|excluded| excluded.eq_ignore_ascii_case(path))
     }
 
     /// Returns whether a path below `prefix`, which is empty or ends with a dot, is excluded.
     fn excludes_below(&self, prefix: &str) -> bool {
-        let mut starts = self.excluded.iter().filter_map(|it| it.get(..prefix.len()));
+        let mut starts = self
+            .excluded
+            .iter()
+            .filter_map(|excluded| excluded.get(..prefix.len()));
         starts.any(|start| start.eq_ignore_ascii_case(prefix))
     }
 
-    /// Returns a JSON value without the excluded fields below `prefix`. Everything else keeps its text, even a string with an
-    /// unpaired surrogate.
+    /// Returns a JSON value without the excluded fields below `prefix`, or `None` if it is nested
+    /// too deeply. Everything else keeps its text, even a string with an unpaired surrogate.
     fn included<'a>(&self, json: &'a RawValue, prefix: &str, depth: usize) -> Option<Cow<'a, str>> {
         let text = json.get();
+        if depth > FILTER_DEPTH_MAX {
+            return None;
+        }
+        if !self.excludes_below(prefix) {
+            return Some(text.into());
+        }
+
         let mut parts = Vec::<Cow<str>>::new();
-        match text.bytes().next().filter(|_| self.excludes_below(prefix)) {
-            _ if depth > FILTER_DEPTH_MAX => None,
+        match text.bytes().next() {
             Some(b'{') => {
-                for (key, value) in serde_json::Deserializer::from_str(text)
+                let members = serde_json::Deserializer::from_str(text)
                     .deserialize_map(RawMembers)
-                    .ok()?
-                {
+                    .ok()?;
+                for (key, value) in members {
                     let name = serde_json::from_str(key.get()).unwrap_or_else(|_| key.to_string());
                     let path = format!("{prefix}{name}");
                     if !self.excludes(&path) {
-                        parts.push(
-                            format!("{key}:{}", self.included(value, &(path + "."), depth + 1)?)
-                                .into(),
-                        );
+                        let included = self.included(value, &(path + "."), depth + 1)?;
+                        parts.push(format!("{key}:{included}").into());
                     }
                 }
                 Some(format!("{{{}}}", parts.join(",")).into())
@@ -171,11 +190,16 @@ impl SinkRules {
     }
 }
 
+/// Returns whether JSON has a field with this dotted path, ignoring case and list indexes.
 fn has_path(json: &RawValue, path: &str, depth: usize) -> bool {
     if let Ok(items) = serde_json::from_str::<Vec<_>>(json.get()) {
         return depth < FILTER_DEPTH_MAX
-            && items.into_iter().any(|it| has_path(it, path, depth + 1));
+            && items
+                .into_iter()
+                .any(|item| has_path(item, path, depth + 1));
     }
+
+    // A name may itself contain dots, so compare each name with the start of the path.
     let members: BTreeMap<String, _> = serde_json::from_str(json.get()).unwrap_or_default();
     members
         .into_iter()
@@ -240,9 +264,9 @@ impl FilteringDecoder {
     pub(crate) fn new(registry: Option<RegistryClient>, rules: Option<&SinkRules>) -> Self {
         Self {
             decoder: ValueDecoder::new(registry),
-            rules: rules.filter(|it| !it.excluded.is_empty()).cloned(),
+            rules: rules.filter(|rules| !rules.excluded.is_empty()).cloned(),
             rows: rules
-                .filter(|it| it.merges)
+                .filter(|rules| rules.merges)
                 .map(|_| RowExtractor::default()),
         }
     }
@@ -251,6 +275,8 @@ impl FilteringDecoder {
         self.rules.is_some()
     }
 
+    /// Decodes a record's value, extracts the row if the sink merges, and removes the excluded
+    /// fields.
     #[inline]
     pub(crate) fn value<'a>(
         &mut self,
@@ -258,13 +284,14 @@ impl FilteringDecoder {
     ) -> Result<Option<DecodedValue<'a>>, SourceError> {
         let mut value = self.decoder.value(record)?;
         if let Some(rows) = &mut self.rows {
-            value = value.and_then(|it| rows.extract(record, it));
+            value = value.and_then(|value| rows.extract(record, value));
         }
+
         if let (Some(rules), Some(value)) = (&self.rules, &mut value) {
             let json = serde_json::from_slice(&value.bytes).ok();
             let reason = "cannot exclude fields: the value is not JSON, or is nested too deeply";
             let included = json
-                .and_then(|it| rules.included(it, "", 0))
+                .and_then(|json| rules.included(json, "", 0))
                 .ok_or_else(|| SourceError::Undecodable(reason.to_owned()))?;
             value.bytes = Cow::Owned(included.into_owned().into_bytes());
         }

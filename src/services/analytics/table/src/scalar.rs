@@ -13,8 +13,9 @@ use crate::metadata::UTC;
 
 /// The fewest digits of a Unix time, so that `20240301` is not taken for one.
 const EPOCH_DIGITS_MIN: u32 = 9;
-/// The years 1 to 9999, and 1900 to 2099, in Unix seconds.
+/// The years 1 to 9999, in Unix seconds.
 const VALID_SECONDS: Range<i64> = -62_135_596_800..253_402_300_800;
+/// The years 1900 to 2099, in Unix seconds.
 const PLAUSIBLE_SECONDS: Range<i64> = -2_208_988_800..4_102_444_800;
 
 static UTC_ZONE: LazyLock<Tz> = LazyLock::new(|| UTC.parse().expect("the offset is valid"));
@@ -35,6 +36,8 @@ pub(crate) fn integer(
                 .ok();
         }
         let start = json.current_index();
+
+        // Forms such as `1e3` and `1.0` are integers too, if they can be parsed exactly.
         match json.known_number(peek).ok()? {
             NumberAny::Int(NumberInt::Int(value)) => Some(value),
             _ => parse_decimal(json.slice_to_current(start), 0)?
@@ -42,6 +45,7 @@ pub(crate) fn integer(
                 .ok(),
         }
     };
+
     match data_type {
         DataType::Boolean => json.known_bool(peek).ok().map(i64::from),
         DataType::Date32 => {
@@ -75,6 +79,7 @@ pub(crate) fn integer(
 
 /// Parses the forms of ISO 8601 that Arrow lacks, `20240301T100000Z` and a decimal comma, as microseconds.
 fn iso_variant(text: &str) -> Option<i64> {
+    // Rewrite the text to the form that Arrow parses: a decimal point, and dashes in the date.
     let mut text = text.replace(',', ".");
     if text.is_ascii() && text.get(8..9) == Some("T") {
         text.insert(6, '-');
@@ -91,8 +96,10 @@ fn iso_variant(text: &str) -> Option<i64> {
 pub(crate) fn has_nanoseconds(json: &[u8], unit: Option<TimeUnit>) -> bool {
     let text = str::from_utf8(json).unwrap_or_default().trim_matches('"');
     match epoch(text.as_bytes(), unit) {
+        // A Unix time has such digits if the conversion to microseconds lost some.
         Some(micros) => significant_digits(text) != significant_digits(&micros.to_string()),
         None => {
+            // A timestamp has such digits after the sixth place of its fraction.
             let fraction = text.split(['.', ',']).nth(1).unwrap_or_default();
             fraction
                 .bytes()
@@ -103,8 +110,9 @@ pub(crate) fn has_nanoseconds(json: &[u8], unit: Option<TimeUnit>) -> bool {
     }
 }
 
-/// Returns whether JSON is a Unix time whose guessed unit the record's own timestamp does not confirm. The same number is a
-/// time early in 1970 in the next smaller unit.
+/// Returns whether JSON is a Unix time whose guessed unit is doubtful, because the time is more
+/// than a day from the record's own timestamp. In the next smaller unit, the same number would be a
+/// time early in 1970.
 pub(crate) fn has_uncertain_unit(json: &[u8], record_timestamp_ms: i64) -> bool {
     const DISTANCE_MAX_MS: u64 = 24 * 3600 * 1000;
     let text = str::from_utf8(json).unwrap_or_default().trim_matches('"');
@@ -115,16 +123,20 @@ pub(crate) fn has_uncertain_unit(json: &[u8], record_timestamp_ms: i64) -> bool 
 /// Returns whether a double has all the digits of the JSON that it was read from.
 #[inline]
 pub(crate) fn is_same_number(json: &[u8], value: f64) -> bool {
+    // A double preserves every number that is this short.
     if json.len() <= f64::DIGITS as usize && value.is_normal() || json == b"0" {
         return true;
     }
+
     let digits = significant_digits(str::from_utf8(json).unwrap_or_default());
-    // C's `%.17g` prints more digits than the shortest form has.
+    // Compare with the shortest form, and with a form that has as many digits as the JSON. C's
+    // `%.17g` prints more digits than the shortest form has.
     let places = digits.len().clamp(1, 100) - 1;
     digits == significant_digits(&format!("{value:e}"))
         || digits == significant_digits(&format!("{value:.places$e}"))
 }
 
+/// Returns the digits of a number's mantissa, without leading and trailing zeros.
 fn significant_digits(number: &str) -> String {
     let mantissa = number.split(['e', 'E']).next().unwrap_or_default();
     mantissa
@@ -133,28 +145,38 @@ fn significant_digits(number: &str) -> String {
         .to_owned()
 }
 
-/// Converts a Unix time to microseconds. Without a unit its size decides, unless that gives an implausible year.
+/// Converts a Unix time to microseconds.
+///
+/// Without a unit, the number of digits decides: 9 to 11 are seconds, up to 14 milliseconds, up to
+/// 17 microseconds, and more are nanoseconds. Such a guess must give a plausible year.
 fn epoch(text: &[u8], unit: Option<TimeUnit>) -> Option<i64> {
+    // Keep nine decimal places, so that fractional seconds are exact.
     let billionths = parse_decimal(text, 9)?;
-    let digits = (billionths.unsigned_abs() / 1_000_000_000)
-        .checked_ilog10()
-        .map_or(0, |it| it + 1);
-    let divisor = 1000_i128.pow(match (unit, digits) {
+    let whole = billionths.unsigned_abs() / 1_000_000_000;
+    let digits = whole.checked_ilog10().map_or(0, |log| log + 1);
+
+    let billionths_per_micro: i128 = match (unit, digits) {
         (None, ..EPOCH_DIGITS_MIN) => return None,
-        (Some(TimeUnit::Second), _) | (None, ..12) => 1,
-        (Some(TimeUnit::Millisecond), _) | (None, ..15) => 2,
-        (Some(TimeUnit::Microsecond), _) | (None, ..18) => 3,
-        _ => 4,
-    });
-    let micros = i64::try_from(billionths.div_euclid(divisor)).ok()?;
-    let seconds = unit.map_or(PLAUSIBLE_SECONDS, |_| VALID_SECONDS);
-    seconds
+        (Some(TimeUnit::Second), _) | (None, ..12) => 1_000,
+        (Some(TimeUnit::Millisecond), _) | (None, ..15) => 1_000_000,
+        (Some(TimeUnit::Microsecond), _) | (None, ..18) => 1_000_000_000,
+        _ => 1_000_000_000_000,
+    };
+    let micros = i64::try_from(billionths.div_euclid(billionths_per_micro)).ok()?;
+
+    let allowed_seconds = if unit.is_some() {
+        VALID_SECONDS
+    } else {
+        PLAUSIBLE_SECONDS
+    };
+    allowed_seconds
         .contains(&micros.div_euclid(1_000_000))
         .then_some(micros)
 }
 
-/// Reads a double. A fraction is rounded to the nearest one, but an integer must keep its digits. Without
-/// `allows_large` it must also be below 2^53, from where it would compare equal to its neighbours.
+/// Reads a double. A fraction is rounded to the nearest double, but an integer must keep its
+/// digits. Without `allows_large`, an integer must also be below 2^53, because larger ones would
+/// compare equal to their neighbours.
 #[inline]
 pub(crate) fn float(json: &mut Jiter<'_>, peek: Peek, allows_large: bool) -> Option<f64> {
     const EXACT_MAX: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
@@ -166,11 +188,14 @@ pub(crate) fn float(json: &mut Jiter<'_>, peek: Peek, allows_large: bool) -> Opt
             _ => None,
         };
     }
+
     let start = json.current_index();
     let value = json.known_float(peek).ok()?;
     if value.abs() < EXACT_MAX {
         return Some(value);
     }
+
+    // Accept a large number that was written as a float, or an integer that prints back unchanged.
     let text = str::from_utf8(json.slice_to_current(start)).ok()?;
     let is_kept = text.contains(['.', 'e', 'E'])
         || allows_large && (text == value.to_string() || text == format!("{value:.0}"));
@@ -201,7 +226,9 @@ pub(crate) fn decimal(
     parse_decimal(text.ok()?, scale)
 }
 
-/// Parses a decimal exactly. Arrow's parser silently drops the digits beyond the scale.
+/// Parses a decimal exactly, and returns it multiplied by ten to the power of `scale`. For example,
+/// `1.25` is 1250 at scale 3, and `None` at scale 1. Arrow's parser would silently drop the digits
+/// beyond the scale.
 fn parse_decimal(text: &[u8], scale: i8) -> Option<i128> {
     let (mantissa, exponent) = match text.iter().position(|byte| matches!(byte, b'e' | b'E')) {
         Some(at) => (
@@ -215,6 +242,8 @@ fn parse_decimal(text: &[u8], scale: i8) -> Option<i128> {
         .map_or((1, mantissa), |rest| (-1, rest));
     let mut parts = mantissa.splitn(2, |&byte| byte == b'.');
     let whole = parts.next().filter(|whole| !whole.is_empty())?;
+
+    // Accumulate the digits before the shifted decimal point. All later digits must be zero.
     let mut digits_left = whole.len() as i64 + i64::from(exponent) + i64::from(scale);
     let mut value = 0_i128;
     for &byte in whole.iter().chain(parts.next().unwrap_or_default()) {
@@ -226,7 +255,10 @@ fn parse_decimal(text: &[u8], scale: i8) -> Option<i128> {
             return None;
         }
     }
-    (sign * value).checked_mul(10_i128.checked_pow(digits_left.max(0).try_into().ok()?)?)
+
+    // Pad with zeros if the text ended before the shifted decimal point.
+    let zeros = u32::try_from(digits_left.max(0)).ok()?;
+    (sign * value).checked_mul(10_i128.checked_pow(zeros)?)
 }
 
 /// Appends bytes unchanged if they are text, and otherwise as `\x` and hexadecimal digits, like PostgreSQL.
@@ -234,12 +266,15 @@ fn parse_decimal(text: &[u8], scale: i8) -> Option<i128> {
 /// Text that starts with `\x` is encoded too, so different bytes never give the same result.
 pub(crate) fn write_as_text(bytes: &[u8], out: &mut Vec<u8>) {
     const PREFIX: &[u8] = b"\\x";
+
+    // Look for control characters other than whitespace and escape.
     let has_control = bytes.iter().fold(false, |found, byte| {
         found | matches!(byte, 0..=8 | 14..=26 | 28..=31)
     });
     if !has_control && !bytes.starts_with(PREFIX) && str::from_utf8(bytes).is_ok() {
         return out.extend_from_slice(bytes);
     }
+
     out.extend_from_slice(PREFIX);
     let nibbles = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
     out.extend(nibbles.map(|nibble| b"0123456789abcdef"[usize::from(nibble)]));

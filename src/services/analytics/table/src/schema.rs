@@ -44,6 +44,7 @@ impl TableSchema {
         let table = Self::with_value_columns(types, Some(rules));
         let has_fields = !table.arrow.fields().is_empty()
             || rules.has_overflow && !types.is_unstructured && types.inferred != ValueType::Null;
+
         let metadata = [
             (Topic, rules.has_topic),
             (Partition, true),
@@ -65,7 +66,8 @@ impl TableSchema {
         if types.is_unstructured {
             types.inferred = ValueType::Null;
         }
-        let fields = SchemaExtension::apply(&Fields::empty(), &types, sink.map(|it| &**it), true);
+        let fields =
+            SchemaExtension::apply(&Fields::empty(), &types, sink.map(|rules| &**rules), true);
         Self {
             arrow: Arc::new(Schema::new(fields)),
             decodes_keys: sink.map_or(types.has_key_schema, |rules| {
@@ -84,6 +86,8 @@ impl TableSchema {
     pub fn from_arrow(arrow: SchemaRef, rules: &Arc<SinkRules>) -> Result<Self, UnsupportedColumn> {
         for field in arrow.fields() {
             Column::new(field, "")?;
+
+            // A column with the name of a metadata column must have a type that suits it.
             let accepts = |column: MetadataColumn| {
                 column.accepts(field.data_type())
                     && (column != Key || !rules.decodes_keys || field.data_type().is_string())
@@ -106,10 +110,9 @@ impl TableSchema {
     /// # Errors
     /// A column has a type that records cannot be converted to.
     pub fn stored(arrow: SchemaRef, is_view: bool) -> Result<Self, UnsupportedColumn> {
-        arrow
-            .fields()
-            .iter()
-            .try_for_each(|field| Column::new(field, "").map(drop))?;
+        for field in arrow.fields() {
+            Column::new(field, "")?;
+        }
         Ok(Self {
             arrow,
             decodes_keys: false,
@@ -130,7 +133,7 @@ impl TableSchema {
     pub fn value_column_count(&self) -> usize {
         let fields = self.arrow.fields().iter();
         fields
-            .filter(|it| !self.has_metadata || MetadataColumn::of(it).is_none())
+            .filter(|field| !self.has_metadata || MetadataColumn::of(field).is_none())
             .count()
     }
 
@@ -162,7 +165,9 @@ impl TableSchema {
     ) -> Result<Self, SourceError> {
         let mut fields = self.arrow.fields().clone();
         let sink = self.sink.as_deref();
-        // Names that differ only in case need two columns only if they occur in one record.
+        // Extend for all records first, with one column for names that differ only in case. Such
+        // names need two columns only if they occur in one record, so separate them for the first
+        // record alone.
         for (records, separates_cases) in [(records, false), (&records[..1], true)] {
             let mut types = TopicTypes::default();
             types.observe_for(sink, registry, records)?;
@@ -171,7 +176,8 @@ impl TableSchema {
         Ok(self.with_fields(fields))
     }
 
-    /// Returns why a record does not fit a sink's top-level column for which its schema declares another type, if that is so.
+    /// Returns the reason why a record does not fit, if the cause is a top-level column for which
+    /// the record's schema declares another type.
     ///
     /// # Errors
     /// The registry is unavailable or denies access.
@@ -180,25 +186,32 @@ impl TableSchema {
         registry: Option<&RegistryClient>,
         record: &Record,
     ) -> Result<Option<String>, SourceError> {
+        // Find the columns that a new table would get for the record's schema.
         let mut types = TopicTypes::default();
         types.observe_for(self.sink.as_deref(), registry, std::slice::from_ref(record))?;
         types.inferred = ValueType::Null;
         let declared = Self::with_value_columns(&types, self.sink.as_ref()).arrow;
-        let retyped = Vec::from_iter(declared.fields().iter().filter_map(|field| {
-            let (position, column) = self.arrow.column_with_name(field.name())?;
-            let stored = column.data_type();
+
+        let mut retyped = Vec::new();
+        for field in declared.fields() {
+            let Some((position, column)) = self.arrow.column_with_name(field.name()) else {
+                continue;
+            };
             // Text holds any value, and a struct may only lack fields.
-            (!stored.is_string()
-                && !matches!(
-                    (stored, field.data_type()),
-                    (DataType::Struct(_), DataType::Struct(_))
-                )
-                && !stored.equals_datatype(field.data_type()))
-            .then_some(position)
-        }));
+            let stored = column.data_type();
+            let are_structs = matches!(
+                (stored, field.data_type()),
+                (DataType::Struct(_), DataType::Struct(_))
+            );
+            if !stored.is_string() && !are_structs && !stored.equals_datatype(field.data_type()) {
+                retyped.push(position);
+            }
+        }
         if retyped.is_empty() {
             return Ok(None);
         }
+
+        // A different type is a conflict only if the record's value really does not fit, so try it.
         let mut trial = BatchBuilder::new(self, Some(&retyped), "", registry.cloned());
         trial.fix_columns();
         match trial.append(0, record) {

@@ -29,8 +29,9 @@ pub(crate) struct StructColumns {
     /// Indexes into `fields`.
     by_name: BTreeMap<String, usize>,
     by_lower_case: BTreeMap<String, usize>,
-    /// The field that last came first, followed by the one that last came after each field. Producers keep their order
-    /// of fields, so one comparison usually replaces the lookup by name.
+    /// The order of the fields in recent objects, as indexes into `fields`. Element 0 is the field
+    /// that came first, and element `i + 1` is the field that followed field `i`. Producers keep
+    /// their order of fields, so one comparison usually replaces the lookup by name.
     successors: Vec<usize>,
     /// The positions of the projected value columns that are not nullable.
     required: Vec<usize>,
@@ -39,7 +40,8 @@ pub(crate) struct StructColumns {
 }
 
 impl StructColumns {
-    /// Creates the columns of `schema`. `positions` has that of each field's column.
+    /// Creates the columns of `schema`. `positions` maps each field's name to the position of its
+    /// column.
     pub(crate) fn new(
         schema: &Fields,
         prefix: String,
@@ -49,7 +51,7 @@ impl StructColumns {
         let by_name = positions.keys().cloned().zip(0..).collect();
         let by_lower_case = positions
             .keys()
-            .map(|it| it.to_lowercase())
+            .map(|name| name.to_lowercase())
             .zip(0..)
             .collect();
         let is_required =
@@ -91,6 +93,8 @@ impl StructColumns {
         let mut slot = 0;
         let mut next = json.known_object()?;
         while let Some(name) = next {
+            // Find the member's field. Try the predicted field first, and remember the order for
+            // the next object.
             let expected = self.successors[slot];
             let found = match self.fields.get(expected) {
                 Some(field) if field.name == name => Some(expected),
@@ -100,6 +104,8 @@ impl StructColumns {
                 self.successors[slot] = index;
                 slot = index + 1;
             }
+
+            // Read the value into its column, treat it as unknown, or skip it.
             match found.map(|index| &self.fields[index]) {
                 Some(field) if field.is_projected => {
                     let overflowed = context.overflow_count();
@@ -116,6 +122,7 @@ impl StructColumns {
             }
             next = json.next_key()?;
         }
+
         self.check_required(row)
     }
 
@@ -128,9 +135,12 @@ impl StructColumns {
         json: &mut Jiter<'_>,
         context: &mut RowContext,
     ) -> RowResult {
+        // A null needs no column.
         if json.peek()? == Peek::Null {
             return Ok(json.known_null()?);
         }
+
+        // Try a column whose name differs in case, and then `_overflow`.
         let start = json.current_index();
         let overflowed = context.overflow_count();
         if context.ignores_case
@@ -148,6 +158,7 @@ impl StructColumns {
         context.nest_overflow(overflowed, || name)
     }
 
+    /// Rejects the row if a required column has no value in it.
     #[inline]
     pub(crate) fn check_required(&mut self, row: usize) -> RowResult {
         match self
