@@ -6,6 +6,9 @@ use std::fmt::Write as _;
 use tailwater_schema::{RegistryError, schema_id_header, subject_name};
 use tailwater_source::{Record, RegistryClient, SourceError, ValueDecoder};
 
+/// The schema registry's error code for a subject that does not exist.
+const SUBJECT_NOT_FOUND: i32 = 40401;
+
 /// A converter of one topic's keys and values to JSON, if they have a schema ID. It blocks while it requests a schema.
 pub(crate) struct RecordDecoder {
     registry: Option<RegistryClient>,
@@ -45,19 +48,26 @@ impl RecordDecoder {
         let may_have_id = raw
             .as_ref()
             .is_some_and(|key| has_header || key.starts_with(&[0]));
-        let Some(registry) = self.registry.as_ref().filter(|_| may_have_id) else {
+        if !may_have_id {
+            return Ok(raw);
+        }
+        let Some(registry) = &self.registry else {
             return Ok(raw);
         };
+
+        // Ask once whether the subject exists. A decoder without a registry leaves keys unchanged.
         let keys = match &mut self.keys {
             Some(keys) => keys,
-            none => none.insert(match registry.versions(&self.key_subject) {
+            unset => unset.insert(match registry.versions(&self.key_subject) {
                 Ok(_) => ValueDecoder::new(Some(registry.clone())),
                 Err(RegistryError::Rejected {
-                    error_code: 40401, ..
+                    error_code: SUBJECT_NOT_FOUND,
+                    ..
                 }) => ValueDecoder::new(None),
                 Err(error) => return Err(SourceError::Registry(error)),
             }),
         };
+
         match keys.key(record) {
             Err(SourceError::Undecodable(_)) => Ok(raw),
             decoded => Ok(decoded?.map(|key| key.bytes)),
@@ -68,11 +78,13 @@ impl RecordDecoder {
 /// Returns text unchanged, and binary data as `\x` followed by hexadecimal digits.
 pub(crate) fn display(bytes: &[u8]) -> Cow<'_, str> {
     let is_binary = bytes.iter().any(|byte| *byte < b'\t');
-    match str::from_utf8(bytes) {
-        Ok(text) if !is_binary => Cow::Borrowed(text),
-        _ => Cow::Owned(bytes.iter().fold(String::from("\\x"), |mut text, byte| {
-            let _ = write!(text, "{byte:02x}");
-            text
-        })),
+    if !is_binary && let Ok(text) = str::from_utf8(bytes) {
+        return Cow::Borrowed(text);
     }
+
+    let mut text = String::from("\\x");
+    for byte in bytes {
+        let _ = write!(text, "{byte:02x}");
+    }
+    Cow::Owned(text)
 }

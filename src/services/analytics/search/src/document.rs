@@ -1,4 +1,8 @@
 //! Conversion of a record to a Tantivy document.
+//!
+//! [`RecordDocument::new`] visits each scalar of the value, the key and the headers together with
+//! its *path*, the dotted name of its field. A scalar is indexed as words with and without the
+//! path, and also as a sortable term if it is a number or a date. `schema` describes the fields.
 
 use tailwater_analytics_api::IndexSpec;
 use tailwater_embeddings::{TEXT_BYTES_MAX, normalize};
@@ -51,6 +55,9 @@ impl RecordDocument {
             buffer: String::new(),
             output: Self::default(),
         };
+
+        // Index the value as JSON. If it is not JSON, discard the partial result and index it as
+        // text.
         if let Some(value) = value
             && builder.add_json(value).is_none()
         {
@@ -58,6 +65,7 @@ impl RecordDocument {
             builder.path.clear();
             builder.add_string(&String::from_utf8_lossy(value));
         }
+
         builder.spec = None;
         if let Some(key) = key {
             builder.add_key(key);
@@ -66,6 +74,8 @@ impl RecordDocument {
             builder.path = format!("{HEADERS}.{}", String::from_utf8_lossy(&header.key));
             builder.add_string(&display(header.value.as_deref().unwrap_or_default()));
         }
+
+        // Check the limits, and add the record's position.
         let mut output = builder.output;
         if output.size_bytes > DOCUMENT_BYTES_MAX {
             return Err("the record is too large to index; select fewer fields".to_owned());
@@ -80,6 +90,7 @@ impl RecordDocument {
                 .filter(|vector| vector.len() <= DIMENSIONS_MAX)
                 .ok_or_else(invalid)?;
         }
+
         output.document.add_i64(FIELDS.partition, partition.into());
         output.document.add_i64(FIELDS.offset, record.offset);
         output.document.add_i64(FIELDS.timestamp, record.timestamp);
@@ -87,26 +98,31 @@ impl RecordDocument {
     }
 }
 
+/// The visitor that fills a [`RecordDocument`].
 struct Builder<'a> {
     /// `None` for the key and the headers, which are always indexed and never embedded.
     spec: Option<&'a IndexSpec>,
     path: String,
+    /// Scratch space for the tokenizer's input.
     buffer: String,
     output: RecordDocument,
 }
 
 impl Builder<'_> {
+    /// Indexes the key as one exact term, and also by its fields or words.
     fn add_key(&mut self, key: &[u8]) {
         KEY.clone_into(&mut self.path);
         // A key with a string schema is decoded to a JSON string.
-        let unquoted = key
-            .starts_with(b"\"")
-            .then(|| serde_json::from_slice::<String>(key).ok())
-            .flatten();
+        let unquoted = if key.starts_with(b"\"") {
+            serde_json::from_slice::<String>(key).ok()
+        } else {
+            None
+        };
         let text = unquoted.map_or_else(|| display(key), Into::into);
         self.output
             .document
             .add_bytes(FIELDS.values, &key_term(text.as_bytes()));
+
         if !key.starts_with(b"{") || self.add_json(key).is_none() {
             self.path.clear();
             self.add_string(&text);
@@ -125,12 +141,15 @@ impl JsonVisitor for Builder<'_> {
     }
 
     fn add_vector(&mut self, json: &[u8]) {
-        // NaN makes the vector invalid, while the value remains JSON.
+        // If the field is not an array of numbers, store NaN. The record is then rejected for its
+        // vector, and not indexed as plain text.
         self.output.vector = serde_json::from_slice(json).unwrap_or_else(|_| vec![f32::NAN]);
     }
 
     fn add_string(&mut self, text: &str) {
         self.add_scalar(text, false);
+
+        // Also collect the string for the embedding model, if the index embeds this field.
         let Some(IndexSpec {
             fields,
             vectors: Some(vectors),
@@ -162,35 +181,44 @@ impl JsonVisitor for Builder<'_> {
         {
             return;
         }
+
+        // Estimate the memory first, and stop adding to a document that will be rejected.
         let has_path = is_indexed_path(&self.path);
         let path = if has_path { self.path.as_str() } else { "" };
         self.output.size_bytes += 3 * text.len() + (path.len() + 16) * (1 + text.len() / 8);
         if self.output.size_bytes > DOCUMENT_BYTES_MAX {
             return;
         }
+
+        // The tokenizer's input is `PATH\0text`. Without the path, it serves searches in all
+        // fields.
         let document = &mut self.output.document;
         path.clone_into(&mut self.buffer);
         self.buffer.push(PATH_END);
         self.buffer.push_str(text);
         document.add_text(FIELDS.text, &self.buffer[path.len()..]);
         document.add_text(FIELDS.stems, &self.buffer[path.len()..]);
-        signed_word_terms(text).for_each(|term| document.add_bytes(FIELDS.values, &term));
+        for term in signed_word_terms(text) {
+            document.add_bytes(FIELDS.values, &term);
+        }
         if !has_path {
             return;
         }
+
+        // Add the terms for searches in this field: words, and a sortable number or date.
         let number = encode_number(text);
         if !is_number || number.is_none() {
             document.add_text(FIELDS.words, &self.buffer);
         }
-        let kind = if is_number {
-            ValueKind::Number
-        } else {
-            ValueKind::QuotedNumber
-        };
-        let number = number.map(|number| (kind, number));
-        if let Some((kind, value)) = number.or_else(|| Some((ValueKind::Date, encode_date(text)?)))
-        {
-            document.add_bytes(FIELDS.values, &value_term(path, kind, &value));
+        if let Some(number) = number {
+            let kind = if is_number {
+                ValueKind::Number
+            } else {
+                ValueKind::QuotedNumber
+            };
+            document.add_bytes(FIELDS.values, &value_term(path, kind, &number));
+        } else if let Some(date) = encode_date(text) {
+            document.add_bytes(FIELDS.values, &value_term(path, ValueKind::Date, &date));
         }
     }
 }

@@ -12,7 +12,7 @@ use tokio::sync::Mutex;
 use crate::error::{Result, SearchError, invalid};
 use crate::{SearchConfig, blocking};
 
-/// The most local models in memory. The jobs of further ones retry.
+/// The maximum number of local models in memory. A job that needs another model retries.
 const MODELS_MAX: usize = 4;
 
 /// An embedding model. Its methods block.
@@ -43,7 +43,7 @@ impl Embedder {
                 secrets,
                 api_key_secret,
             } => {
-                // Read for each request, so that the key can be rotated.
+                // Read the API key for each request, so that it can be rotated.
                 let key = api_key_secret
                     .as_ref()
                     .map(|name| secrets.read(name))
@@ -57,11 +57,13 @@ impl Embedder {
     pub(crate) fn embed_each(&self, texts: &[&str]) -> Result<Vec<Result<Vec<f32>, String>>> {
         match self.embed(texts) {
             Err(SearchError::Embedding(EmbeddingError::Rejected(reason))) if texts.len() == 1 => {
-                // An endpoint that rejects everything must stop the job, whatever its error policy.
+                // Check that the endpoint accepts a harmless text. If it rejects everything, the
+                // job must stop, whatever its error policy.
                 self.embed(&["test"])?;
                 Ok(vec![Err(reason)])
             }
             Err(SearchError::Embedding(EmbeddingError::Rejected(_))) => {
+                // Bisect the batch to find the texts that the endpoint rejects.
                 let (first, second) = texts.split_at(texts.len() / 2);
                 Ok([self.embed_each(first)?, self.embed_each(second)?].concat())
             }
@@ -75,7 +77,8 @@ pub(crate) struct EmbedderLoader {
     hub: ModelHub,
     secrets: Secrets,
     allows_insecure: bool,
-    /// Locked during a download or load, so that only one runs at a time.
+    /// The local models by name. The lock is held during a download or load, so that only one runs
+    /// at a time.
     loaded: Arc<Mutex<HashMap<String, Weak<LocalModel>>>>,
 }
 
@@ -94,6 +97,7 @@ impl EmbedderLoader {
         if spec.field.is_some() && !spec.text_fields.is_empty() {
             return invalid("vectors come either from a vector field or from text fields");
         }
+
         match (&spec.model, &spec.endpoint) {
             (_, None) if spec.api_key_secret.is_some() => invalid("an API key needs an endpoint"),
             (None, Some(_)) => invalid("an endpoint needs the name of a model"),
@@ -143,17 +147,22 @@ impl EmbedderLoader {
         })))
     }
 
+    /// Returns the local model with this ID or absolute path, and loads it unless it is in memory.
     async fn load_local(&self, name: String) -> Result<Arc<LocalModel>> {
         let mut loaded = Arc::clone(&self.loaded).lock_owned().await;
         if let Some(model) = loaded.get(&name).and_then(Weak::upgrade) {
             return Ok(model);
         }
+
         loaded.retain(|_, model| model.strong_count() > 0);
         if loaded.len() >= MODELS_MAX {
             return Err(SearchError::Unavailable(format!(
                 "this instance is at its limit of {MODELS_MAX} local models"
             )));
         }
+
+        // Move the lock into the task, so that it is held until the load ends even if the caller is
+        // cancelled.
         let hub = self.hub.clone();
         blocking(move || {
             let folder = if Path::new(&name).is_absolute() {

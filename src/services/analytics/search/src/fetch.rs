@@ -1,4 +1,7 @@
-//! Fetching of the records that a search has found, with the caller's login.
+//! Fetching of the records that a search has found.
+//!
+//! The index has only partitions and offsets. [`fetch_records`] reads the records from the broker
+//! with the caller's login, and [`render_hits`] decodes them for the response.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -18,8 +21,21 @@ const RESULT_BYTES_MAX: usize = 16 << 20;
 const CONNECTIONS_MAX: usize = 4;
 const HITS_PER_CONNECTION_MIN: usize = 5;
 
-/// A partition and an offset.
-type Position = (i32, i64);
+/// The place of a record in the topic.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    partition: i32,
+    offset: i64,
+}
+
+impl Position {
+    fn of(hit: &SearchHit) -> Self {
+        Self {
+            partition: hit.partition,
+            offset: hit.offset,
+        }
+    }
+}
 
 /// Returns the records of those hits that still exist, in the same order.
 pub(crate) async fn fetch_records(
@@ -27,20 +43,22 @@ pub(crate) async fn fetch_records(
     topic: &TopicSnapshot,
     hits: &[SearchHit],
 ) -> Result<Vec<ScoredRecord>> {
-    let mut positions: Vec<Position> = hits.iter().map(|hit| (hit.partition, hit.offset)).collect();
+    // Split the sorted positions among the connections, and fetch concurrently.
+    let mut positions: Vec<Position> = hits.iter().map(Position::of).collect();
     positions.sort_unstable();
     let budget = ResultBudget::default();
-    let parts = positions.chunks(
-        hits.len()
-            .div_ceil(CONNECTIONS_MAX)
-            .max(HITS_PER_CONNECTION_MIN),
-    );
-    let fetches: Vec<_> = parts
+    let hits_per_connection = hits
+        .len()
+        .div_ceil(CONNECTIONS_MAX)
+        .max(HITS_PER_CONNECTION_MIN);
+    let fetches: Vec<_> = positions
+        .chunks(hits_per_connection)
         .map(|part| fetch_part(caller, &topic.name, part, &budget))
         .collect();
     let mut records: BTreeMap<Position, Record> =
         try_join_all(fetches).await?.into_iter().flatten().collect();
-    // The fetches were by name.
+
+    // The fetches named the topic, so check that it has not been recreated meanwhile.
     let current = Box::pin(caller.client().await?.describe(Some(&[&topic.name]))).await?;
     if current
         .topics
@@ -49,10 +67,11 @@ pub(crate) async fn fetch_records(
     {
         return Err(SourceError::Recreated(topic.name.clone()).into());
     }
+
     let scored = |hit: &SearchHit| {
         // After an unclean leader election, the offset can belong to another record.
         let record = records
-            .remove(&(hit.partition, hit.offset))
+            .remove(&Position::of(hit))
             .filter(|record| record.timestamp == hit.timestamp_ms)?;
         Some(ScoredRecord {
             partition: hit.partition,
@@ -63,6 +82,7 @@ pub(crate) async fn fetch_records(
     Ok(hits.iter().filter_map(scored).collect())
 }
 
+/// Fetches the records at sorted positions on one connection.
 async fn fetch_part(
     caller: &Caller,
     topic: &str,
@@ -70,12 +90,17 @@ async fn fetch_part(
     budget: &ResultBudget,
 ) -> Result<Vec<(Position, Record)>> {
     let mut by_partition = BTreeMap::<i32, Vec<i64>>::new();
-    for (partition, offset) in positions {
-        by_partition.entry(*partition).or_default().push(*offset);
+    for position in positions {
+        by_partition
+            .entry(position.partition)
+            .or_default()
+            .push(position.offset);
     }
+
     let mut client = caller.client().await?;
     let mut found = Vec::new();
     for (partition, offsets) in by_partition {
+        // A response has a size limit, so repeat the request for the offsets that it did not cover.
         let mut pending = offsets.as_slice();
         while !pending.is_empty() {
             let records;
@@ -87,25 +112,28 @@ async fn fetch_part(
             ))
             .await?;
             budget.charge(records.iter().map(size_bytes).sum())?;
-            found.extend(
-                records
-                    .into_iter()
-                    .map(|record| ((partition, record.offset), record)),
-            );
+            for record in records {
+                found.push((
+                    Position {
+                        partition,
+                        offset: record.offset,
+                    },
+                    record,
+                ));
+            }
         }
     }
     Ok(found)
 }
 
+/// Returns the memory that a record's key, value and headers take.
 pub(crate) fn size_bytes(record: &Record) -> usize {
-    let headers = record
-        .headers
-        .iter()
-        .flat_map(|header| [Some(&header.key), header.value.as_ref()]);
-    let parts = headers
-        .chain([record.key.as_ref(), record.value.as_ref()])
-        .flatten();
-    size_of_val(&*record.headers) + parts.map(|bytes| bytes.len()).sum::<usize>()
+    let mut size = size_of_val(&*record.headers);
+    for header in &record.headers {
+        size += header.key.len() + header.value.as_deref().map_or(0, <[u8]>::len);
+    }
+    size += record.key.as_deref().map_or(0, <[u8]>::len);
+    size + record.value.as_deref().map_or(0, <[u8]>::len)
 }
 
 /// Sets a response's hits to the decoded records. Blocks while it requests schemas.
@@ -118,6 +146,7 @@ pub(crate) fn render_hits(
     let mut decoder = RecordDecoder::new(topic, registry);
     let budget = ResultBudget::default();
     let text = |bytes: &[u8]| display(bytes).into_owned();
+
     response.hits.clear();
     for ScoredRecord {
         partition,
@@ -125,6 +154,7 @@ pub(crate) fn render_hits(
         record,
     } in records
     {
+        // After a decoding error, warn once and show the remaining records undecoded too.
         let decoded = decoder
             .key(&record)
             .and_then(|key| Ok((key, decoder.value(&record)?)));
@@ -138,6 +168,7 @@ pub(crate) fn render_hits(
                 record.value.as_deref().map(Cow::Borrowed),
             )
         });
+
         let headers = record.headers.iter().map(|header| SearchHeader {
             key: text(&header.key),
             value: header.value.as_deref().map(text),
@@ -159,16 +190,19 @@ pub(crate) fn render_hits(
 
 /// The bytes of a result so far.
 #[derive(Default)]
-struct ResultBudget(AtomicUsize);
+struct ResultBudget {
+    used_bytes: AtomicUsize,
+}
 
 impl ResultBudget {
     fn charge(&self, bytes: usize) -> Result<()> {
-        match self.0.fetch_add(bytes, Ordering::Relaxed) + bytes {
-            ..=RESULT_BYTES_MAX => Ok(()),
-            _ => invalid(format!(
+        let used_bytes = self.used_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        if used_bytes > RESULT_BYTES_MAX {
+            return invalid(format!(
                 "the matching records exceed {} MiB; use a lower limit",
                 RESULT_BYTES_MAX >> 20
-            )),
+            ));
         }
+        Ok(())
     }
 }

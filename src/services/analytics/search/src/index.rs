@@ -1,4 +1,8 @@
 //! One Tantivy index on disk.
+//!
+//! Each commit of a [`TopicIndex`] stores a [`CommitPayload`] with the offsets that it covers, so
+//! indexing resumes exactly there after a crash. Searches see a segment file only after
+//! [`TopicIndex::verify`] has checked its checksum.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -51,12 +55,12 @@ pub(crate) struct CommitPayload {
     pub(crate) identity: IndexIdentity,
     /// The first offsets that are not indexed.
     pub(crate) offsets: Offsets,
-    /// Those of the records before `offsets`, or of earlier ones.
+    /// The fingerprints of the records just before `offsets`, or of earlier records.
     #[serde(default, rename = "read")]
     pub(crate) fingerprints: Fingerprints,
     /// The offsets below which all documents are deleted.
     pub(crate) log_start: Offsets,
-    /// The length of all vectors, which the first one sets.
+    /// The length of all vectors, which the first vector sets.
     pub(crate) dimensions: Option<usize>,
 }
 
@@ -66,12 +70,13 @@ type VerifiedFiles = BTreeMap<PathBuf, (u64, SystemTime)>;
 /// An open index, which its writer shares with searches. Its methods block.
 pub(crate) struct TopicIndex {
     path: PathBuf,
-    /// The one that `index` uses.
+    /// The directory that `index` uses.
     directory: MmapDirectory,
     index: Index,
     reader: IndexReader,
     commit: Mutex<Arc<CommitPayload>>,
     verified: Mutex<VerifiedFiles>,
+    /// Whether an error suggests corruption, so that the next verification reads all files.
     is_suspect: AtomicBool,
     /// Held for the life of a writer, which can outlast its cancelled job.
     pub(crate) writer_lock: Arc<tokio::sync::Mutex<()>>,
@@ -81,6 +86,7 @@ pub(crate) struct TopicIndex {
 impl TopicIndex {
     pub(crate) fn create(path: PathBuf, identity: IndexIdentity) -> Result<Self> {
         fs::create_dir_all(&path)?;
+
         // The document store has only vectors, which do not compress.
         let settings = IndexSettings {
             docstore_compression: Compressor::None,
@@ -89,6 +95,7 @@ impl TopicIndex {
         };
         let directory = MmapDirectory::open(&path).map_err(TantivyError::from)?;
         let index = Index::create(directory.clone(), FIELDS.schema.clone(), settings)?;
+
         let commit = CommitPayload {
             format_version: FORMAT_VERSION,
             identity,
@@ -103,12 +110,15 @@ impl TopicIndex {
     pub(crate) fn open(path: PathBuf) -> Result<Self> {
         let directory = MmapDirectory::open(&path).map_err(TantivyError::from)?;
         let index = Index::open(directory.clone())?;
+
+        // Accept only an index whose payload and fields have the current format.
         let commit =
             serde_json::from_str::<CommitPayload>(&index.load_metas()?.payload.unwrap_or_default());
         let commit = commit.ok().filter(|commit| {
             commit.format_version == FORMAT_VERSION && index.schema() == FIELDS.schema
         });
         let commit = commit.ok_or_else(|| SearchError::Corrupt("unknown format".to_owned()))?;
+
         let verified = verify_files(&path, &index, &VerifiedFiles::new(), true)?;
         Self::new(path, directory, index, commit, verified)
     }
@@ -146,10 +156,12 @@ impl TopicIndex {
             .num_worker_threads(1)
             .num_merge_threads(1);
         let writer = self.index.writer_with_options(options.build())?;
+
         let mut policy = LogMergePolicy::default();
         policy.set_del_docs_ratio_before_merge(DELETED_RATIO_MAX);
         policy.set_max_docs_before_merge(MERGED_DOCS_MAX);
         writer.set_merge_policy(Box::new(policy));
+
         // An interrupted commit can leave files with the names that the next one needs.
         writer.garbage_collect_files().wait()?;
         Ok(writer)
@@ -187,7 +199,8 @@ impl TopicIndex {
         self.is_suspect.store(true, Ordering::Relaxed);
     }
 
-    /// Verifies the checksums of new files, and that the others are unchanged. Then makes searches use the new files.
+    /// Verifies the checksums of new files, and checks that the other files are unchanged. Then
+    /// makes searches use the new files.
     pub(crate) fn verify(&self) -> Result<()> {
         let mut verified = lock(&self.verified);
         let reads_all = self.is_suspect.swap(false, Ordering::Relaxed);
@@ -196,13 +209,16 @@ impl TopicIndex {
         if current != *verified {
             self.reader.reload()?;
             *verified = current;
-            // Tantivy keeps an entry for every file that it has ever mapped, and only this call removes those of closed ones.
+            // Tantivy keeps a cache entry for every file that it has ever mapped. Only this call
+            // removes the entries of closed files.
             self.directory.get_cache_info();
         }
         Ok(())
     }
 }
 
+/// Checks the files of the last commit, and returns their sizes and modification times. Files in
+/// `known` are not read again unless `reads_all` is set.
 fn verify_files(
     path: &Path,
     index: &Index,
@@ -211,6 +227,7 @@ fn verify_files(
 ) -> Result<VerifiedFiles> {
     // A missing directory would otherwise look like a failure to lock.
     fs::metadata(path)?;
+
     // Garbage collection keeps the files of segments that are loaded under this lock.
     let guard = index
         .directory()
@@ -218,12 +235,15 @@ fn verify_files(
         .map_err(TantivyError::from)?;
     let segments = index.searchable_segment_metas()?;
     drop(guard);
+
     let mut verified = VerifiedFiles::new();
     for segment in &segments {
-        let components = [Terms, Postings, Positions, FastFields, FieldNorms, Store]
-            .into_iter()
-            .chain(segment.has_deletes().then_some(Delete));
-        for file in components.map(|component| segment.relative_path(component)) {
+        let mut components = vec![Terms, Postings, Positions, FastFields, FieldNorms, Store];
+        if segment.has_deletes() {
+            components.push(Delete);
+        }
+        for component in components {
+            let file = segment.relative_path(component);
             let metadata = fs::metadata(path.join(&file))?;
             let version = (metadata.len(), metadata.modified()?);
             let is_intact = match known.get(&file) {

@@ -1,4 +1,8 @@
 //! Writing of records to an index.
+//!
+//! The job calls [`Indexer::write_batch`] until a chunk of records is done. Each call takes one
+//! bounded batch through three steps: convert the records to documents, embed their texts, and add
+//! them to Tantivy's writer. Nothing is durable or searchable before [`Indexer::commit`].
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -80,12 +84,18 @@ impl Indexer {
         if progress.next_record == 0 {
             self.checkpoint_due = Instant::now() + CHECKPOINT_INTERVAL;
         } else if progress.rejections.is_empty() && Instant::now() >= self.checkpoint_due {
-            // Not after a rejection, which is not in the dead-letter topic until the chunk is done.
+            // Commit a checkpoint within a slow chunk. That is not allowed after a rejection,
+            // because the rejected record reaches the dead-letter topic only when the chunk is
+            // done.
             self.commit(&Offsets::new())?;
         }
+
         let records = &chunk.records[progress.next_record..];
         let mut batch = self.convert(chunk.partition, records)?;
         self.embed(&mut batch)?;
+
+        // Add the documents in order. The offset also advances past rejected records, unless they
+        // stop the job.
         for (record, converted) in records.iter().zip(batch) {
             let converted = converted
                 .and_then(|document| self.check_dimensions(&document.vector).map(|()| document));
@@ -105,8 +115,9 @@ impl Indexer {
                 .insert(chunk.partition, record.offset.saturating_add(1));
             progress.next_record += 1;
         }
+
         if self.queued_bytes >= QUEUED_BYTES_MAX {
-            // Flushes a segment, which stays invisible until the next commit.
+            // Flush a segment, which stays invisible until the next commit.
             self.writer.prepare_commit()?;
             self.queued_bytes = 0;
         }
@@ -119,7 +130,8 @@ impl Indexer {
         let mut batch = Vec::new();
         let mut bytes = 0;
         let mut texts = 0;
-        // A record of a few bytes can take long to decode, and then add nothing to the batch.
+        // Limit the time too. A record of a few bytes can take long to decode, and then add nothing
+        // to the batch.
         let deadline = Instant::now() + BATCH_TIME_MAX;
         for record in records.iter().take(BATCH_RECORDS_MAX) {
             let converted = match check_size(record).and_then(|()| self.decoder.value(record)) {
@@ -133,9 +145,12 @@ impl Indexer {
                 Err(SourceError::Undecodable(reason)) => Err(reason),
                 Err(error) => return Err(error.into()),
             };
+
             if let Ok(document) = &converted {
                 bytes += document.size_bytes + size_of_val(&*document.vector);
-                texts += usize::from(!document.text.is_empty());
+                if !document.text.is_empty() {
+                    texts += 1;
+                }
             }
             let stops = converted.is_err() && self.stops_at_rejection;
             batch.push(converted);
@@ -150,18 +165,24 @@ impl Indexer {
         Ok(batch)
     }
 
+    /// Sets the vector of each document that has text, and rejects the records whose text the model
+    /// rejects.
     fn embed(&mut self, batch: &mut [Converted]) -> Result<()> {
         let Some(embedder) = &self.embedder else {
             return Ok(());
         };
-        let texts = batch
-            .iter()
-            .enumerate()
-            .filter_map(|(position, converted)| {
-                Some((position, converted.as_ref().ok()?.text.as_str()))
-            });
-        let (positions, texts): (Vec<_>, Vec<_>) =
-            texts.filter(|(_, text)| !text.is_empty()).unzip();
+
+        let mut positions = Vec::new();
+        let mut texts = Vec::new();
+        for (position, converted) in batch.iter().enumerate() {
+            if let Ok(document) = converted
+                && !document.text.is_empty()
+            {
+                positions.push(position);
+                texts.push(document.text.as_str());
+            }
+        }
+
         for (position, embedding) in positions.into_iter().zip(embedder.embed_each(&texts)?) {
             match (embedding, &mut batch[position]) {
                 (Ok(vector), Ok(document)) => {
@@ -177,21 +198,23 @@ impl Indexer {
         Ok(())
     }
 
+    /// Checks a vector's length against the index's. The first vector sets that length.
     fn check_dimensions(&mut self, vector: &[f32]) -> Result<(), String> {
         if vector.is_empty() {
             return Ok(());
         }
-        match *self
+
+        let expected = *self
             .payload
             .dimensions
-            .get_or_insert(vector.len().min(DIMENSIONS_MAX))
-        {
-            expected if expected == vector.len() => Ok(()),
-            expected => Err(format!(
+            .get_or_insert(vector.len().min(DIMENSIONS_MAX));
+        if vector.len() != expected {
+            return Err(format!(
                 "the vector has {} dimensions instead of {expected}",
                 vector.len()
-            )),
+            ));
         }
+        Ok(())
     }
 
     /// Adds a record's document. In a compacted topic, even a rejected record replaces the previous one of its key.
@@ -201,10 +224,9 @@ impl Indexer {
         record: &Record,
         mut converted: Option<RecordDocument>,
     ) -> Result<()> {
-        if let Some(key) = record
-            .key
-            .as_ref()
-            .filter(|_| self.payload.identity.is_compacted)
+        // Delete the key's previous document. A tombstone or a rejected record adds no new one.
+        if self.payload.identity.is_compacted
+            && let Some(key) = &record.key
         {
             let term = compaction_term(partition, key);
             self.writer
@@ -216,6 +238,7 @@ impl Indexer {
                 _ => return Ok(()),
             }
         }
+
         if let Some(RecordDocument {
             mut document,
             size_bytes,
@@ -254,18 +277,18 @@ impl Indexer {
         let Some(deleted) = BelowLogStart::since(&self.payload.log_start, &log_start) else {
             return Ok(());
         };
-        self.payload.log_start.extend(&deleted.0);
+        self.payload.log_start.extend(&deleted.log_start);
         self.writer.delete_query(Box::new(deleted))?;
         self.commit(&Offsets::new())
     }
 }
 
 fn check_size(record: &Record) -> Result<(), SourceError> {
-    match size_bytes(record) {
-        ..=RECORD_BYTES_MAX => Ok(()),
-        _ => Err(SourceError::Undecodable(format!(
+    if size_bytes(record) > RECORD_BYTES_MAX {
+        return Err(SourceError::Undecodable(format!(
             "the record exceeds {} MiB",
             RECORD_BYTES_MAX >> 20
-        ))),
+        )));
     }
+    Ok(())
 }

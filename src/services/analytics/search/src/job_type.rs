@@ -1,4 +1,8 @@
 //! Indexes as jobs.
+//!
+//! [`SearchService`] implements [`JobType`]: it validates an index's settings, and opens or
+//! rebuilds the local index. The job runtime then feeds records to an [`IndexJob`], which runs each
+//! call of its [`Indexer`] on a blocking thread.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,7 +28,7 @@ use crate::{SearchService, blocking};
 
 const COMMIT_INTERVAL: Duration = Duration::from_millis(750);
 const FIELDS_MAX: usize = 100;
-/// The most running indexes in this process. Further ones retry.
+/// The maximum number of running indexes in this process. Further jobs retry.
 const WRITERS_MAX: usize = 32;
 static WRITERS: Semaphore = Semaphore::const_new(WRITERS_MAX);
 
@@ -57,6 +61,7 @@ impl JobType for SearchService {
                 "an index can name at most {FIELDS_MAX} fields, and no name can be empty"
             )));
         }
+
         let mut client = caller.client().await?;
         is_compacted(&mut client, &spec.topic).await?;
         check_encryption(self, &mut client, &spec.topic).await
@@ -69,6 +74,8 @@ impl JobType for SearchService {
             ))
         };
         let permit = WRITERS.try_acquire().map_err(at_limit)?;
+
+        // Find everything that determines the index's content.
         let spec = index_spec(&context.spec);
         let topic = context.spec.topic.clone();
         let mut client = context.connect().await?;
@@ -81,12 +88,17 @@ impl JobType for SearchService {
             is_compacted,
             model_digest: embedder.as_ref().and_then(|embedder| embedder.digest()),
         };
+
+        // Open the local index. It is rebuilt if its identity differs, or if it has records that
+        // the log lacks.
         let store = Arc::clone(&self.store);
         let id = context.id;
         let log_end = shared_ends(self, &mut client, &context).await?;
         let index = blocking(move || store.get_or_create(id, identity, &log_end)).await?;
         index.embedder.get_or_init(|| async { embedder }).await;
-        let guards = (Arc::clone(&index.writer_lock).lock_owned().await, permit);
+
+        // Wait for the writer of a cancelled job to end, and then start a new one.
+        let writer_lock = Arc::clone(&index.writer_lock).lock_owned().await;
         let job = blocking(move || {
             let decoder = RecordDecoder::new(&topic, context.registry.clone());
             let indexer = Indexer::new(Arc::clone(&index), decoder, context.stops_at_rejection())?;
@@ -94,7 +106,8 @@ impl JobType for SearchService {
                 index,
                 writer: Some(Box::new(LockedIndexer {
                     indexer,
-                    _guards: guards,
+                    _writer_lock: writer_lock,
+                    _permit: permit,
                 })),
                 client,
                 topic,
@@ -112,7 +125,8 @@ impl JobType for SearchService {
     }
 }
 
-/// Returns the end offsets of the partitions that have not replaced records of the job's index.
+/// Returns the end offset of each partition, except for partitions whose log has diverged from the
+/// records in the job's index.
 async fn shared_ends(
     service: &SearchService,
     client: &mut Client<Tokio>,
@@ -122,7 +136,8 @@ async fn shared_ends(
     let id = context.id;
     let topic = &context.topic;
     let index = blocking(move || store.get(id)).await?;
-    let last = index.map(|it| it.last_commit().fingerprints.clone());
+    let last = index.map(|index| index.last_commit().fingerprints.clone());
+
     let mut ends = topic.end_offsets();
     for (partition, record) in last.unwrap_or_default() {
         if ends.contains_key(&partition)
@@ -143,6 +158,7 @@ async fn is_compacted(client: &mut Client<Tokio>, topic: &str) -> Result<bool, J
             _ => error.into(),
         }
     })?;
+
     let policy = configs
         .into_iter()
         .find(|config| config.name == "cleanup.policy")
@@ -166,22 +182,25 @@ async fn check_encryption(
     Ok(())
 }
 
+/// An indexer with the guards that must be held until it has been dropped.
 struct LockedIndexer {
     indexer: Indexer,
-    _guards: (OwnedMutexGuard<()>, SemaphorePermit<'static>),
+    _writer_lock: OwnedMutexGuard<()>,
+    _permit: SemaphorePermit<'static>,
 }
 
 /// An [`Indexer`] behind the runtime's asynchronous interface. Each instance has its own files, so a stale writer
 /// elsewhere cannot affect it.
 struct IndexJob {
     index: Arc<TopicIndex>,
-    /// `None` during a call, and after one that failed or was cancelled.
+    /// `None` during a call, and after a call that failed or was cancelled.
     writer: Option<Box<LockedIndexer>>,
     client: Client<Tokio>,
     topic: String,
 }
 
 impl IndexJob {
+    /// Moves the indexer to a blocking thread for `work`, and takes it back if `work` succeeds.
     async fn run<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&mut Indexer) -> Result<T> + Send + 'static,
@@ -191,6 +210,7 @@ impl IndexJob {
             .take()
             .ok_or_else(|| JobError::Unavailable("the index is closed".to_owned()))?;
         let result = blocking(move || Ok((work(&mut writer.indexer)?, writer))).await;
+
         if let Err(SearchError::Index(_) | SearchError::Panicked) = result {
             self.index.mark_suspect();
         }
@@ -263,6 +283,7 @@ impl JobWriter for IndexJob {
 
 impl Drop for IndexJob {
     fn drop(&mut self) {
+        // Dropping an indexer blocks, so do it on a blocking thread.
         if let (Some(writer), Ok(runtime)) =
             (self.writer.take(), tokio::runtime::Handle::try_current())
         {

@@ -7,7 +7,10 @@ use tailwater_analytics_api::IndexSpec;
 const DEPTH_MAX: usize = 64;
 
 pub(crate) fn is_vector_field(spec: &IndexSpec, path: &str) -> bool {
-    spec.vectors.as_ref().and_then(|it| it.field.as_deref()) == Some(path)
+    spec.vectors
+        .as_ref()
+        .and_then(|vectors| vectors.field.as_deref())
+        == Some(path)
 }
 
 /// A receiver of the values in JSON, except nulls.
@@ -33,6 +36,8 @@ pub(crate) trait JsonVisitor {
         parser.finish().ok()
     }
 
+    /// Visits the next value and everything in it. Returns `None` if it is invalid or nested too
+    /// deeply.
     fn add_json_value(&mut self, parser: &mut Jiter, peek: Peek, depth_left: usize) -> Option<()> {
         let depth_left = depth_left.checked_sub(1)?;
         match peek {
@@ -57,8 +62,12 @@ pub(crate) trait JsonVisitor {
                 let parent_bytes = self.path().len();
                 let mut next = parser.known_object().ok()?;
                 while let Some(name) = next {
-                    self.path()
-                        .extend([if parent_bytes == 0 { "" } else { "." }, name]);
+                    // Extend the path for the member's value, and restore it afterwards.
+                    let path = self.path();
+                    if parent_bytes > 0 {
+                        path.push('.');
+                    }
+                    path.push_str(name);
                     let value = parser.peek().ok()?;
                     self.add_json_value(parser, value, depth_left)?;
                     self.path().truncate(parent_bytes);
@@ -84,8 +93,11 @@ pub(crate) struct JsonQuery<'a> {
 
 impl<'a> JsonQuery<'a> {
     pub(crate) fn parse(text: &str, spec: &'a IndexSpec) -> Option<Self> {
-        text.trim_start_matches(|c: char| c == '[' || c.is_whitespace())
-            .strip_prefix('{')?;
+        let content = text.trim_start_matches(|c: char| c == '[' || c.is_whitespace());
+        if !content.starts_with('{') {
+            return None;
+        }
+
         let mut query = Self {
             spec,
             path: String::new(),

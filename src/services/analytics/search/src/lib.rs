@@ -1,8 +1,9 @@
 //! Full-text, semantic and hybrid search over topics (docs/search.md).
 //!
-//! An index is a job (`job_type`). Its `indexer` turns each record into a `document` and commits the documents to a
-//! Tantivy `index`, together with their offsets. A search (`service`) compiles the `query`, finds the best offsets
-//! (`ranking`), and then has to `fetch` the records from the broker with the caller's login: the index stores none.
+//! An index is a job (`job_type`). Its `indexer` turns each record into a `document` and commits
+//! the documents to a Tantivy `index`, together with their offsets. A search (`service`) compiles
+//! the `query` and finds the best offsets (`ranking`). The index stores no records, so the search
+//! then has to `fetch` them from the broker with the caller's login.
 //!
 //! ```no_run
 //! use tailwater_search::{SearchConfig, SearchService};
@@ -45,8 +46,9 @@ pub use service::{SearchConfig, SearchService};
 
 use error::{Result, SearchError};
 
-/// Runs `work` on a blocking thread. The limits on jobs and searches also limit these threads, and a slow model must
-/// not occupy those that the other services share.
+/// Runs `work` on a blocking thread of its own, so that a slow model cannot occupy the threads that
+/// the other services share. The limits on jobs and searches also limit the number of these
+/// threads.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {

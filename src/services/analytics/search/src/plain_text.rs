@@ -11,31 +11,35 @@ pub(crate) fn has_syntax(text: &str) -> bool {
 pub(crate) fn signed_tokens(text: &str) -> impl Iterator<Item = &str> {
     let tokens = text.split_whitespace();
     tokens
-        .map(|it| it.trim_start_matches('('))
-        .filter(|it| is_unary(it))
+        .map(|token| token.trim_start_matches('('))
+        .filter(|token| is_unary(token))
 }
 
-/// A sign before a digit belongs to a number.
+/// Returns whether a token starts with the operator `+` or `-`. A sign before a digit belongs to a
+/// number.
 fn is_unary(token: &str) -> bool {
     let rest = token.strip_prefix(['+', '-']);
     rest.is_some_and(|rest| rest.starts_with(|c: char| c.is_alphabetic() || c == '(' || c == '"'))
 }
 
+/// Returns whether a token is an operator, a condition such as `level:error`, a bound such as `>5`,
+/// a wildcard or a boost.
 fn is_syntax(token: &str) -> bool {
     let token = token.trim_start_matches('(');
-    let precedes = |symbols: &[char], next: fn(char) -> bool| {
-        token
-            .match_indices(symbols)
-            .any(|(at, _)| token[at + 1..].starts_with(next))
-    };
     let is_condition = token.split_once(':').is_some_and(|(field, value)| {
         field.contains(char::is_alphabetic) && !value.is_empty() && !value.starts_with("//")
     });
     let is_bound = token.starts_with(['<', '>']) && token.ends_with(|c: char| c.is_ascii_digit());
+
+    let is_wildcard = token.contains('*') && token.contains(char::is_alphanumeric);
+    let has_boost = token
+        .match_indices('^')
+        .any(|(at, _)| token[at + 1..].starts_with(|c: char| c.is_ascii_digit()));
+
     matches!(token, "AND" | "OR" | "NOT" | "IN" | "TO" | "*")
         || is_condition
         || is_unary(token)
         || is_bound
-        || token.contains('*') && token.contains(char::is_alphanumeric)
-        || precedes(&['^'], |c| c.is_ascii_digit())
+        || is_wildcard
+        || has_boost
 }

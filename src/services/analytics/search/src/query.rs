@@ -1,4 +1,9 @@
-//! Compilation of queries. Tantivy parses the syntax, and this module maps it to the terms of `schema`.
+//! Compilation of a user's query to a Tantivy query.
+//!
+//! [`compile`] accepts three forms. JSON finds the records with the same values in the same fields.
+//! Plain text finds the records with all of its words. Anything else is query syntax, which Tantivy
+//! parses and [`Compiler`] maps to the terms of `schema`. Queries are untrusted, so their depth,
+//! words and scans are limited.
 
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
@@ -24,10 +29,11 @@ use crate::schema::{
 use crate::tokenizer::{PATH_END, stems, tokenize};
 
 pub(crate) const QUERY_BYTES_MAX: usize = 4096;
-/// The parser recurses at each `(` and `NOT`. All occurrences count, so that the limit does not depend on quoting rules.
+/// The limit on `(` and `NOT`, at each of which the parser recurses. All occurrences count, so that
+/// the limit does not depend on quoting rules.
 const GROUPS_MAX: usize = 32;
 const TERMS_MAX: usize = 256;
-/// Ranges and prefixes can read all values of a field.
+/// The limit on ranges and prefixes, each of which can read all values of a field.
 const SCANS_MAX: usize = 8;
 const SLOP_MAX: u32 = 16;
 const BOOST_MAX: f64 = 1000.0;
@@ -43,15 +49,15 @@ pub(crate) fn compile(text: &str, spec: &IndexSpec) -> Result<BoxQuery> {
     if text.trim().is_empty() || has_syntax(text) {
         return compile_syntax(text, indexed_fields);
     }
+
+    // `status: failed` may be text or a condition on a field, so accept both readings.
     let words = all_words(text)?;
-    // `status: failed` may be text, or a condition on a field.
-    let as_syntax = text
-        .contains(": ")
-        .then(|| compile_syntax(text, indexed_fields));
-    Ok(match as_syntax {
-        Some(Ok(conditions)) => any_of(vec![words, conditions]),
-        _ => words,
-    })
+    if text.contains(": ")
+        && let Ok(conditions) = compile_syntax(text, indexed_fields)
+    {
+        return Ok(any_of(vec![words, conditions]));
+    }
+    Ok(words)
 }
 
 /// Compiles a query like [`compile`], but finds a text that only looks like syntax, such as `localhost:9092`, if a
@@ -66,15 +72,21 @@ pub(crate) fn compile_or_quote(
     if !has_syntax(text) || !(2..=TERMS_MAX).contains(&words.len()) {
         return query;
     }
+
+    // Read the text as a literal phrase too. If no record has that phrase, the text is syntax.
     let signs =
         Vec::from_iter(signed_word_terms(text).map(|term| term_query(FIELDS.values, &term)));
     let quoted = filtered(phrase_query(FIELDS.text, &words, 0), &signs);
+    if !has_matches(&*quoted)? {
+        return query;
+    }
+
     match query {
-        _ if !has_matches(&*quoted)? => query,
         // Other records may have the JSON in a string.
         Ok(query) if JsonQuery::parse(text, spec).is_some() => Ok(any_of(vec![query, quoted])),
         // As syntax, `404 NOT FOUND` and `java -jar` exclude the very records that they are from.
         Ok(query) if text.contains("NOT ") || !signs.is_empty() => Ok(any_of(vec![query, quoted])),
+        // Otherwise the phrase is the fallback for syntax that is invalid or finds nothing.
         Ok(query) if has_matches(&*query)? => Ok(query),
         _ => Ok(quoted),
     }
@@ -91,12 +103,15 @@ fn compile_json(json: JsonQuery<'_>, indexed_fields: &[String]) -> Result<BoxQue
     let mut conditions = Vec::new();
     for (path, text) in json.values {
         compiler.admit(&path, 0, 0)?;
+
+        // Look for the value in all fields if its own field cannot be searched by name.
         let is_reserved = path == KEY || column(&path).is_some();
         let has_name = is_indexed_path(&path) && !is_reserved;
         if !tokenize("", &text).is_empty() {
             conditions.push(compiler.literal(&quoted_literal(has_name.then_some(path), text))?);
         }
     }
+
     if conditions.is_empty() {
         invalid("the JSON has no value with letters or digits, and only those are indexed")
     } else {
@@ -114,7 +129,8 @@ fn quoted_literal(field_name: Option<String>, phrase: String) -> UserInputLitera
     }
 }
 
-/// Returns a query for all words in a text without syntax. Those that no space separates must be a phrase.
+/// Returns a query for all words in a text without syntax. Words that no space separates, as in
+/// `a.b`, must occur as a phrase.
 fn all_words(text: &str) -> Result<BoxQuery> {
     let phrases = text.split_whitespace().map(|token| tokenize("", token));
     let phrases: Vec<_> = phrases.filter(|words| !words.is_empty()).collect();
@@ -123,7 +139,7 @@ fn all_words(text: &str) -> Result<BoxQuery> {
         1..=TERMS_MAX => {
             let mut queries: Vec<_> = phrases
                 .iter()
-                .map(|it| phrase_query(FIELDS.text, it, 0))
+                .map(|words| phrase_query(FIELDS.text, words, 0))
                 .collect();
             Ok(match queries.len() {
                 1 => queries.remove(0),
@@ -140,6 +156,7 @@ fn compile_syntax(text: &str, indexed_fields: &[String]) -> Result<BoxQuery> {
             "the query has more than {GROUPS_MAX} parentheses and NOT operators"
         ));
     }
+
     let text = text.replace(['\n', '\r', '\t'], " ");
     let Ok(ast) = query_grammar::parse_query(&text) else {
         return invalid(
@@ -186,15 +203,20 @@ pub(crate) fn column_range(field: Field, lower: Bound<i64>, upper: Bound<i64>) -
     }
 }
 
+/// The state of translating one parsed query.
 struct Compiler<'a> {
     indexed_fields: &'a [String],
-    /// The parser makes the halves of `a AND b c AND d` optional, as if there were an `OR` between them.
+    /// Whether the query has an `OR`. Without one, optional clauses are required: the parser makes
+    /// the halves of `a AND b c AND d` optional, as if there were an `OR` between them.
     has_or: bool,
+    /// The number of words so far.
     terms: usize,
+    /// The number of ranges and prefixes so far.
     scans: usize,
 }
 
 impl Compiler<'_> {
+    /// Compiles a node of the syntax tree. `boost` is the product of the enclosing boosts.
     fn ast(&mut self, ast: UserInputAst, boost: f64) -> Result<BoxQuery> {
         match ast {
             UserInputAst::Leaf(leaf) if boost == 1.0 => self.leaf(*leaf),
@@ -219,13 +241,17 @@ impl Compiler<'_> {
                         _ => clauses.push((Occur::Must, child)),
                     }
                 }
+
                 if clauses.is_empty() && alternatives.is_empty() {
                     return Ok(Box::new(EmptyQuery));
-                } else if !alternatives.is_empty() {
+                }
+                if !alternatives.is_empty() {
                     clauses.push((Occur::Must, any_of(alternatives)));
                 } else if clauses.iter().all(|(occur, _)| *occur == Occur::MustNot) {
+                    // Exclusions need a set of records to exclude from.
                     clauses.push((Occur::Must, Box::new(AllQuery)));
                 }
+
                 Ok(Box::new(BooleanQuery::new(clauses)))
             }
         }
@@ -256,6 +282,7 @@ impl Compiler<'_> {
         }
     }
 
+    /// Compiles a word or phrase, which may have a field and may end in `*`.
     fn literal(&mut self, literal: &UserInputLiteral) -> Result<BoxQuery> {
         let path = literal.field_name.as_deref().unwrap_or_default();
         if !path.is_empty()
@@ -269,8 +296,13 @@ impl Compiler<'_> {
                 ..literal.clone()
             });
         }
+
         let is_quoted = literal.delimiter != Delimiter::None;
-        let stem = literal.phrase.strip_suffix('*').filter(|_| !is_quoted);
+        let stem = if is_quoted {
+            None
+        } else {
+            literal.phrase.strip_suffix('*')
+        };
         let text = stem.unwrap_or(&literal.phrase);
         let is_prefix = stem.is_some() || literal.prefix;
         if !is_quoted && text.contains('*') {
@@ -279,9 +311,12 @@ impl Compiler<'_> {
         if literal.slop > SLOP_MAX {
             return invalid(format!("the slop of a phrase can be at most {SLOP_MAX}"));
         }
+
+        // A partition, offset or timestamp is matched as a range of one value.
         if column(path).is_some() {
             return self.range(path, Included(&literal.phrase), Included(&literal.phrase));
         }
+
         let mut words = tokenize(path, text);
         self.admit(path, words.len().max(1), is_prefix.into())?;
         let field = if path.is_empty() {
@@ -289,83 +324,78 @@ impl Compiler<'_> {
         } else {
             FIELDS.words
         };
+
+        // A key is matched as a whole, and not by its words.
         if path == KEY {
             let query = if is_prefix { prefix_query } else { term_query };
             return Ok(query(FIELDS.values, &key_term(text.as_bytes())));
         }
-        // Not `PhrasePrefixQuery`, which silently ignores all but the first completions.
-        if let Some(last) = words.pop_if(|_| is_prefix) {
+
+        // Match the last word as a prefix, and the others as a phrase. `PhrasePrefixQuery` is not
+        // used, because it silently ignores all but the first completions.
+        if is_prefix && let Some(last) = words.pop() {
             let mut parts = vec![prefix_query(field, last.as_bytes())];
-            parts.extend((!words.is_empty()).then(|| phrase_query(field, &words, 0)));
+            if !words.is_empty() {
+                parts.push(phrase_query(field, &words, 0));
+            }
             return Ok(Box::new(BooleanQuery::intersection(parts)));
         }
+
+        // In a field, text that is a number also matches that number in any notation.
         let phrase = phrase_query(field, &words, literal.slop);
-        Ok(match encode_number(text).filter(|_| !path.is_empty()) {
-            Some(number) => any_of(vec![
-                phrase,
-                term_query(FIELDS.values, &value_term(path, ValueKind::Number, &number)),
-            ]),
-            None => phrase,
-        })
+        if !path.is_empty()
+            && let Some(number) = encode_number(text)
+        {
+            let term = value_term(path, ValueKind::Number, &number);
+            return Ok(any_of(vec![phrase, term_query(FIELDS.values, &term)]));
+        }
+        Ok(phrase)
     }
 
+    /// Compiles a range of a field's values. A range without bounds matches if the field exists.
     fn range(&mut self, path: &str, lower: Bound<&str>, upper: Bound<&str>) -> Result<BoxQuery> {
         self.admit(path, 1, 1)?;
         if let Some(field) = column(path) {
-            let parse = |text: &str| {
-                text.parse().ok().or_else(|| {
-                    Some(
-                        parse_date(text)
-                            .filter(|_| path == TIMESTAMP)?
-                            .as_millisecond(),
-                    )
-                })
-            };
-            return match parse_bound(lower, parse).zip(parse_bound(upper, parse)) {
-                Some((lower, upper)) => Ok(column_range(field, lower, upper)),
-                None => invalid(format!(
-                    "invalid value for {path}: expected an integer, or an ISO 8601 time for {TIMESTAMP}"
-                )),
-            };
+            return parse_column_range(field, path, lower, upper);
         }
-        if (lower, upper) == (Unbounded, Unbounded) {
-            let prefixes = |field| {
-                [PATH_END, '.'].map(|end| prefix_query(field, format!("{path}{end}").as_bytes()))
-            };
-            return Ok(any_of(
-                [FIELDS.words, FIELDS.values]
-                    .into_iter()
-                    .flat_map(prefixes)
-                    .collect(),
+        if lower == Unbounded && upper == Unbounded {
+            return Ok(exists_query(path));
+        }
+        if path == KEY {
+            return invalid(format!(
+                "{KEY} supports exact values and prefixes, but no ranges"
             ));
         }
-        let of_kind = |kind, encode: fn(&str) -> Option<Vec<u8>>| {
-            let term = |value: &[u8]| {
-                Term::from_field_bytes(FIELDS.values, &value_term(path, kind, value))
-            };
-            let limit = |bound, extreme: &[u8]| match parse_bound(bound, encode)? {
-                Unbounded => Some(Included(term(extreme))),
-                bound => Some(bound.map(|value| term(&value))),
-            };
-            Some(Box::new(RangeQuery::new(
-                limit(lower, &[])?,
-                limit(upper, &[0xff; 16])?,
-            )) as BoxQuery)
-        };
-        let ranges = [
-            of_kind(ValueKind::Number, encode_number),
-            of_kind(ValueKind::QuotedNumber, encode_number),
-            of_kind(ValueKind::Date, encode_date),
-        ];
-        match ranges.into_iter().flatten().collect::<Vec<_>>() {
-            _ if path == KEY => invalid(format!(
-                "{KEY} supports exact values and prefixes, but no ranges"
-            )),
-            none if none.is_empty() => invalid(format!(
+
+        // A field has no fixed type, so search every kind of value that the bounds can be.
+        let mut ranges = Vec::new();
+        ranges.extend(value_range(
+            path,
+            ValueKind::Number,
+            encode_number,
+            lower,
+            upper,
+        ));
+        ranges.extend(value_range(
+            path,
+            ValueKind::QuotedNumber,
+            encode_number,
+            lower,
+            upper,
+        ));
+        ranges.extend(value_range(
+            path,
+            ValueKind::Date,
+            encode_date,
+            lower,
+            upper,
+        ));
+        if ranges.is_empty() {
+            return invalid(format!(
                 "the bounds for {path} must be both numbers or both ISO 8601 dates"
-            )),
-            ranges => Ok(any_of(ranges)),
+            ));
         }
+        Ok(any_of(ranges))
     }
 
     /// Checks that a field is indexed, and counts a condition on it against the limits.
@@ -378,6 +408,7 @@ impl Compiler<'_> {
                 self.indexed_fields.join(", ")
             ));
         }
+
         self.terms += terms;
         self.scans += scans;
         if self.terms > TERMS_MAX || self.scans > SCANS_MAX {
@@ -387,6 +418,58 @@ impl Compiler<'_> {
         }
         Ok(())
     }
+}
+
+/// Compiles a range of partitions, offsets or timestamps. A timestamp may be in ISO 8601.
+fn parse_column_range(
+    field: Field,
+    path: &str,
+    lower: Bound<&str>,
+    upper: Bound<&str>,
+) -> Result<BoxQuery> {
+    let parse = |text: &str| match text.parse::<i64>() {
+        Ok(integer) => Some(integer),
+        Err(_) if path == TIMESTAMP => parse_date(text).map(|time| time.as_millisecond()),
+        Err(_) => None,
+    };
+    match (parse_bound(lower, parse), parse_bound(upper, parse)) {
+        (Some(lower), Some(upper)) => Ok(column_range(field, lower, upper)),
+        _ => invalid(format!(
+            "invalid value for {path}: expected an integer, or an ISO 8601 time for {TIMESTAMP}"
+        )),
+    }
+}
+
+/// Returns a query for the records with any term in the field `path`, or in a field inside it.
+fn exists_query(path: &str) -> BoxQuery {
+    let mut prefixes = Vec::new();
+    for field in [FIELDS.words, FIELDS.values] {
+        for end in [PATH_END, '.'] {
+            prefixes.push(prefix_query(field, format!("{path}{end}").as_bytes()));
+        }
+    }
+    any_of(prefixes)
+}
+
+/// Returns a query for a field's values of one kind, or `None` if `encode` rejects a bound.
+fn value_range(
+    path: &str,
+    kind: ValueKind,
+    encode: fn(&str) -> Option<Vec<u8>>,
+    lower: Bound<&str>,
+    upper: Bound<&str>,
+) -> Option<BoxQuery> {
+    let term = |value: &[u8]| Term::from_field_bytes(FIELDS.values, &value_term(path, kind, value));
+
+    // All paths and kinds share one Tantivy field, so an open end needs a bound too.
+    let limit = |bound, extreme: &[u8]| match parse_bound(bound, encode)? {
+        Unbounded => Some(Included(term(extreme))),
+        bound => Some(bound.map(|value| term(&value))),
+    };
+    Some(Box::new(RangeQuery::new(
+        limit(lower, &[])?,
+        limit(upper, &[0xff; 16])?,
+    )))
 }
 
 /// Returns whether a condition is only punctuation, such as `&`, which is not indexed.
@@ -402,6 +485,7 @@ fn is_punctuation(ast: &UserInputAst) -> bool {
     }
 }
 
+/// Returns the numeric Tantivy field for `_partition`, `_offset` or `_timestamp`.
 fn column(path: &str) -> Option<Field> {
     match path {
         PARTITION => Some(FIELDS.partition),

@@ -1,4 +1,8 @@
 //! Execution of a search in one index.
+//!
+//! [`Ranker::search`] ranks documents by their words with Tantivy, by comparing the query's vector
+//! with every stored vector, or by fusing both rankings. It then reads the partition, offset and
+//! timestamp of the best documents.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -21,7 +25,7 @@ use crate::schema::{FIELDS, OFFSET, PARTITION, TIMESTAMP};
 
 /// The constant of reciprocal rank fusion (Cormack, Clarke and Büttcher, SIGIR 2009).
 const RRF_K: f32 = 60.0;
-/// The least length of the two rankings that a hybrid search fuses.
+/// The minimum length of the two rankings that a hybrid search fuses.
 const FUSION_CANDIDATES_MIN: usize = 100;
 
 /// Documents with their scores, best first.
@@ -35,8 +39,8 @@ pub(crate) struct Ranker<'a> {
 }
 
 impl Ranker<'_> {
-    /// Returns the best hits without their records, and the number of matches unless the mode uses vectors. In that
-    /// case the request must have a normalized vector.
+    /// Returns the best hits without their records, and the number of matches unless the mode uses
+    /// vectors. If the mode uses vectors, the request must have a normalized vector.
     pub(crate) fn search(
         &self,
         request: &SearchRequest,
@@ -51,6 +55,7 @@ impl Ranker<'_> {
                 limit,
             )
         };
+
         let (ranking, total) = match request.mode {
             SearchMode::Text | SearchMode::AnyWord => {
                 let query = match request.mode {
@@ -61,6 +66,8 @@ impl Ranker<'_> {
                     }
                     _ => any_word(&request.query),
                 };
+
+                // A query for all records gives them equal scores, so show the newest.
                 let sort = if query.is::<AllQuery>() {
                     SearchSort::Newest
                 } else {
@@ -81,6 +88,7 @@ impl Ranker<'_> {
         Ok((self.hits(ranking)?, total))
     }
 
+    /// Returns the conditions that a hit must meet, but that do not affect its score.
     fn filters(&self, request: &SearchRequest, log_start: &Offsets) -> Result<Vec<BoxQuery>> {
         let mut filters = Vec::new();
         if let Some(filter) = &request.filter {
@@ -93,7 +101,9 @@ impl Ranker<'_> {
                 request.to_ms.map_or(Unbounded, Excluded),
             ));
         }
-        // A running index deletes these documents within seconds, but a paused one does not.
+
+        // Hide the records that the topic no longer has. A running index deletes their documents
+        // within seconds, but a paused index does not.
         if let Some(deleted) = BelowLogStart::since(&self.commit.log_start, log_start) {
             filters.push(Box::new(BooleanQuery::new(vec![
                 (Occur::Must, Box::new(AllQuery)),
@@ -103,6 +113,8 @@ impl Ranker<'_> {
         Ok(filters)
     }
 
+    /// Returns the first `limit` matches of a query in the given order, and the number of all
+    /// matches.
     fn matching(
         &self,
         query: &dyn Query,
@@ -111,7 +123,8 @@ impl Ranker<'_> {
     ) -> Result<(Ranking, usize)> {
         let top = TopDocs::with_limit(limit);
         match sort {
-            // The dictionary has a term's count, and without `Count` the collector can skip blocks of low scores.
+            // Count a single term from the dictionary. Without `Count`, the collector can skip
+            // blocks of low scores.
             SearchSort::Relevance if query.is::<TermQuery>() => Ok((
                 self.collect(query, &top.order_by_score())?,
                 query.count(&self.searcher)?,
@@ -163,6 +176,7 @@ impl Ranker<'_> {
                 vector.len()
             ));
         }
+
         let weight = filter.weight(EnableScoring::disabled_from_searcher(&self.searcher))?;
         let mut ranking = Ranking::new();
         for (ordinal, segment) in (0..).zip(self.searcher.segment_readers()) {
@@ -181,23 +195,29 @@ impl Ranker<'_> {
                         (dot_product(vector, stored), DocAddress::new(ordinal, doc))
                     }));
                 }
+
+                // Prune from time to time, which bounds the memory.
                 if ranking.len() >= 4 * limit {
                     keep_best(&mut ranking, limit);
                 }
                 doc = matches.advance();
             }
         }
+
         keep_best(&mut ranking, limit);
         Ok(ranking)
     }
 
+    /// Looks up the position of each ranked document, and returns the hits best first.
     fn hits(&self, mut ranking: Ranking) -> Result<Vec<SearchHit>> {
+        // Group the documents by segment, so that each segment's columns are opened once.
         let mut hits = Vec::new();
         ranking.sort_by_key(|(_, address)| *address);
-        for in_segment in ranking.chunk_by(|a, b| a.1.segment_ord == b.1.segment_ord) {
+        for in_segment in ranking.chunk_by(|(_, a), (_, b)| a.segment_ord == b.segment_ord) {
+            let (_, first) = in_segment[0];
             let columns = self
                 .searcher
-                .segment_reader(in_segment[0].1.segment_ord)
+                .segment_reader(first.segment_ord)
                 .fast_fields();
             let columns = [
                 columns.i64(PARTITION)?,
@@ -220,6 +240,8 @@ impl Ranker<'_> {
                 });
             }
         }
+
+        // Restore the order by score. Among equal scores, the newest record comes first.
         hits.sort_by(|a, b| {
             b.score
                 .total_cmp(&a.score)
@@ -229,9 +251,10 @@ impl Ranker<'_> {
     }
 
     fn check_deadline(&self) -> Result<()> {
-        (Instant::now() < self.deadline)
-            .then_some(())
-            .ok_or(SearchError::TimedOut)
+        if Instant::now() >= self.deadline {
+            return Err(SearchError::TimedOut);
+        }
+        Ok(())
     }
 }
 
@@ -244,19 +267,20 @@ fn dot_product(vector: &[f32], stored: &[u8]) -> f32 {
 }
 
 fn keep_best(ranking: &mut Ranking, limit: usize) {
-    ranking.sort_by(|a, b| b.0.total_cmp(&a.0));
+    ranking.sort_by(|(a, _), (b, _)| b.total_cmp(a));
     ranking.truncate(limit);
 }
 
-/// Combines rankings by reciprocal rank fusion.
+/// Combines rankings by reciprocal rank fusion: each ranking adds `1 / (RRF_K + rank)` to a
+/// document's score.
 fn fuse(rankings: [Ranking; 2], limit: usize) -> Ranking {
     let mut scores = BTreeMap::new();
-    for (rank, (_, address)) in rankings
-        .into_iter()
-        .flat_map(|ranking| (1u16..).zip(ranking))
-    {
-        *scores.entry(address).or_default() += 1.0 / (RRF_K + f32::from(rank));
+    for ranking in rankings {
+        for (rank, (_, address)) in (1u16..).zip(ranking) {
+            *scores.entry(address).or_default() += 1.0 / (RRF_K + f32::from(rank));
+        }
     }
+
     let mut fused = scores
         .into_iter()
         .map(|(address, score)| (score, address))

@@ -10,14 +10,18 @@ use crate::schema::{OFFSET, PARTITION};
 
 /// The documents below their partition's log start offset. It needs one pass, whatever the number of partitions.
 #[derive(Debug, Clone)]
-pub(crate) struct BelowLogStart(pub(crate) Offsets);
+pub(crate) struct BelowLogStart {
+    pub(crate) log_start: Offsets,
+}
 
 impl BelowLogStart {
     /// Returns the query for the partitions whose log start has advanced, if there are any.
     pub(crate) fn since(previous: &Offsets, current: &Offsets) -> Option<Self> {
         let mut advanced = current.clone();
         advanced.retain(|partition, start| *start > previous.get(partition).copied().unwrap_or(0));
-        (!advanced.is_empty()).then_some(Self(advanced))
+        (!advanced.is_empty()).then_some(Self {
+            log_start: advanced,
+        })
     }
 }
 
@@ -31,10 +35,18 @@ impl Weight for BelowLogStart {
     fn scorer(&self, segment: &SegmentReader, _: Score) -> tantivy::Result<Box<dyn Scorer>> {
         let partitions = segment.fast_fields().i64(PARTITION)?;
         let offsets = segment.fast_fields().i64(OFFSET)?;
-        let is_below =
-            |doc| Some(offsets.first(doc)? < *self.0.get(&(partitions.first(doc)? as i32))?);
+        let is_below = |doc| {
+            let partition = partitions.first(doc)? as i32;
+            Some(offsets.first(doc)? < *self.log_start.get(&partition)?)
+        };
+
+        // Skip the scan if even the segment's lowest offset is retained in every partition.
         let mut matches = BitSet::with_max_value(segment.max_doc());
-        if self.0.values().any(|start| offsets.min_value() < *start) {
+        if self
+            .log_start
+            .values()
+            .any(|start| offsets.min_value() < *start)
+        {
             for doc in (0..segment.max_doc()).filter(|doc| is_below(*doc) == Some(true)) {
                 matches.insert(doc);
             }

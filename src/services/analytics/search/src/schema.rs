@@ -25,6 +25,8 @@ pub(crate) const HEADERS: &str = "_headers";
 
 /// The part of a key beyond this length is indexed as a hash.
 const KEY_PREFIX_BYTES: usize = 256;
+/// Longer text is not tried as a date.
+const DATE_BYTES_MAX: usize = 40;
 
 pub(crate) struct Fields {
     pub(crate) schema: Schema,
@@ -89,12 +91,15 @@ pub(crate) fn value_term(path: &str, kind: ValueKind, value: &[u8]) -> Vec<u8> {
 pub(crate) fn signed_word_terms(text: &str) -> impl Iterator<Item = Vec<u8>> {
     signed_tokens(text).filter_map(|token| {
         // `-"jar"` and `-(jar)` differ from `-jar`.
-        let opening = token.get(1..2).filter(|it| ["\"", "("].contains(it));
+        let opening = token
+            .get(1..2)
+            .filter(|opening| ["\"", "("].contains(opening));
         let word = opening.unwrap_or_default().to_owned() + tokenize("", token).first()?;
         Some(value_term("", ValueKind::SignedWord, word.as_bytes()))
     })
 }
 
+/// Returns the term for a whole key.
 pub(crate) fn key_term(key: &[u8]) -> Vec<u8> {
     let (prefix, rest) = key.split_at(key.len().min(KEY_PREFIX_BYTES));
     let mut term = value_term(KEY, ValueKind::Key, prefix);
@@ -109,26 +114,33 @@ pub(crate) fn compaction_term(partition: i32, key: &[u8]) -> Vec<u8> {
     [&partition.to_be_bytes()[..], &key_term(key)].concat()
 }
 
-/// Encodes a number so that byte order is numeric order: the nearest `f64`, and then an integer's distance from it.
-/// So 5 equals 5.0, and 64-bit IDs stay distinct.
+/// Encodes a number so that byte order is numeric order.
+///
+/// The encoding is the nearest `f64`, followed by an integer's distance from that `f64`. So 5 equals
+/// 5.0, and 64-bit IDs that round to the same `f64` stay distinct.
 pub(crate) fn encode_number(text: &str) -> Option<Vec<u8>> {
-    // Adding zero turns -0.0 into 0.0.
-    let nearest = text
+    /// Added to the signed distance, so that it sorts as an unsigned number.
+    const DISTANCE_BIAS: i128 = 0x8000;
+
+    let parsed = text
         .parse::<f64>()
         .ok()
-        .filter(|number| number.is_finite())?
-        + 0.0;
-    let exact = text
+        .filter(|number| number.is_finite())?;
+    // Adding zero turns -0.0 into 0.0.
+    let nearest = parsed + 0.0;
+    let distance = text
         .parse::<i128>()
         .map_or(0, |exact| exact - nearest as i128);
-    let distance = (exact + 0x8000).clamp(0, 0xffff) as u16;
+    let biased = (distance + DISTANCE_BIAS).clamp(0, u16::MAX.into()) as u16;
     let mut encoded = [
         &tantivy::f64_to_u64(nearest).to_be_bytes()[..],
-        &distance.to_be_bytes(),
+        &biased.to_be_bytes(),
     ]
     .concat();
-    if matches!(distance, 0 | 0xffff) {
-        encoded.extend(exact.to_be_bytes());
+
+    // If the distance may not have fitted in 16 bits, append all of it.
+    if matches!(biased, 0 | u16::MAX) {
+        encoded.extend(distance.to_be_bytes());
     }
     Some(encoded)
 }
@@ -144,7 +156,8 @@ pub(crate) fn encode_date(text: &str) -> Option<Vec<u8>> {
 
 /// Parses an ISO 8601 date or time, which is in UTC unless it has an offset.
 pub(crate) fn parse_date(text: &str) -> Option<jiff::Timestamp> {
-    if text.len() > 40 || !matches!(text.as_bytes(), [_, _, _, _, b'-', _, _, b'-', ..]) {
+    if text.len() > DATE_BYTES_MAX || !matches!(text.as_bytes(), [_, _, _, _, b'-', _, _, b'-', ..])
+    {
         return None;
     }
     text.parse()

@@ -1,4 +1,8 @@
-//! The handling of a search: authorization, choice of the index, and forwarding to the instance that has it.
+//! The handling of a search request.
+//!
+//! [`Search::run`] checks that the caller may read the topic, and chooses one of the topic's
+//! indexes. If another instance has that index, the request is forwarded there and returns only
+//! positions. The instance that received the request then fetches the records.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,12 +32,15 @@ use crate::query::QUERY_BYTES_MAX;
 use crate::ranking::Ranker;
 use crate::store::IndexStore;
 
-/// The most concurrent searches. Further ones get status 503.
+/// The maximum number of concurrent searches. Further requests get status 503.
 const SEARCHES_MAX: usize = 32;
 const SEARCHES_PER_USER_MAX: usize = 16;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(25);
-/// The lag from which a running index causes a warning. An index of a busy topic always has some.
+/// The lag, in offsets, from which a running index causes a warning. An index of a busy topic
+/// always lags a little.
 const LAG_WARNING_MIN: i64 = 1000;
+/// Kafka's limit on the length of a topic's name.
+const TOPIC_NAME_BYTES_MAX: usize = 249;
 
 /// Configuration of a [`SearchService`].
 pub struct SearchConfig {
@@ -82,6 +89,7 @@ impl SearchService {
             .with_state(Arc::clone(self))
     }
 
+    /// Validates a request, and counts it against the limits on concurrent searches.
     fn admit(&self, caller: Caller, request: SearchRequest) -> Result<Search<'_>> {
         check_request(&request)?;
         let permit = self
@@ -123,6 +131,7 @@ async fn handle_search(
         .or_else(|error| invalid(format!("invalid search request: {error}")))?;
     let search = service.admit(caller, request)?;
     let (mut response, records) = search.run().await?;
+
     if !search.request.forwarded {
         let topic = search.request.topic.clone();
         let registry = caller_registry(service.config.registry.as_ref(), &search.caller);
@@ -138,14 +147,11 @@ async fn handle_search(
 
 fn check_request(request: &SearchRequest) -> Result<()> {
     let is_text = !request.mode.uses_vectors();
-    if !(1..=249).contains(&request.topic.len()) {
+    let filter_bytes = request.filter.as_ref().map_or(0, String::len);
+
+    if !(1..=TOPIC_NAME_BYTES_MAX).contains(&request.topic.len()) {
         invalid("a search needs the name of a topic")
-    } else if request
-        .query
-        .len()
-        .max(request.filter.as_ref().map_or(0, String::len))
-        > QUERY_BYTES_MAX
-    {
+    } else if request.query.len().max(filter_bytes) > QUERY_BYTES_MAX {
         invalid(format!("the query is longer than {QUERY_BYTES_MAX} bytes"))
     } else if request
         .limit
@@ -190,32 +196,32 @@ impl Search<'_> {
         .await
     }
 
-    /// Returns a response whose hits have only positions, and their records unless the request was forwarded.
+    /// Returns a response whose hits have only positions, and the hits' records. A forwarded
+    /// request gets no records, because the forwarding instance fetches them.
     async fn run(&self) -> Result<(SearchResponse, Vec<ScoredRecord>)> {
         let caller = &self.caller;
         let name = self.request.topic.as_str();
         let search = Box::pin(async {
-            if !caller
-                .topic_operations(&[name])
-                .await?
-                .concat()
-                .contains(&Operation::Read)
-            {
+            let operations = caller.topic_operations(&[name]).await?.concat();
+            if !operations.contains(&Operation::Read) {
                 caller.audit_denial("search", "topic", name);
                 return Err(JobError::Forbidden(format!(
                     "to search, you need Read on topic {name}"
                 ))
                 .into());
             }
+
             let topic = TopicSnapshot::load(&mut *caller.client().await?, name).await?;
             let placed = match self.choose_index() {
                 Ok(placed) => placed,
-                // This instance may have just started, or another may have just created the index.
+                // Refresh the list of jobs and retry. This instance may have just started, or
+                // another instance may have just created the index.
                 Err(_) => {
                     self.service.config.jobs.sync().await?;
                     self.choose_index()?
                 }
             };
+
             let response = if placed.is_local {
                 self.search_locally(&placed, &topic).await?
             } else {
@@ -228,11 +234,13 @@ impl Search<'_> {
             };
             Ok((response, records))
         });
+
         tokio::time::timeout(SEARCH_TIMEOUT, search)
             .await
             .map_err(|_| SearchError::TimedOut)?
     }
 
+    /// Returns the best of the topic's indexes that support the request.
     fn choose_index(&self) -> Result<PlacedJob> {
         let SearchRequest {
             topic,
@@ -248,12 +256,15 @@ impl Search<'_> {
                     .as_ref()
                     .is_none_or(|name| *name == placed.job.spec.name)
         });
+
         let supports_mode = |placed: &PlacedJob| {
             let vectors = index_spec(&placed.job.spec).vectors.as_ref();
             !mode.uses_vectors()
                 || vectors.is_some_and(|vectors| vectors.model.is_some() || vector.is_some())
         };
-        // Any reader of the topic can create an index, so another user's must not displace the caller's own.
+
+        // Rank the indexes by these drawbacks, the worst first. Any reader of the topic can create
+        // an index, so another user's index must not displace the caller's own.
         let drawbacks = |placed: &PlacedJob| {
             (
                 !self.is_own(&placed.job),
@@ -262,6 +273,7 @@ impl Search<'_> {
                 !index_spec(&placed.job.spec).fields.is_empty(),
             )
         };
+
         let message = match index {
             Some(name) if jobs.is_empty() => format!("topic {topic} has no index {name}"),
             Some(name) => format!(
@@ -282,6 +294,7 @@ impl Search<'_> {
             .ok_or(JobError::NotFound(message))?)
     }
 
+    /// Sends the request to the instance that runs the index's job.
     async fn forward(&self, job: &Job) -> Result<SearchResponse> {
         let name = &job.spec.name;
         let client = self
@@ -299,6 +312,7 @@ impl Search<'_> {
         Ok(response)
     }
 
+    /// Searches an index on this instance's disk.
     async fn search_locally(
         &self,
         placed: &PlacedJob,
@@ -311,20 +325,23 @@ impl Search<'_> {
             .blocking(move || store.get(id))
             .await?
             .ok_or_else(|| not_built(job))?;
+
+        // The index on disk may still be from an earlier topic of this name, or from earlier
+        // settings.
         let commit = index.last_commit();
         if commit.identity.topic_id != topic.id || commit.identity.spec != *index_spec(&job.spec) {
             return Err(not_built(job));
         }
-        let unindexed = topic.partitions.iter().map(|(partition, log)| {
-            log.end
-                - commit
-                    .offsets
-                    .get(partition)
-                    .map_or(log.start, |next| *next)
-                    .clamp(log.start, log.end)
-        });
-        let lag = unindexed.fold(0, i64::saturating_add);
+
+        // Measure how many offsets of the log are not indexed yet.
+        let mut lag: i64 = 0;
+        for (partition, log) in &topic.partitions {
+            let next = commit.offsets.get(partition).copied().unwrap_or(log.start);
+            lag = lag.saturating_add(log.end - next.clamp(log.start, log.end));
+        }
         let is_first_build = commit.offsets.is_empty();
+
+        // Rank the documents. An error from the index may mean that its files are corrupt.
         let mut request = self.request.clone();
         if request.mode.uses_vectors() {
             request.vector = Some(self.query_vector(&index, job).await?);
@@ -347,23 +364,25 @@ impl Search<'_> {
             index.mark_suspect();
         }
         let (hits, total) = result?;
-        let is_complete = job.status.state == JobState::Running
-            && lag < if is_first_build { 1 } else { LAG_WARNING_MIN };
-        let warning = (!is_complete).then(|| {
-            format!(
+
+        // Tell the caller why the result may be incomplete.
+        let mut warnings = Vec::new();
+        let lag_warning_min = if is_first_build { 1 } else { LAG_WARNING_MIN };
+        if job.status.state != JobState::Running || lag >= lag_warning_min {
+            warnings.push(format!(
                 "index {} is {lag} offsets behind the topic ({})",
                 job.spec.name,
                 describe_state(job)
-            )
-        });
+            ));
+        }
+        warnings.extend(start_warning(job));
+        warnings.extend(self.fields_warning(job));
+
         Ok(SearchResponse {
             index: job.spec.name.clone(),
             total,
             lag,
-            warnings: [warning, start_warning(job), self.fields_warning(job)]
-                .into_iter()
-                .flatten()
-                .collect(),
+            warnings,
             elapsed_ms: 0,
             hits,
         })
@@ -372,14 +391,15 @@ impl Search<'_> {
     /// Returns a warning if the index has only some fields, which a caller who does not own it may not know.
     fn fields_warning(&self, job: &Job) -> Option<String> {
         let fields = &index_spec(&job.spec).fields;
-        (!fields.is_empty() && !self.is_own(job)).then(|| {
-            let name = &job.spec.name;
-            let owner = &job.owner;
-            format!(
-                "index {name} of {owner} has only the fields {}",
-                fields.join(", ")
-            )
-        })
+        if fields.is_empty() || self.is_own(job) {
+            return None;
+        }
+        Some(format!(
+            "index {} of {} has only the fields {}",
+            job.spec.name,
+            job.owner,
+            fields.join(", ")
+        ))
     }
 
     fn is_own(&self, job: &Job) -> bool {
@@ -387,6 +407,8 @@ impl Search<'_> {
             || job.owner.strip_prefix("User:") == Some(&self.caller.principal())
     }
 
+    /// Returns the normalized vector to search for: the request's own, or the embedding of its
+    /// query.
     async fn query_vector(&self, index: &TopicIndex, job: &Job) -> Result<Vec<f32>> {
         if let Some(vector) = &self.request.vector {
             return normalize(vector).map_or_else(
@@ -394,6 +416,9 @@ impl Search<'_> {
                 Ok,
             );
         }
+
+        // Load the model if the index's job has not. It must be the model that made the stored
+        // vectors.
         let load = || async {
             let embedder = self.service.embedders.load(index_spec(&job.spec)).await?;
             let is_same = embedder.as_ref().and_then(|embedder| embedder.digest())
@@ -410,6 +435,7 @@ impl Search<'_> {
             .await?
             .clone()
             .expect("the chosen index has a model");
+
         let text = self.request.query.clone();
         self.blocking(move || Ok(embedder.embed(&[&text])?.concat()))
             .await

@@ -55,6 +55,7 @@ impl IndexStore {
         identity: IndexIdentity,
         log_end: &Offsets,
     ) -> Result<Arc<TopicIndex>> {
+        // Open the index if it is on disk, and keep it if it is still usable.
         self.get(job)?;
         let slot = self.slot(job);
         let mut slot = lock(&slot);
@@ -71,6 +72,8 @@ impl IndexStore {
                 return Ok(Arc::clone(index));
             }
         }
+
+        // Start an empty index in a new build directory, which only this user can read.
         *slot = None;
         let directory = self.job_directory(job);
         delete(&directory);
@@ -97,6 +100,8 @@ impl IndexStore {
         Ok(())
     }
 
+    /// Returns the result of `read`. If that reports corruption or panics, deletes the job's index
+    /// and returns `None`.
     fn delete_if_corrupt<T>(
         &self,
         job: Uuid,
@@ -130,7 +135,8 @@ fn entries(directory: &Path) -> io::Result<BTreeSet<PathBuf>> {
 }
 
 fn delete(directory: &Path) {
-    // The rename stops a writer that is shutting down from adding files. After a crash, `retain` finds the new name.
+    // Rename the directory first, so that a writer that is shutting down cannot add files. The new
+    // name looks like a job's ID, so `retain` deletes it after a crash.
     let renamed = directory.with_file_name(
         Uuid::from_u128(UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos()).to_string(),
     );

@@ -65,10 +65,12 @@ impl TokenStream for PathTokens<'_> {
 
 /// Returns the length of the word at the start of `text`, which begins with a letter or digit.
 fn word_bytes(text: &str) -> usize {
+    // Most words are ASCII and end at an ASCII character, which needs no segmentation.
     let ascii = text.bytes().take_while(u8::is_ascii_alphanumeric).count();
     if text.as_bytes().get(ascii).is_none_or(u8::is_ascii) {
         return ascii;
     }
+
     let is_unspaced = text.starts_with(is_in_unspaced_script);
     let mut clusters = text.grapheme_indices(true).skip(1);
     let end = clusters.find(|(_, cluster)| {
@@ -78,7 +80,8 @@ fn word_bytes(text: &str) -> usize {
     end.map_or(text.len(), |(at, _)| at)
 }
 
-/// Thai, Lao, Myanmar, Khmer, kana and Han have no spaces, so each cluster is a token and a word is matched as a phrase.
+/// Returns whether a character is Thai, Lao, Myanmar, Khmer, kana or Han. These scripts have no
+/// spaces, so each cluster is a token and a word is matched as a phrase.
 fn is_in_unspaced_script(c: char) -> bool {
     matches!(c,
         '\u{e00}'..='\u{eff}' | '\u{1000}'..='\u{109f}' | '\u{1780}'..='\u{17ff}'
@@ -95,6 +98,7 @@ fn push_normalized(term: &mut String, word: &str) {
                 .map(|c| c.to_ascii_lowercase()),
         );
     }
+
     // The combining diacritical marks, and the vowel points of Hebrew and Arabic.
     let is_diacritic =
         |c| matches!(c, '\u{300}'..='\u{36f}' | '\u{591}'..='\u{5bd}' | '\u{64b}'..='\u{652}');
@@ -104,6 +108,7 @@ fn push_normalized(term: &mut String, word: &str) {
     let folded = composed
         .flat_map(char::to_uppercase)
         .flat_map(char::to_lowercase);
+
     // Unicode does not decompose letters with a stroke.
     let without_stroke = |c| match c {
         'đ' => 'd',
