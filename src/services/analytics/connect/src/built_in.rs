@@ -1,4 +1,7 @@
 //! A job, presented as a connector with one task.
+//!
+//! The job's spec stores the connector's name and properties. The methods of [`BuiltIn`] build the
+//! bodies of Kafka Connect's responses from that spec and from the job's status.
 
 use std::collections::BTreeSet;
 
@@ -21,22 +24,24 @@ pub(crate) struct BuiltIn {
 impl BuiltIn {
     pub(crate) async fn all(jobs: &JobDirectory) -> Result<Vec<Self>> {
         jobs.sync().await?;
-        let all = JobKind::ALL.into_iter().flat_map(|kind| jobs.jobs(kind));
-        Ok(all
-            .filter_map(|it| {
-                Some(Self {
-                    connector: *it.job.spec.connector.clone()?,
-                    job: it.job,
-                })
-            })
-            .collect())
+
+        let mut all = Vec::new();
+        for placed in JobKind::ALL.into_iter().flat_map(|kind| jobs.jobs(kind)) {
+            if let Some(connector) = placed.job.spec.connector.clone() {
+                all.push(Self {
+                    connector: *connector,
+                    job: placed.job,
+                });
+            }
+        }
+        Ok(all)
     }
 
     pub(crate) async fn find(jobs: &JobDirectory, name: &str) -> Result<Option<Box<Self>>> {
         Ok(Self::all(jobs)
             .await?
             .into_iter()
-            .find(|it| it.connector.name == name)
+            .find(|built_in| built_in.connector.name == name)
             .map(Box::new))
     }
 
@@ -48,13 +53,19 @@ impl BuiltIn {
         if self.is_sink() { "sink" } else { "source" }
     }
 
+    /// Returns the ID of the only task, or `None` if the connector is stopped and so has no task.
     fn task_id(&self) -> Option<Value> {
         (self.connector.target != TargetState::Stopped)
             .then(|| json!({"connector": self.connector.name, "task": 0}))
     }
 
     pub(crate) fn info(&self) -> Value {
-        json!({"name": self.connector.name, "config": self.connector.config, "tasks": self.task_id().as_slice(), "type": self.direction()})
+        json!({
+            "name": self.connector.name,
+            "config": self.connector.config,
+            "tasks": self.task_id().as_slice(),
+            "type": self.direction(),
+        })
     }
 
     pub(crate) fn tasks(&self) -> Value {
@@ -64,12 +75,14 @@ impl BuiltIn {
         )
     }
 
+    /// Returns the status of the connector or its task. The worker is the instance that runs the
+    /// job.
     fn instance_status(&self, state: Value, trace: Option<String>) -> Value {
         let worker = self
             .job
             .instance
             .as_deref()
-            .and_then(|it| it.rsplit("://").next());
+            .and_then(|url| url.rsplit("://").next());
         let mut status =
             json!({"state": state, "worker_id": worker.unwrap_or_default(), "version": VERSION});
         if let Some(trace) = trace {
@@ -80,11 +93,12 @@ impl BuiltIn {
 
     pub(crate) fn task_status(&self, id: u32) -> Result<Value> {
         if id != 0 || self.task_id().is_none() {
-            return Err(ConnectError(
+            return Err(ConnectError::new(
                 StatusCode::NOT_FOUND,
                 format!("connector {} has no task {id}", self.connector.name),
             ));
         }
+
         let state = match self.job.status.state {
             JobState::Starting => "UNASSIGNED",
             JobState::Running => "RUNNING",
@@ -99,39 +113,48 @@ impl BuiltIn {
 
     pub(crate) fn status(&self) -> Value {
         let status = &self.job.status;
-        let warnings = status
+        let warnings: Vec<_> = status
             .source
             .iter()
-            .flat_map(|it| &it.warnings)
-            .chain(&status.warning);
-        let warnings = warnings
-            .map(|it| format!("warning: {it}"))
-            .reduce(|all, it| all + "\n" + &it);
-        let connector = self.instance_status(json!(self.connector.target), warnings);
-        json!({"name": self.connector.name, "connector": connector, "tasks": self.task_status(0).ok().as_slice(), "type": self.direction()})
+            .flat_map(|source| &source.warnings)
+            .chain(&status.warning)
+            .map(|warning| format!("warning: {warning}"))
+            .collect();
+
+        // Kafka Connect has no field for warnings, so show them as the connector's trace.
+        let trace = if warnings.is_empty() {
+            None
+        } else {
+            Some(warnings.join("\n"))
+        };
+        json!({
+            "name": self.connector.name,
+            "connector": self.instance_status(json!(self.connector.target), trace),
+            "tasks": self.task_status(0).ok().as_slice(),
+            "type": self.direction(),
+        })
     }
 
+    /// Returns the topics that a sink reads or a source writes.
     pub(crate) fn topics(&self) -> Value {
         let Job { spec, status, .. } = &self.job;
-        let named = spec
-            .topic
-            .split(',')
-            .filter(|it| !it.contains('*'))
-            .map(str::to_owned);
         let topics: BTreeSet<String> = if self.is_sink() {
-            named
-                .chain(
-                    status
-                        .partitions
-                        .iter()
-                        .filter_map(|it| it.topic.clone())
-                        .filter(|it| !it.starts_with(STATE_TOPIC_PREFIX)),
-                )
-                .collect()
+            // The spec may have patterns. The status names the topics that have matched them.
+            let named = spec
+                .topic
+                .split(',')
+                .filter(|topic| !topic.contains('*'))
+                .map(str::to_owned);
+            let read = status
+                .partitions
+                .iter()
+                .filter_map(|partition| partition.topic.clone())
+                .filter(|topic| !topic.starts_with(STATE_TOPIC_PREFIX));
+            named.chain(read).collect()
         } else {
             spec.written_topics()
                 .into_iter()
-                .filter(|it| Some(it) != spec.dead_letter_topic.as_ref())
+                .filter(|topic| Some(topic) != spec.dead_letter_topic.as_ref())
                 .collect()
         };
         json!({&self.connector.name: {"topics": topics}})
@@ -142,17 +165,30 @@ impl BuiltIn {
         let Job { spec, status, .. } = &self.job;
         let offsets = match &spec.output {
             JobOutput::Cdc(cdc) if cdc.postgres.is_some() => {
-                let position = status.source.as_ref().and_then(|it| it.position);
-                Value::from_iter(position.map(|lsn| json!({"partition": {"server": spec.name}, "offset": {"lsn": lsn}})))
+                let position = status.source.as_ref().and_then(|source| source.position);
+                let offset =
+                    |lsn| json!({"partition": {"server": spec.name}, "offset": {"lsn": lsn}});
+                Value::from_iter(position.map(offset))
             }
-            // A pipeline commits its input before it has delivered the results.
-            JobOutput::Sink(_) if status.omitted_partitions == 0 => Value::from_iter(status.partitions.iter().map(|it| {
-                let topic = it.topic.as_ref().unwrap_or(&spec.topic);
-                json!({"partition": {"kafka_topic": topic, "kafka_partition": it.partition}, "offset": {"kafka_offset": it.committed_offset}})
-            })),
+            // Pipelines are left out, because they commit their input before delivering results.
+            JobOutput::Sink(_) if status.omitted_partitions == 0 => {
+                let mut offsets = Vec::new();
+                for partition in &status.partitions {
+                    let topic = partition.topic.as_ref().unwrap_or(&spec.topic);
+                    offsets.push(json!({
+                        "partition": {"kafka_topic": topic, "kafka_partition": partition.partition},
+                        "offset": {"kafka_offset": partition.committed_offset},
+                    }));
+                }
+                Value::Array(offsets)
+            }
             _ => {
-                let message = format!("the offsets of this connector are not available; see `tailwater {} status {}`", spec.kind().plural(), spec.name);
-                return Err(ConnectError(StatusCode::NOT_IMPLEMENTED, message));
+                let message = format!(
+                    "the offsets of this connector are not available; see `tailwater {} status {}`",
+                    spec.kind().plural(),
+                    spec.name
+                );
+                return Err(ConnectError::new(StatusCode::NOT_IMPLEMENTED, message));
             }
         };
         Ok(json!({"offsets": offsets}))

@@ -1,4 +1,7 @@
 //! The client of a stock Kafka Connect cluster, with limits on time, size and concurrency.
+//!
+//! One request to this service can need several requests to the cluster. [`ConnectCluster::run`]
+//! gives them a [`Session`] on a blocking thread, with one deadline for all.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,7 +15,8 @@ use tailwater_service::{Budget, Caller, ServiceError};
 
 use crate::messages::{ConnectError, Reply, Result};
 
-/// The threads that may wait for the cluster. One user can have half, and further requests wait for up to [`QUEUE_TIMEOUT`].
+/// The number of threads that may wait for the cluster. One user can have half of them, and further
+/// requests wait for up to [`QUEUE_TIMEOUT`].
 const SESSIONS_MAX: usize = 8;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for one `GET` with its retries. It is below the console's limit.
@@ -52,7 +56,7 @@ impl ConnectCluster {
         })
     }
 
-    /// Runs `work` on a thread that may block. It continues if the caller disconnects.
+    /// Runs `work` on a thread that may block. The work continues if the caller disconnects.
     pub(crate) async fn run<T: Send + 'static>(
         self: &Arc<Self>,
         caller: &Caller,
@@ -63,10 +67,13 @@ impl ConnectCluster {
                 .await;
         let permit = permit
             .map_err(|_| ServiceError::Busy("requests that wait for the Kafka Connect cluster"))?;
+
         let cluster = Arc::clone(self);
         let caller = caller.clone();
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
+
+            // Read the login for each session, so that it can be rotated.
             let mut rest = cluster.rest.clone();
             if let Some((secrets, name)) = &cluster.login {
                 let encoded = tailwater_security::base64(secrets.read(name)?.0.as_bytes());
@@ -83,7 +90,8 @@ impl ConnectCluster {
     }
 }
 
-/// The requests to the cluster that serve one of ours. Their results are not masked yet.
+/// The requests to the cluster that serve one request to this service. Their results are not masked
+/// yet.
 pub(crate) struct Session {
     rest: RestClient,
     pub(crate) caller: Caller,
@@ -93,7 +101,7 @@ pub(crate) struct Session {
 
 impl Session {
     pub(crate) fn get(&self, path: &str) -> Result<Value> {
-        Ok(self.send(&Method::GET, path, &Value::Null)?.1)
+        Ok(self.send(&Method::GET, path, &Value::Null)?.body)
     }
 
     /// Sends a request, and repeats it while the cluster rejects it because of a rebalance.
@@ -102,7 +110,7 @@ impl Session {
             Method::GET => self.deadline.min(Instant::now() + READ_TIMEOUT),
             _ => self.deadline,
         };
-        let mut delays = (1..=RETRIES_MAX).map(|it| it * RETRY_DELAY_STEP);
+        let mut delays = (1..=RETRIES_MAX).map(|retry| retry * RETRY_DELAY_STEP);
         loop {
             match (self.send_once(method, path, body, deadline), delays.next()) {
                 (Err(error), Some(delay))
@@ -122,6 +130,8 @@ impl Session {
         body: &Value,
         deadline: Instant,
     ) -> Result<Reply> {
+        // After a failure without a response, a request other than `GET` may still have taken
+        // effect.
         let failed = |reason: String| match *method {
             Method::GET => unusable(&reason),
             _ => unusable(&format!("{reason}; a change may have been applied")),
@@ -137,9 +147,11 @@ impl Session {
         } else {
             body.to_string()
         };
+
         let mut response = rest
             .send(method.clone(), path, body)
             .map_err(|error| rejection(&error).unwrap_or_else(|| failed(reason(error))))?;
+
         let bytes = response
             .body_mut()
             .with_config()
@@ -150,18 +162,19 @@ impl Session {
             bytes => serde_json::from_slice(bytes)
                 .map_err(|_| failed("its response is not JSON".to_owned()))?,
         };
-        Ok(Reply(response.status(), body))
+        Ok(Reply::new(response.status(), body))
     }
 }
 
 pub(crate) fn unusable(reason: &str) -> ConnectError {
-    ConnectError(
+    ConnectError::new(
         StatusCode::BAD_GATEWAY,
         format!("cannot use the Kafka Connect cluster of --connect-url: {reason}"),
     )
 }
 
-/// Returns the error if it is Kafka Connect's own, and about the caller's request. A proxy's 404 says nothing about a connector.
+/// Returns the error for the caller if Kafka Connect itself rejected the caller's request. Other
+/// errors are not passed on: a proxy's 404, for example, says nothing about a connector.
 fn rejection(error: &RestError) -> Option<ConnectError> {
     let RestError::Rejected(status, body) = error else {
         return None;
@@ -169,9 +182,14 @@ fn rejection(error: &RestError) -> Option<ConnectError> {
     if !matches!(status.as_u16(), 400 | 403..) || body.len() > RESPONSE_BYTES_MAX {
         return None;
     }
+
+    // Kafka Connect's errors are JSON with `error_code` and `message`.
     let body: Value = serde_json::from_slice(body).ok()?;
     body.get("error_code")?;
-    Some(ConnectError(*status, body["message"].as_str()?.to_owned()))
+    Some(ConnectError::new(
+        *status,
+        body["message"].as_str()?.to_owned(),
+    ))
 }
 
 fn reason(error: RestError) -> String {
@@ -186,7 +204,7 @@ fn reason(error: RestError) -> String {
     }
 }
 
-fn is_rebalance(ConnectError(status, message): &ConnectError) -> bool {
+fn is_rebalance(ConnectError { status, message }: &ConnectError) -> bool {
     match *status {
         StatusCode::CONFLICT => !message.contains("already exists"),
         StatusCode::INTERNAL_SERVER_ERROR => message.contains("rebalance is expected"),

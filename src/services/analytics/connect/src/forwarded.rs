@@ -1,4 +1,8 @@
-//! The requests about connectors that the Connect cluster runs. Every result is masked.
+//! The requests about connectors that the Connect cluster runs.
+//!
+//! [`Forwarded::load`] first reads the connector's stored properties, from which a [`Masker`]
+//! learns its secrets. Every response is then masked. In a submitted configuration, masks are
+//! replaced with the stored secrets, and new inline secrets are rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +25,7 @@ fn malformed() -> ConnectError {
 /// Returns a connector's unmasked properties, if it exists.
 fn stored_config(session: &Session, name: &str) -> Result<Option<ConnectorConfig>> {
     match session.get(&format!("/connectors/{}/config", escape(name))) {
-        Err(ConnectError(StatusCode::NOT_FOUND, _)) => Ok(None),
+        Err(error) if error.status == StatusCode::NOT_FOUND => Ok(None),
         config => connector_config(&config?)
             .map(Some)
             .map_err(|_| malformed()),
@@ -44,16 +48,20 @@ pub(crate) fn definitions(session: &Session, class: &str) -> Result<Vec<Value>> 
     )
 }
 
-/// Returns the properties that a class declares as passwords, or `None` if it fails to. One that is not installed declares none.
+/// Returns the properties that a class declares as passwords, or `None` if the cluster fails to
+/// list them. A class that is not installed declares none.
 fn password_keys(session: &Session, class: &str) -> Result<Option<BTreeSet<String>>> {
     let all = match definitions(session, class) {
-        Err(ConnectError(StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST, _)) => Vec::new(),
-        Err(ConnectError(StatusCode::INTERNAL_SERVER_ERROR, _)) => return Ok(None),
-        all => all?,
+        Ok(all) => all,
+        Err(error) => match error.status {
+            StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST => Vec::new(),
+            StatusCode::INTERNAL_SERVER_ERROR => return Ok(None),
+            _ => return Err(error),
+        },
     };
-    let passwords = all.iter().filter(|it| it["type"] == "PASSWORD");
+    let passwords = all.iter().filter(|property| property["type"] == "PASSWORD");
     Ok(passwords
-        .map(|it| it["name"].as_str().map(str::to_owned))
+        .map(|property| property["name"].as_str().map(str::to_owned))
         .collect())
 }
 
@@ -62,10 +70,11 @@ pub(crate) fn list(session: &Session, expanded: &[String]) -> Result<Map<String,
     if expanded.is_empty() {
         let names: Vec<String> =
             serde_json::from_value(session.get("/connectors")?).map_err(|_| malformed())?;
-        return Ok(names.into_iter().map(|it| (it, json!({}))).collect());
+        return Ok(names.into_iter().map(|name| (name, json!({}))).collect());
     }
-    // The properties tell which secrets a trace can have.
-    let status = if expanded.iter().any(|it| it == "status") {
+
+    // Always request `info`, because the properties tell which secrets a trace can contain.
+    let status = if expanded.iter().any(|field| field == "status") {
         "&expand=status"
     } else {
         ""
@@ -73,6 +82,8 @@ pub(crate) fn list(session: &Session, expanded: &[String]) -> Result<Map<String,
     let Value::Object(mut all) = session.get(&format!("/connectors?expand=info{status}"))? else {
         return Err(malformed());
     };
+
+    // Mask each connector with its own secrets. Ask about each class only once.
     let mut keys_by_class = BTreeMap::new();
     for connector in all.values_mut() {
         let config = connector_config(&connector["info"]["config"]).map_err(|_| malformed())?;
@@ -129,8 +140,11 @@ impl<'a> Forwarded<'a> {
 
     /// Unmasks and checks a configuration that the cluster is to store.
     fn prepare(&mut self, class: &str, config: &mut ConnectorConfig) -> Result<()> {
-        match self.unmask(class, config)? {
-            _ if self.session.allows_inline_secrets => Ok(()),
+        let password_keys = self.unmask(class, config)?;
+        if self.session.allows_inline_secrets {
+            return Ok(());
+        }
+        match password_keys {
             Some(keys) => inline_secrets::check(config, self.stored.as_ref(), &keys),
             None => Err(unusable(
                 "it fails to say which properties of the class are passwords, so inline secrets cannot be ruled out",
@@ -138,17 +152,22 @@ impl<'a> Forwarded<'a> {
         }
     }
 
+    /// Sends a request, and masks the response or the error.
     fn send(&self, method: &Method, path: &str, body: &Value) -> Result<Reply> {
         let sent = self.session.send(method, path, body);
-        let mut reply = sent.map_err(|it| ConnectError(it.0, self.masker.text(&it.1)))?;
-        self.masker.json("", &mut reply.1);
+        let mut reply = sent
+            .map_err(|error| ConnectError::new(error.status, self.masker.text(&error.message)))?;
+        self.masker.json("", &mut reply.body);
         Ok(reply)
     }
 
     /// Sends a change, and audits it unless it was certainly rejected.
     fn change(&self, operation: &str, method: &Method, path: &str, body: &Value) -> Result<Reply> {
         let result = self.send(method, path, body);
-        let status = result.as_ref().map_or_else(|it| it.0, |it| it.0);
+        let status = match &result {
+            Ok(reply) => reply.status,
+            Err(error) => error.status,
+        };
         if !status.is_client_error() {
             let details = json!({"request": format!("{method} {path}"), "status": status.as_u16()});
             self.session
@@ -158,6 +177,7 @@ impl<'a> Forwarded<'a> {
         result
     }
 
+    /// Has the cluster validate a configuration, and returns its masked `ConfigInfos`.
     pub(crate) fn validate(&mut self, class: &str, mut config: ConnectorConfig) -> Result<Reply> {
         self.unmask(class, &mut config)?;
         let mut reply = self.send(
@@ -165,16 +185,14 @@ impl<'a> Forwarded<'a> {
             &format!("/connector-plugins/{}/config/validate", escape(class)),
             &json!(config),
         )?;
-        // The cluster returns the values that its config providers have supplied.
-        let results = reply.1.get_mut("configs").and_then(Value::as_array_mut);
-        for result in results
-            .into_iter()
-            .flatten()
-            .filter_map(|it| it.get_mut("value"))
-        {
-            if let Some((key, value)) = result["name"]
-                .as_str()
-                .and_then(|it| config.get_key_value(it))
+
+        // The cluster returns the values that its config providers have supplied, which may be
+        // secrets. Show the submitted references in their place.
+        let results = reply.body.get_mut("configs").and_then(Value::as_array_mut);
+        for result in results.into_iter().flatten() {
+            if let Some(result) = result.get_mut("value")
+                && let Some(name) = result["name"].as_str()
+                && let Some((key, value)) = config.get_key_value(name)
                 && inline_secrets::has_reference(value)
             {
                 result["value"] = self.masker.property(key, value).into();
@@ -183,6 +201,7 @@ impl<'a> Forwarded<'a> {
         Ok(reply)
     }
 
+    /// Creates, replaces or compares the connector.
     pub(crate) fn submit(
         &mut self,
         submission: Submission,
@@ -190,6 +209,7 @@ impl<'a> Forwarded<'a> {
     ) -> Result<Reply> {
         let class = class_of(&config).to_owned();
         self.prepare(&class, &mut config)?;
+
         match submission {
             Submission::Create(state) => {
                 let mut body = json!({"name": self.name, "config": config});
@@ -216,23 +236,28 @@ impl<'a> Forwarded<'a> {
         }
     }
 
+    /// Returns the masked differences from the stored configuration. Fails if the new configuration
+    /// is invalid.
     fn diff(&mut self, class: &str, config: ConnectorConfig) -> Result<Reply> {
         let changes = changes(self.stored.as_ref(), &config, |key, value| {
             self.masker.property(key, value)
         });
+
         if !changes.is_empty() {
-            let Reply(_, result) = self.validate(class, config)?;
+            let result = self.validate(class, config)?.body;
             if result["error_count"] != 0 {
                 let values = result["configs"]
                     .as_array()
                     .ok_or_else(malformed)?
                     .iter()
-                    .map(|it| &it["value"]);
-                return Err(ConnectError::properties(values.filter_map(|it| {
-                    it["name"].as_str().zip(it["errors"][0].as_str())
-                })));
+                    .map(|property| &property["value"]);
+                let errors = values.filter_map(|value| {
+                    Some((value["name"].as_str()?, value["errors"][0].as_str()?))
+                });
+                return Err(ConnectError::properties(errors));
             }
         }
+
         Ok(Reply::ok(json!(ConnectorDiff {
             exists: self.stored.is_some(),
             changes,
@@ -253,6 +278,7 @@ impl<'a> Forwarded<'a> {
             .as_ref()
             .ok_or_else(|| ConnectError::not_found(self.name))?;
         let path = format!("/connectors/{}{rest}", escape(self.name));
+
         match endpoint {
             Endpoint::Config => {
                 Ok(Reply::ok(Value::from_iter(stored.iter().map(
@@ -265,15 +291,22 @@ impl<'a> Forwarded<'a> {
                 if classes::is_built_in(&class) {
                     return Err(classes::changed(self.name));
                 }
-                // Omitting a secret keeps it, as sending its mask does.
-                for (key, value) in config.iter_mut().filter(|it| body.get(it.0).is_none()) {
-                    *value = self.masker.property(key, value);
+
+                // Check the whole patched configuration. Omitting a secret keeps it, as sending
+                // its mask does, so mask the properties that the patch omits.
+                for (key, value) in &mut config {
+                    if body.get(key).is_none() {
+                        *value = self.masker.property(key, value);
+                    }
                 }
                 self.prepare(&class, &mut config)?;
-                config.retain(|key, _| body.get(key).is_some());
-                config
-                    .into_iter()
-                    .for_each(|(key, value)| body[key] = value.into());
+
+                // Forward only the patched properties, with their secrets restored.
+                for (key, value) in config {
+                    if let Some(patched) = body.get_mut(&key) {
+                        *patched = value.into();
+                    }
+                }
                 self.change("alter", method, &path, &body)
             }
             Endpoint::AlterOffsets if body.to_string().contains(MASK) => {

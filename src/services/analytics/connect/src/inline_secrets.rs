@@ -1,4 +1,8 @@
-//! Keeping secrets out of the Connect cluster's config topic.
+//! Keeps secrets out of the Connect cluster's config topic.
+//!
+//! Kafka Connect stores a connector's properties in a topic as they are. [`check`] therefore
+//! rejects an *inline* secret: one that is written in a property, and not referred to through a
+//! config provider such as `${file:PATH:KEY}`.
 
 use std::collections::BTreeSet;
 
@@ -12,6 +16,7 @@ const PROVIDED: char = '\u{fffc}';
 /// The ends of the names of properties that only say where a secret is.
 const LOCATIONS: [&str; 6] = [".path", ".file", ".location", ".name", ".field", ".arn"];
 
+/// Replaces each reference to a config provider with [`PROVIDED`].
 fn without_references(value: &str) -> String {
     let mut text = String::new();
     for part in value.split_inclusive('}') {
@@ -36,40 +41,47 @@ fn is_connection_url(text: &str) -> bool {
     let is_other_scheme = |scheme: &str| {
         scheme
             .chars()
-            .all(|it| it.is_ascii_lowercase() || it.is_ascii_digit() || "+-.".contains(it))
+            .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "+-.".contains(c))
             && !["http", "https", "ws", "wss"].contains(&scheme)
     };
     text.starts_with("jdbc:")
         || text
             .split_once("://")
-            .is_some_and(|it| is_other_scheme(it.0))
+            .is_some_and(|(scheme, _)| is_other_scheme(scheme))
 }
 
+/// Returns whether a property has a literal secret. `is_declared` means that the class declares it
+/// as a password.
 fn is_inline_secret(key: &str, value: &str, is_declared: bool) -> bool {
     let text = without_references(value.trim());
     let is_literal = |part: &str| !part.is_empty() && !part.contains(PROVIDED);
     let is_named = is_secret_key(key)
         && text.parse::<bool>().is_err()
-        && !LOCATIONS.iter().any(|it| key.ends_with(it));
-    // Classes declare these as passwords because they can contain one.
-    let is_container = key.ends_with("jaas.config") || !is_named && is_connection_url(&text);
-    (is_declared || is_named) && !is_container && is_literal(&text)
-        || embedded_secrets(&text)
-            .into_iter()
-            .any(|it| is_literal(&text[it]))
+        && !LOCATIONS.iter().any(|suffix| key.ends_with(suffix));
+
+    // Classes declare JAAS settings and connection URLs as passwords because they can contain
+    // one. Only the secrets embedded in them count.
+    let is_container = key.ends_with("jaas.config") || (!is_named && is_connection_url(&text));
+    if (is_declared || is_named) && !is_container && is_literal(&text) {
+        return true;
+    }
+    embedded_secrets(&text)
+        .into_iter()
+        .any(|range| is_literal(&text[range]))
 }
 
-/// Rejects the secrets that the config topic does not have yet. `password_keys` are those that the class declares.
+/// Rejects the inline secrets that the config topic does not have yet. `password_keys` are the
+/// properties that the class declares as passwords.
 pub(crate) fn check(
     config: &ConnectorConfig,
     stored: Option<&ConnectorConfig>,
     password_keys: &BTreeSet<String>,
 ) -> Result<()> {
     let found = config.iter().filter(|&(key, value)| {
-        stored.and_then(|it| it.get(key)) != Some(value)
+        stored.and_then(|stored| stored.get(key)) != Some(value)
             && is_inline_secret(key, value, password_keys.contains(key))
     });
-    let keys = Vec::from_iter(found.map(|it| it.0.as_str())).join(", ");
+    let keys = Vec::from_iter(found.map(|(key, _)| key.as_str())).join(", ");
     if keys.is_empty() {
         return Ok(());
     }

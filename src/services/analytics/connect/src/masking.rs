@@ -1,4 +1,8 @@
-//! Hiding the secrets in a Connect cluster's responses, and restoring them in requests.
+//! Hides the secrets in a Connect cluster's responses, and restores them in requests.
+//!
+//! A [`Masker`] learns a connector's secrets from its properties, and replaces them with [`MASK`]
+//! in properties, messages and stack traces. A client may send a masked property back to keep its
+//! value. That is rejected if the same request changes where the secret would be sent.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -26,19 +30,24 @@ fn changed_destination<'a>(
     let is_destination = |(key, value): &(&String, &String)| {
         let key = key.to_lowercase();
         value.contains("://")
-            || !key.ends_with("password") && DESTINATION_WORDS.split(' ').any(|it| key.contains(it))
+            || !key.ends_with("password")
+                && DESTINATION_WORDS.split(' ').any(|word| key.contains(word))
     };
     let mut changed = old
         .iter()
         .chain(new)
-        .filter(|it| old.get(it.0) != new.get(it.0));
-    changed.find(is_destination).map(|it| it.0)
+        .filter(|&(key, _)| old.get(key) != new.get(key));
+    changed.find(is_destination).map(|(key, _)| key)
 }
 
 /// Replaces ranges, which may overlap, with masks.
 fn hide(text: &str, ranges: impl IntoIterator<Item = Range<usize>>) -> String {
     let mut is_hidden = vec![false; text.len()];
-    ranges.into_iter().for_each(|it| is_hidden[it].fill(true));
+    for range in ranges {
+        is_hidden[range].fill(true);
+    }
+
+    // Each run of hidden bytes becomes one mask.
     let mut shown = String::new();
     for (at, character) in text.char_indices() {
         if !is_hidden[at] {
@@ -55,8 +64,9 @@ fn hide(text: &str, ranges: impl IntoIterator<Item = Range<usize>>) -> String {
 pub(crate) struct Masker {
     /// The properties that its class declares as `PASSWORD`.
     password_keys: BTreeSet<String>,
-    /// The properties that it has, as opposed to those that it derives for its tasks.
+    /// The connector's own properties, as opposed to those that it derives for its tasks.
     keys: BTreeSet<String>,
+    /// The secret values, both plain and percent-encoded.
     secrets: BTreeSet<String>,
 }
 
@@ -69,9 +79,10 @@ impl Masker {
     ) {
         let candidates = config
             .keys()
-            .filter(|it| !["name", CONNECTOR_CLASS].contains(&it.as_str()));
+            .filter(|key| !["name", CONNECTOR_CLASS].contains(&key.as_str()));
         self.password_keys
             .extend(password_keys.unwrap_or_else(|| candidates.cloned().collect()));
+
         for (key, value) in config {
             for range in self
                 .ranges(key, value)
@@ -86,6 +97,7 @@ impl Masker {
         self.secrets.remove("");
     }
 
+    /// Returns the secret parts of a property's value.
     fn ranges(&self, key: &str, value: &str) -> Vec<Range<usize>> {
         let is_secret = self.password_keys.contains(key)
             || is_secret_key(key) && value.parse::<bool>().is_err();
@@ -96,7 +108,8 @@ impl Masker {
         }
     }
 
-    /// Masks the value of a property. It is not searched for the other secrets: a mask in a class's name would reveal one.
+    /// Masks the value of a property. The value is not searched for the connector's other secrets,
+    /// because a mask inside known text, such as a class's name, would reveal the secret.
     pub(crate) fn property(&self, key: &str, value: &str) -> String {
         hide(value, self.ranges(key, value))
     }
@@ -106,16 +119,13 @@ impl Masker {
         if self.secrets.len() > SECRETS_MAX {
             return MASK.to_owned();
         }
+
         let known = self
             .secrets
             .iter()
-            .flat_map(|it| text.match_indices(it.as_str()));
-        hide(
-            text,
-            known
-                .map(|(at, it)| at..at + it.len())
-                .chain(embedded_secrets(text)),
-        )
+            .flat_map(|secret| text.match_indices(secret.as_str()))
+            .map(|(at, secret)| at..at + secret.len());
+        hide(text, known.chain(embedded_secrets(text)))
     }
 
     /// Masks the JSON in a field named `key`.
@@ -125,7 +135,11 @@ impl Masker {
                 *text = self.text(text)
             }
             Value::String(text) => *text = hide(text, embedded_secrets(text)),
-            Value::Array(items) => items.iter_mut().for_each(|it| self.json(key, it)),
+            Value::Array(items) => {
+                for item in items {
+                    self.json(key, item);
+                }
+            }
             Value::Object(fields) => {
                 let name = fields
                     .get("name")
@@ -136,6 +150,9 @@ impl Masker {
                     match value {
                         Value::String(text) if key == "config" => {
                             *text = self.property(field, text);
+
+                            // A property that the connector derives for its tasks may repeat any
+                            // secret.
                             if !self.keys.contains(field) && field != "task.class" {
                                 *text = self.text(text);
                             }
@@ -152,8 +169,9 @@ impl Masker {
         }
     }
 
-    /// Replaces each value that equals the masked form of the stored one with that. Fails if a mask would remain as a secret,
-    /// or if a stored secret would go to another class or destination.
+    /// Restores the stored value of each property that was submitted in its masked form. Fails if a
+    /// mask would remain as a secret, or if a stored secret would go to another class or
+    /// destination.
     pub(crate) fn restore(
         &self,
         config: &mut ConnectorConfig,
@@ -161,23 +179,26 @@ impl Masker {
     ) -> Result<()> {
         let mut restored = Vec::new();
         for (key, value) in config.iter_mut() {
-            if let Some(old) = stored
-                .and_then(|it| it.get(key))
-                .filter(|it| self.property(key, it) == *value)
+            if let Some(old) = stored.and_then(|stored| stored.get(key))
+                && self.property(key, old) == *value
             {
-                restored.extend((value != old).then(|| key.clone()));
+                if value != old {
+                    restored.push(key.clone());
+                }
                 value.clone_from(old);
             } else if self
                 .ranges(key, value)
                 .into_iter()
-                .any(|it| value[it].contains(MASK))
+                .any(|range| value[range].contains(MASK))
             {
                 return Err(ConnectError::invalid(format!(
                     "{key} is new or changed, but has {MASK} in place of a secret: send the real value"
                 )));
             }
         }
-        match stored.and_then(|it| changed_destination(it, config)) {
+
+        // A caller who does not know a secret must not be able to send it to another server.
+        match stored.and_then(|stored| changed_destination(stored, config)) {
             Some(key) if !restored.is_empty() => Err(ConnectError::invalid(format!(
                 "{key} has changed, which may send secrets elsewhere: send the real value of {}",
                 restored.join(", ")

@@ -14,20 +14,27 @@ pub(crate) type Result<T> = std::result::Result<T, ConnectError>;
 
 /// A failed request. As in Kafka Connect, its `error_code` is the HTTP status.
 #[derive(Debug, thiserror::Error)]
-#[error("{1}")]
-pub(crate) struct ConnectError(pub(crate) StatusCode, pub(crate) String);
+#[error("{message}")]
+pub(crate) struct ConnectError {
+    pub(crate) status: StatusCode,
+    pub(crate) message: String,
+}
 
 impl ConnectError {
+    pub(crate) fn new(status: StatusCode, message: String) -> Self {
+        Self { status, message }
+    }
+
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
-        Self(StatusCode::BAD_REQUEST, message.into())
+        Self::new(StatusCode::BAD_REQUEST, message.into())
     }
 
     pub(crate) fn not_found(name: &str) -> Self {
-        Self(StatusCode::NOT_FOUND, format!("Connector {name} not found"))
+        Self::new(StatusCode::NOT_FOUND, format!("Connector {name} not found"))
     }
 
     pub(crate) fn exists(name: &str) -> Self {
-        Self(
+        Self::new(
             StatusCode::CONFLICT,
             format!("Connector {name} already exists"),
         )
@@ -62,17 +69,19 @@ pub(crate) fn reword(message: &str) -> String {
         ("--partition-by", "partition.by"),
         ("--schema-mode", "schema.mode"),
     ];
-    let without_command =
-        message
-            .split_once("run `tailwater cdc alter ")
-            .and_then(|(before, rest)| {
-                let (_, after) = rest.split_once("--auto-snapshot`")?;
-                Some(format!("{before}set --auto-snapshot{after}"))
-            });
-    PROPERTIES.iter().fold(
-        without_command.unwrap_or_else(|| message.to_owned()),
-        |text, (flag, property)| text.replace(flag, property),
-    )
+
+    // A connector has no `tailwater cdc alter` command, so recommend only the setting.
+    let mut text = message.to_owned();
+    if let Some((before, rest)) = message.split_once("run `tailwater cdc alter ")
+        && let Some((_, after)) = rest.split_once("--auto-snapshot`")
+    {
+        text = format!("{before}set --auto-snapshot{after}");
+    }
+
+    for (flag, property) in PROPERTIES {
+        text = text.replace(flag, property);
+    }
+    text
 }
 
 impl From<JobError> for ConnectError {
@@ -81,42 +90,50 @@ impl From<JobError> for ConnectError {
         match error {
             // Clients take 404 for a missing connector, and this is a missing topic.
             JobError::NotFound(_) => Self::invalid(message),
-            error => Self(error.into_response().status(), message),
+            error => Self::new(error.into_response().status(), message),
         }
     }
 }
 
 impl From<ServiceError> for ConnectError {
     fn from(error: ServiceError) -> Self {
-        Self(error.status(), error.to_string())
+        Self::new(error.status(), error.to_string())
     }
 }
 
 impl IntoResponse for ConnectError {
     fn into_response(self) -> Response {
-        error_response(self.0, self.0.as_u16().into(), &self.1)
+        error_response(self.status, self.status.as_u16().into(), &self.message)
     }
 }
 
-/// A successful response. A null stands for no body.
-pub(crate) struct Reply(pub(crate) StatusCode, pub(crate) Value);
+/// A successful response.
+pub(crate) struct Reply {
+    pub(crate) status: StatusCode,
+    /// The body, or null if there is none.
+    pub(crate) body: Value,
+}
 
 impl Reply {
+    pub(crate) fn new(status: StatusCode, body: Value) -> Self {
+        Self { status, body }
+    }
+
     pub(crate) fn ok(body: impl Into<Value>) -> Self {
-        Self(StatusCode::OK, body.into())
+        Self::new(StatusCode::OK, body.into())
     }
 }
 
 impl IntoResponse for Reply {
     fn into_response(self) -> Response {
-        match self.1 {
-            Value::Null => self.0.into_response(),
-            body => (self.0, Json(body)).into_response(),
+        match self.body {
+            Value::Null => self.status.into_response(),
+            body => (self.status, Json(body)).into_response(),
         }
     }
 }
 
-/// The use of a whole configuration.
+/// What a request does with the whole configuration that it contains.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Submission {
     Create(TargetState),
@@ -124,7 +141,8 @@ pub(crate) enum Submission {
     Diff,
 }
 
-/// Any other request about one connector. Nothing else is forwarded, which excludes the workers' internal endpoints.
+/// A request about one connector, other than a [`Submission`]. Only these are forwarded, which
+/// keeps the workers' internal endpoints unreachable.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Endpoint {
     Info,
@@ -193,25 +211,25 @@ pub(crate) fn patched(name: &str, old: &ConnectorConfig, patch: &Value) -> Resul
 }
 
 pub(crate) fn class_of(config: &ConnectorConfig) -> &str {
-    config.get(CONNECTOR_CLASS).map_or("", |it| it.trim())
+    config.get(CONNECTOR_CLASS).map_or("", |class| class.trim())
 }
 
-/// Returns the properties that differ, with their values as `show` formats them.
+/// Returns the properties that differ, each with its old and its new value as `show` formats them.
 pub(crate) fn changes(
     old: Option<&ConnectorConfig>,
     new: &ConnectorConfig,
     show: impl Fn(&str, &str) -> String,
 ) -> BTreeMap<String, (Option<String>, Option<String>)> {
-    let keys = old
-        .into_iter()
-        .flatten()
-        .chain(new)
-        .map(|it| it.0)
-        .filter(|it| *it != "name");
-    let changes = keys.filter_map(|key| {
-        let values = [old.and_then(|it| it.get(key)), new.get(key)];
-        (values[0] != values[1])
-            .then(|| (key.clone(), values.map(|it| Some(show(key, it?))).into()))
-    });
-    changes.collect()
+    let old_keys = old.into_iter().flat_map(ConnectorConfig::keys);
+    let mut changes = BTreeMap::new();
+    for key in old_keys.chain(new.keys()) {
+        let before = old.and_then(|old| old.get(key));
+        let after = new.get(key);
+        if key != "name" && before != after {
+            let before = before.map(|value| show(key, value));
+            let after = after.map(|value| show(key, value));
+            changes.insert(key.clone(), (before, after));
+        }
+    }
+    changes
 }

@@ -1,4 +1,8 @@
 //! The authorization of requests, and their dispatch to a job or to the Connect cluster.
+//!
+//! The handlers for connectors and classes extract a [`Call`], which requires `Alter` on the
+//! cluster. A name is looked up among the built-in connectors first, and is otherwise forwarded.
+//! For a new connector, its class decides where it runs.
 
 use std::sync::Arc;
 
@@ -28,10 +32,17 @@ use crate::{VERSION, classes};
 const API_VERSION: &str = "4.3.0";
 const BODY_BYTES_MAX: usize = 1 << 20;
 
-type Backends = (JobDirectory, Option<Arc<ConnectCluster>>);
+/// The places where connectors run.
+#[derive(Clone)]
+struct Backends {
+    jobs: JobDirectory,
+    cluster: Option<Arc<ConnectCluster>>,
+}
 
 /// Returns the routes `/`, `/connectors` and `/connector-plugins`. Without a `cluster`, there are only the built-in classes.
 pub fn router(jobs: JobDirectory, cluster: Option<ConnectCluster>) -> Router {
+    // These closures make the handlers for a fixed path below a connector, and for a kind of
+    // submission.
     let below = |rest: &'static str| {
         move |Path(name): Path<String>, call: Call| connector(Path((name, rest.to_owned())), call)
     };
@@ -41,6 +52,7 @@ pub fn router(jobs: JobDirectory, cluster: Option<ConnectCluster>) -> Router {
                 .await
         }
     };
+
     Router::new()
         .route("/", get(server_info))
         .route("/connectors", get(list).post(create))
@@ -55,11 +67,14 @@ pub fn router(jobs: JobDirectory, cluster: Option<ConnectCluster>) -> Router {
         .route("/connector-plugins/{class}/config", get(definitions))
         .route("/connector-plugins/{class}/config/validate", put(validate))
         .method_not_allowed_fallback(async || wrong_method())
-        .with_state((jobs, cluster.map(Arc::new)))
+        .with_state(Backends {
+            jobs,
+            cluster: cluster.map(Arc::new),
+        })
 }
 
 fn wrong_method() -> ConnectError {
-    ConnectError(
+    ConnectError::new(
         StatusCode::METHOD_NOT_ALLOWED,
         "this path does not support the request's method".to_owned(),
     )
@@ -74,40 +89,45 @@ async fn server_info(Extension(caller): Extension<Caller>) -> Result<Reply> {
     ))
 }
 
+/// Handles `GET /connectors`: lists the forwarded and the built-in connectors together.
 async fn list(call: Call) -> Result<Reply> {
     let expanded = Vec::from_iter(
         call.query
             .iter()
-            .filter(|it| it.0 == "expand")
-            .map(|it| it.1.clone()),
+            .filter(|(name, _)| name == "expand")
+            .map(|(_, value)| value.clone()),
     );
+
     let mut all = Map::new();
     let fields = expanded.clone();
     if let Some(cluster) = call.listed_cluster() {
         all = cluster
-            .run(&call.caller, move |it| forwarded::list(it, &fields))
+            .run(&call.caller, move |session| {
+                forwarded::list(session, &fields)
+            })
             .await?;
     }
+
     let mut built_in = BuiltIn::all(&call.jobs).await?;
     if call.has("expand", "status") {
-        let jobs = built_in.iter_mut().map(|it| &mut it.job).collect();
+        let jobs = built_in
+            .iter_mut()
+            .map(|built_in| &mut built_in.job)
+            .collect();
         call.jobs.refresh_sources(jobs).await;
     }
-    for one in built_in {
-        let name = &one.connector.name;
-        if all
-            .insert(
-                name.clone(),
-                json!({"info": one.info(), "status": one.status()}),
-            )
-            .is_some()
-        {
+    for found in built_in {
+        let name = &found.connector.name;
+        let fields = json!({"info": found.info(), "status": found.status()});
+        if all.insert(name.clone(), fields).is_some() {
             let message = format!(
                 "two connectors are named {name}: delete the built-in one here, or the other on the Kafka Connect cluster itself"
             );
-            return Err(ConnectError(StatusCode::CONFLICT, message));
+            return Err(ConnectError::new(StatusCode::CONFLICT, message));
         }
     }
+
+    // Return only the requested fields, or only the names if none was requested.
     for fields in all.values_mut().filter_map(Value::as_object_mut) {
         fields.retain(|key, _| expanded.contains(key));
     }
@@ -118,21 +138,24 @@ async fn list(call: Call) -> Result<Reply> {
     })
 }
 
+/// Handles `POST /connectors`.
 async fn create(call: Call) -> Result<impl IntoResponse> {
     let mut fields = call.body.as_object().into_iter().flat_map(Map::keys);
     if let Some(unknown) =
-        fields.find(|it| !["name", "config", "initial_state"].contains(&it.as_str()))
+        fields.find(|field| !["name", "config", "initial_state"].contains(&field.as_str()))
     {
         return Err(ConnectError::invalid(format!(
             "unknown field {unknown}: expected name, config and initial_state"
         )));
     }
+
     let state = match &call.body["initial_state"] {
         Value::Null => TargetState::Running,
         state => serde_json::from_str(&state.to_string().to_uppercase()).map_err(|_| {
             ConnectError::invalid("initial_state must be RUNNING, PAUSED or STOPPED")
         })?,
     };
+
     let name = call.body["name"].as_str().unwrap_or_default().trim();
     let reply = call
         .submit(
@@ -147,29 +170,30 @@ async fn create(call: Call) -> Result<impl IntoResponse> {
     ))
 }
 
+/// Handles the requests for an [`Endpoint`] of one connector.
 async fn connector(Path((name, rest)): Path<(String, String)>, call: Call) -> Result<Reply> {
     check_segment(&name)?;
     let Some(endpoint) = Endpoint::parse(&call.method, &rest) else {
-        return Err(
-            if [Method::GET, Method::PUT, Method::POST]
-                .iter()
-                .any(|it| Endpoint::parse(it, &rest).is_some())
-            {
-                wrong_method()
-            } else {
-                ConnectError(
-                    StatusCode::NOT_FOUND,
-                    format!("a connector has no path {rest}"),
-                )
-            },
-        );
+        let is_known_path = [Method::GET, Method::PUT, Method::POST]
+            .iter()
+            .any(|method| Endpoint::parse(method, &rest).is_some());
+        if is_known_path {
+            return Err(wrong_method());
+        }
+        return Err(ConnectError::new(
+            StatusCode::NOT_FOUND,
+            format!("a connector has no path {rest}"),
+        ));
     };
+
     if let Some(mut found) = BuiltIn::find(&call.jobs, &name).await? {
         if endpoint == Endpoint::Status {
             call.jobs.refresh_sources(vec![&mut found.job]).await;
         }
         return Box::pin(call.handle(&found, endpoint)).await;
     }
+
+    // Forward the request. Only the query parameters of a restart are passed on.
     let rest = match endpoint {
         Endpoint::Info | Endpoint::Delete => rest,
         Endpoint::Restart => format!(
@@ -188,8 +212,8 @@ async fn connector(Path((name, rest)): Path<(String, String)>, call: Call) -> Re
     } = call;
     let cluster = cluster.ok_or_else(|| ConnectError::not_found(&name))?;
     cluster
-        .run(&caller, move |it| {
-            Forwarded::load(it, &name)?.handle(endpoint, &method, &rest, body)
+        .run(&caller, move |session| {
+            Forwarded::load(session, &name)?.handle(endpoint, &method, &rest, body)
         })
         .await
 }
@@ -203,7 +227,9 @@ async fn plugins(call: Call) -> Result<Reply> {
         );
         all.extend(
             cluster
-                .run(&call.caller, move |it| forwarded::array(it, &path))
+                .run(&call.caller, move |session| {
+                    forwarded::array(session, &path)
+                })
                 .await?,
         );
     }
@@ -214,34 +240,40 @@ async fn definitions(Path(class): Path<String>, call: Call) -> Result<Reply> {
     Ok(Reply::ok(match call.cluster_for(&class)? {
         Some(cluster) => {
             cluster
-                .run(&call.caller, move |it| forwarded::definitions(it, &class))
+                .run(&call.caller, move |session| {
+                    forwarded::definitions(session, &class)
+                })
                 .await?
         }
         None => classes::find(&class)
-            .map_err(|it| ConnectError(StatusCode::NOT_FOUND, it.1))?
+            .map_err(|error| ConnectError::new(StatusCode::NOT_FOUND, error.message))?
             .definitions(),
     }))
 }
 
 async fn validate(Path(class): Path<String>, call: Call) -> Result<Reply> {
     let config = connector_config(&call.body).map_err(ConnectError::invalid)?;
+
     // Some tools put only the last part of the class's name in the path.
     let class = if class_of(&config).ends_with(&format!(".{class}")) {
         class_of(&config).to_owned()
     } else {
         class
     };
+
     let Some(cluster) = call.cluster_for(&class)? else {
         return Ok(Reply::ok(classes::find(&class)?.validate(&config)));
     };
+
+    // Load the stored connector of that name, if any, so that masked secrets can be restored.
     let name = config
         .get("name")
-        .filter(|it| check_segment(it).is_ok())
+        .filter(|name| check_segment(name).is_ok())
         .cloned()
         .unwrap_or_default();
     cluster
-        .run(&call.caller, move |it| {
-            Forwarded::load(it, &name)?.validate(&class, config)
+        .run(&call.caller, move |session| {
+            Forwarded::load(session, &name)?.validate(&class, config)
         })
         .await
 }
@@ -250,7 +282,7 @@ async fn validate(Path(class): Path<String>, call: Call) -> Result<Reply> {
 fn check_segment(name: &str) -> Result<()> {
     if name
         .split(['/', '\\'])
-        .any(|it| ["", ".", ".."].contains(&it))
+        .any(|segment| ["", ".", ".."].contains(&segment))
         || name.contains(char::is_control)
     {
         Err(ConnectError::invalid(format!(
@@ -276,7 +308,9 @@ impl FromRequest<Backends> for Call {
 
     async fn from_request(request: Request, backends: &Backends) -> Result<Self> {
         let (mut parts, body) = request.into_parts();
-        let (jobs, cluster) = backends.clone();
+        let Backends { jobs, cluster } = backends.clone();
+
+        // Authorize the caller before reading the body.
         let caller: Caller = parts.extensions.remove().ok_or(ServiceError::Internal)?;
         if !caller
             .cluster_operations()
@@ -284,13 +318,14 @@ impl FromRequest<Backends> for Call {
             .contains(&Operation::Alter)
         {
             caller.audit_denial(parts.method.as_str(), "connector", parts.uri.path());
-            return Err(ConnectError(
+            return Err(ConnectError::new(
                 StatusCode::FORBIDDEN,
                 "to see or change connectors, you need Alter on the cluster".to_owned(),
             ));
         }
-        let Query(query) =
-            Query::try_from_uri(&parts.uri).map_err(|it| ConnectError::invalid(it.body_text()))?;
+
+        let Query(query) = Query::try_from_uri(&parts.uri)
+            .map_err(|error| ConnectError::invalid(error.body_text()))?;
         let bytes = axum::body::to_bytes(body, BODY_BYTES_MAX)
             .await
             .map_err(|_| ServiceError::BodyTooLarge(BODY_BYTES_MAX))?;
@@ -312,24 +347,29 @@ impl FromRequest<Backends> for Call {
 }
 
 impl Call {
+    /// Returns whether the query has a parameter with this value, in any case.
     fn has(&self, parameter: &str, value: &str) -> bool {
         self.query
             .iter()
-            .any(|it| it.0 == parameter && it.1.eq_ignore_ascii_case(value))
+            .any(|(name, given)| name == parameter && given.eq_ignore_ascii_case(value))
     }
 
+    /// Returns the Connect cluster, unless the request lists only what is built in.
     fn listed_cluster(&self) -> Option<&Arc<ConnectCluster>> {
-        self.cluster
-            .as_ref()
-            .filter(|_| !self.has("builtInOnly", "true"))
+        if self.has("builtInOnly", "true") {
+            return None;
+        }
+        self.cluster.as_ref()
     }
 
+    /// Returns the Connect cluster that runs a class, or `None` if the class is built in or there
+    /// is no cluster.
     fn cluster_for(&self, class: &str) -> Result<Option<&Arc<ConnectCluster>>> {
         check_segment(class)?;
-        Ok(self
-            .cluster
-            .as_ref()
-            .filter(|_| !classes::is_built_in(class)))
+        if classes::is_built_in(class) {
+            return Ok(None);
+        }
+        Ok(self.cluster.as_ref())
     }
 
     async fn reload(&self, name: &str) -> Result<Box<BuiltIn>> {
@@ -350,6 +390,8 @@ impl Call {
         Box::pin(self.submit_over(old.as_deref(), name, submission, config)).await
     }
 
+    /// Continues [`Self::submit`]. `old` is the built-in connector that has this name, if there is
+    /// one.
     async fn submit_over(
         &self,
         old: Option<&BuiltIn>,
@@ -366,44 +408,53 @@ impl Call {
                 classes::changed(name)
             }
         };
-        if old.is_some_and(|it| creates || class_of(&it.connector.config) != class_of(&config)) {
+        if old.is_some_and(|old| creates || class_of(&old.connector.config) != class_of(&config)) {
             return Err(taken());
         }
+
         if let Some(cluster) = self.cluster_for(class_of(&config))? {
             return cluster
-                .run(&self.caller, move |it| {
-                    Forwarded::load(it, &owned_name)?.submit(submission, config)
+                .run(&self.caller, move |session| {
+                    Forwarded::load(session, &owned_name)?.submit(submission, config)
                 })
                 .await;
         }
+
+        // The class is built in, so translate the properties to a job.
         let target = match submission {
             Submission::Create(state) => state,
             Submission::Put | Submission::Diff => TargetState::Running,
         };
         let class = classes::find(class_of(&config))?;
         let spec = class.job(&config, target)?;
+
+        // An existing job must allow the change. A new job's name must be free among the jobs, and
+        // the connector's name on the Connect cluster.
         if let Some(old) = old {
             class.check_change(&old.job.spec, &spec)?;
         } else if self
             .jobs
             .jobs(spec.kind())
             .iter()
-            .any(|it| it.job.spec.name == spec.name)
+            .any(|placed| placed.job.spec.name == spec.name)
         {
             let message = format!(
                 "{} {} already exists, and is not the job of connector {name}: use another name",
                 spec.kind(),
                 spec.name
             );
-            return Err(ConnectError(StatusCode::CONFLICT, message));
+            return Err(ConnectError::new(StatusCode::CONFLICT, message));
         } else if let Some(cluster) = &self.cluster
             && cluster
-                .run(&self.caller, move |it| forwarded::exists(it, &owned_name))
+                .run(&self.caller, move |session| {
+                    forwarded::exists(session, &owned_name)
+                })
                 .await?
         {
             return Err(taken());
         }
-        let changes = changes(old.map(|it| &it.connector.config), &config, |_, value| {
+
+        let changes = changes(old.map(|old| &old.connector.config), &config, |_, value| {
             value.to_owned()
         });
         if submission == Submission::Diff {
@@ -413,9 +464,11 @@ impl Call {
                 job: Some(spec)
             })));
         }
+
         match old {
             None => self.jobs.create(&self.caller, spec).await?,
-            // Tools repeat this request, which must not interrupt a snapshot.
+            // Leave an unchanged job alone. Tools repeat this request, which must not interrupt a
+            // snapshot.
             Some(_) if changes.is_empty() => {}
             Some(old) => {
                 self.jobs
@@ -423,19 +476,22 @@ impl Call {
                     .await?
             }
         }
+
         let status = if old.is_some() {
             StatusCode::OK
         } else {
             StatusCode::CREATED
         };
-        Ok(Reply(status, self.reload(name).await?.info()))
+        Ok(Reply::new(status, self.reload(name).await?.info()))
     }
 
+    /// Serves an endpoint of a built-in connector.
     async fn handle(&self, found: &BuiltIn, endpoint: Endpoint) -> Result<Reply> {
         let connector = &found.connector;
         let spec = &found.job.spec;
         let restart = |target| self.jobs.restart(&self.caller, spec, target);
-        let empty = |status| Reply(status, Value::Null);
+        let empty = |status| Reply::new(status, Value::Null);
+
         Ok(match endpoint {
             Endpoint::Info => Reply::ok(found.info()),
             Endpoint::Config => Reply::ok(json!(connector.config)),
@@ -466,6 +522,7 @@ impl Call {
                 })
             }
             Endpoint::RestartTask(id) => {
+                // Check that the task exists.
                 found.task_status(id)?;
                 restart(None).await?;
                 empty(StatusCode::NO_CONTENT)
@@ -476,7 +533,7 @@ impl Call {
                     restart(None).await?;
                 }
                 if only_failed || self.has("includeTasks", "true") {
-                    Reply(
+                    Reply::new(
                         StatusCode::ACCEPTED,
                         self.reload(&connector.name).await?.status(),
                     )

@@ -42,6 +42,7 @@ const fn required(
 }
 
 impl Property {
+    /// Sets the default that the property's definition shows.
     const fn or(self, default: &'static str) -> Self {
         Self {
             default: Some(default),
@@ -254,9 +255,10 @@ const KAFKA: &[Property] = &[
 ];
 
 fn get<'a>(config: &'a ConnectorConfig, key: &str) -> Option<&'a str> {
-    config.get(key).map(|it| it.trim())
+    config.get(key).map(|value| value.trim())
 }
 
+/// Sets the job's `on_error` from `errors.tolerance` and the dead-letter topic.
 pub(super) fn complete_error_policy(
     config: &ConnectorConfig,
     spec: &mut Value,
@@ -286,35 +288,38 @@ fn authority(config: &ConnectorConfig, errors: &mut Errors<'_>) -> String {
         .to_owned();
     if host.parse::<Ipv6Addr>().is_ok() {
         host = format!("[{host}]");
-    } else if host.contains(|it: char| !it.is_ascii_alphanumeric() && !"._-".contains(it)) {
+    } else if host.contains(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c)) {
         errors.insert(
             "database.hostname",
             "expected one host name or address".to_owned(),
         );
     }
+
     let port = get(config, "database.port")
-        .map(|it| format!(":{it}"))
+        .map(|port| format!(":{port}"))
         .unwrap_or_default();
     format!("{}@{host}{port}", escape(config["database.user"].trim()))
 }
 
+/// Returns a capture's encoding, which the converters of keys and values must agree on.
 fn encoding(config: &ConnectorConfig, errors: &mut Errors<'_>) -> Value {
-    let sides = [
-        ("key.converter", "key.converter.schemas.enable"),
-        ("value.converter", "value.converter.schemas.enable"),
-    ];
-    let [key, value] =
-        sides.map(
-            |(converter, schemas)| match (get(config, converter), get(config, schemas)) {
-                (Some(AVRO), Some("false")) => {
-                    errors.insert(schemas, "Avro always has schemas".to_owned());
-                    "avro"
-                }
-                (Some(AVRO), _) => "avro",
-                (_, Some("false")) => "schemaless-json",
-                _ => "json",
-            },
-        );
+    let mut encoding_of = |converter: &str, schemas: &'static str| {
+        let is_avro = get(config, converter) == Some(AVRO);
+        let omits_schemas = get(config, schemas) == Some("false");
+        if is_avro && omits_schemas {
+            errors.insert(schemas, "Avro always has schemas".to_owned());
+        }
+        if is_avro {
+            "avro"
+        } else if omits_schemas {
+            "schemaless-json"
+        } else {
+            "json"
+        }
+    };
+    let key = encoding_of("key.converter", "key.converter.schemas.enable");
+    let value = encoding_of("value.converter", "value.converter.schemas.enable");
+
     if key != value {
         errors.insert(
             "key.converter",
@@ -326,7 +331,7 @@ fn encoding(config: &ConnectorConfig, errors: &mut Errors<'_>) -> Value {
 
 fn complete_postgres(config: &ConnectorConfig, spec: &mut Value, errors: &mut Errors<'_>) {
     let query = get(config, "database.sslmode")
-        .map(|it| format!("?sslmode={it}"))
+        .map(|mode| format!("?sslmode={mode}"))
         .unwrap_or_default();
     let database = escape(config["database.dbname"].trim());
     spec["cdc"]["postgres"] =
@@ -362,6 +367,7 @@ fn complete_lake(config: &ConnectorConfig, spec: &mut Value, _: &mut Errors<'_>)
 }
 
 fn complete_pipeline(config: &ConnectorConfig, spec: &mut Value, _: &mut Errors<'_>) {
+    // A sink's pipeline needs the topics as a list, and the job needs them as one string.
     if config.contains_key("topics") {
         spec["pipeline"]["source"]["topics"] =
             std::mem::replace(&mut spec["topic"], joined_topics(config));

@@ -1,4 +1,9 @@
-//! The translation of a built-in connector's properties to a job. A property that would have no effect is an error.
+//! The translation of a built-in connector's properties to a job.
+//!
+//! Each [`Class`] in `catalog` lists its properties. [`Class::translate`] parses each value and
+//! stores it at the property's path in the JSON of a [`JobSpec`]. The class's `complete` function
+//! then adds the settings that depend on several properties. A property that would have no effect
+//! is an error.
 
 mod catalog;
 
@@ -25,13 +30,15 @@ type Errors<'a> = BTreeMap<&'a str, String>;
 pub(crate) struct Class {
     name: &'static str,
     groups: &'static [&'static [Property]],
-    /// Sets what depends on several properties, in the JSON of the job. Each of them is valid by itself.
+    /// Adds the settings that depend on several properties to the job's JSON. It is called only if
+    /// each property is valid by itself.
     complete: fn(&ConnectorConfig, &mut Value, &mut Errors<'_>),
 }
 
 struct Property {
     name: &'static str,
-    /// The dotted path of its value in the JSON of a [`JobSpec`], or empty if it has none of its own.
+    /// The dotted path of the value in the JSON of a [`JobSpec`], or empty if the value is not
+    /// copied there directly.
     setting: &'static str,
     format: Format,
     is_required: bool,
@@ -58,7 +65,7 @@ enum Format {
 }
 
 impl Format {
-    /// Converts a value to a setting. The error does not quote it, since it may be a secret.
+    /// Converts a value to a setting. The error does not quote the value, since it may be a secret.
     fn parse(self, text: &str) -> std::result::Result<Value, String> {
         let trimmed = text.trim();
         let list = |text: &str| text.split(',').map(str::trim).collect();
@@ -72,9 +79,10 @@ impl Format {
             Self::Secret => {
                 let name = trimmed
                     .strip_prefix("${secret:")
-                    .and_then(|it| it.strip_suffix('}'));
+                    .and_then(|rest| rest.strip_suffix('}'));
                 name.ok_or("expected ${secret:NAME}, where NAME is a file in --analytics-secrets-dir, because the properties are stored in a topic")?.into()
             }
+            // These three checks apply to all the formats below.
             _ if trimmed.is_empty() => return Err("it must not be empty".to_owned()),
             _ if text.contains("${") => {
                 return Err("config providers and variables are not supported here".to_owned());
@@ -101,7 +109,7 @@ impl Format {
                 .into(),
             Self::List => list(text),
             Self::Names => match text.replace("\\.", ".") {
-                names if names.contains(|it| "\\*+?|^$()[]{}".contains(it)) => {
+                names if names.contains(|c| "\\*+?|^$()[]{}".contains(c)) => {
                     return Err("regular expressions are not supported; list each name".to_owned());
                 }
                 names => list(&names),
@@ -123,7 +131,7 @@ impl Format {
 
 /// Returns a `ConfigKeyInfo` of Kafka Connect's API. The defaults are the job's, so only the documentation has them.
 fn definition(name: &str, property: Option<&Property>) -> Value {
-    let format = property.map_or(Format::Text, |it| it.format);
+    let format = property.map_or(Format::Text, |property| property.format);
     let value_type = match format {
         Format::Text | Format::Code | Format::OneOf(_) => "STRING",
         Format::Number | Format::NumberOrZero => "LONG",
@@ -131,16 +139,24 @@ fn definition(name: &str, property: Option<&Property>) -> Value {
         Format::List | Format::Names => "LIST",
         Format::Secret => "PASSWORD",
     };
-    let doc = property.map(|it| match format {
-        Format::OneOf(values) => format!("{} Values: {}.", it.doc, values.join(", ")),
-        Format::Secret => format!("{} Write it as ${{secret:NAME}}.", it.doc),
-        _ => it.doc.to_owned(),
+    let doc = property.map(|property| match format {
+        Format::OneOf(values) => format!("{} Values: {}.", property.doc, values.join(", ")),
+        Format::Secret => format!("{} Write it as ${{secret:NAME}}.", property.doc),
+        _ => property.doc.to_owned(),
     });
-    let is_required = property.is_some_and(|it| it.is_required);
+    let is_required = property.is_some_and(|property| property.is_required);
     json!({
-        "name": name, "type": value_type, "required": is_required, "default_value": property.and_then(|it| it.default),
-        "importance": if is_required { "HIGH" } else { "LOW" }, "documentation": doc,
-        "group": "Common", "order_in_group": -1, "width": "NONE", "display_name": name, "dependents": [],
+        "name": name,
+        "type": value_type,
+        "required": is_required,
+        "default_value": property.and_then(|property| property.default),
+        "importance": if is_required { "HIGH" } else { "LOW" },
+        "documentation": doc,
+        "group": "Common",
+        "order_in_group": -1,
+        "width": "NONE",
+        "display_name": name,
+        "dependents": [],
     })
 }
 
@@ -149,12 +165,13 @@ pub(crate) fn is_built_in(class: &str) -> bool {
 }
 
 pub(crate) fn find(class: &str) -> Result<&'static Class> {
-    CLASSES.iter().find(|it| it.name == class).ok_or_else(|| {
-        let names = Vec::from_iter(CLASSES.iter().map(|it| it.name)).join(", ");
+    CLASSES.iter().find(|known| known.name == class).ok_or_else(|| {
+        let names = Vec::from_iter(CLASSES.iter().map(|known| known.name)).join(", ");
         ConnectError::invalid(format!("class {class} is not one of {names}; other classes need a Kafka Connect cluster in --connect-url"))
     })
 }
 
+/// Returns the error for a request that would change a connector's class.
 pub(crate) fn changed(connector: &str) -> ConnectError {
     ConnectError::invalid(format!(
         "connector {connector} exists with another class, whose offsets this one cannot use: delete it first, or use another name"
@@ -171,7 +188,7 @@ pub(crate) fn plugins() -> Vec<Value> {
     };
     CLASSES
         .iter()
-        .map(|it| json!({"class": it.name, "type": direction(it), "version": VERSION}))
+        .map(|class| json!({"class": class.name, "type": direction(class), "version": VERSION}))
         .collect()
 }
 
@@ -183,12 +200,12 @@ impl Class {
     }
 
     fn property(&self, name: &str) -> Option<&'static Property> {
-        self.properties().find(|it| it.name == name)
+        self.properties().find(|property| property.name == name)
     }
 
     pub(crate) fn definitions(&self) -> Vec<Value> {
         self.properties()
-            .map(|it| definition(it.name, Some(it)))
+            .map(|property| definition(property.name, Some(property)))
             .collect()
     }
 
@@ -204,60 +221,72 @@ impl Class {
         )
     }
 
+    /// Converts properties to a job, or returns what is wrong with each of them.
     fn translate<'a>(
         &self,
         config: &'a ConnectorConfig,
     ) -> std::result::Result<JobSpec, Errors<'a>> {
         let general = |error: String| Errors::from([(CONNECTOR_CLASS, error)]);
-        if config
+        let size_bytes: usize = config
             .iter()
             .map(|(key, value)| key.len() + value.len())
-            .sum::<usize>()
-            > CONFIG_BYTES_MAX
-        {
+            .sum();
+        if size_bytes > CONFIG_BYTES_MAX {
             return Err(general(format!(
                 "the properties of a built-in connector are limited to {CONFIG_BYTES_MAX} bytes"
             )));
-        } else if class_of(config) != self.name {
+        }
+        if class_of(config) != self.name {
             return Err(general(format!("expected {}", self.name)));
         }
-        let unknown = config.keys().filter(|it| self.property(it).is_none());
-        let mut errors =
-            Errors::from_iter(unknown.map(|it| (it.as_str(), self.explain_unknown(it))));
-        let mut spec = json!({});
-        for property in self.properties() {
-            match config
-                .get(property.name)
-                .map(|it| property.format.parse(it))
-            {
-                Some(Ok(value)) if !property.setting.is_empty() => {
-                    *property
-                        .setting
-                        .split('.')
-                        .fold(&mut spec, |parent, key| &mut parent[key]) = value
-                }
-                Some(Err(error)) => _ = errors.insert(property.name, error),
-                None if property.is_required => {
-                    _ = errors.insert(property.name, "it is required".to_owned())
-                }
-                Some(Ok(_)) | None => {}
+
+        let mut errors = Errors::new();
+        for key in config.keys() {
+            if self.property(key).is_none() {
+                errors.insert(key.as_str(), self.explain_unknown(key));
             }
         }
-        if errors.is_empty() {
-            catalog::complete_error_policy(config, &mut spec, &mut errors);
-            (self.complete)(config, &mut spec, &mut errors);
+
+        // Parse each property by itself, and store it at its path in the job's JSON.
+        let mut spec = json!({});
+        for property in self.properties() {
+            let Some(text) = config.get(property.name) else {
+                if property.is_required {
+                    errors.insert(property.name, "it is required".to_owned());
+                }
+                continue;
+            };
+            match property.format.parse(text) {
+                Ok(_) if property.setting.is_empty() => {}
+                Ok(value) => {
+                    let mut setting = &mut spec;
+                    for key in property.setting.split('.') {
+                        setting = &mut setting[key];
+                    }
+                    *setting = value;
+                }
+                Err(error) => {
+                    errors.insert(property.name, error);
+                }
+            }
         }
-        if errors.is_empty() {
-            serde_json::from_value(spec).map_err(|error| general(error.to_string()))
-        } else {
-            Err(errors)
+        if !errors.is_empty() {
+            return Err(errors);
         }
+
+        // Add the settings that depend on several properties.
+        catalog::complete_error_policy(config, &mut spec, &mut errors);
+        (self.complete)(config, &mut spec, &mut errors);
+        if !errors.is_empty() {
+            return Err(errors);
+        }
+        serde_json::from_value(spec).map_err(|error| general(error.to_string()))
     }
 
     pub(crate) fn job(&self, config: &ConnectorConfig, target: TargetState) -> Result<JobSpec> {
-        let mut spec = self
-            .translate(config)
-            .map_err(|all| ConnectError::properties(all.iter().map(|it| (*it.0, it.1.as_str()))))?;
+        let mut spec = self.translate(config).map_err(|all| {
+            ConnectError::properties(all.iter().map(|(key, error)| (*key, error.as_str())))
+        })?;
         spec.connector = Some(Box::new(JobConnector {
             name: config["name"].clone(),
             config: config.clone(),
@@ -271,11 +300,13 @@ impl Class {
         let Some(setting) = old.immutable_difference(new) else {
             return Ok(());
         };
+
+        // Name the property that sets the job's setting, if there is one.
         let property = self
             .properties()
-            .filter(|it| it.setting.rsplit('.').next() == Some(setting))
+            .filter(|property| property.setting.rsplit('.').next() == Some(setting))
             .last();
-        let name = property.map_or(setting, |it| it.name);
+        let name = property.map_or(setting, |property| property.name);
         Err(ConnectError::invalid(format!(
             "cannot change the {name} of a built-in connector: delete it and create a new one"
         )))
@@ -284,17 +315,40 @@ impl Class {
     /// Returns Kafka Connect's `ConfigInfos`, without contacting anything.
     pub(crate) fn validate(&self, config: &ConnectorConfig) -> Value {
         let errors = self.translate(config).err().unwrap_or_default();
+        let known = self.properties().map(|property| property.name);
         let unknown = errors
             .keys()
             .copied()
-            .filter(|it| self.property(it).is_none());
-        let configs = Value::from_iter(self.properties().map(|it| it.name).chain(unknown).map(|name| {
+            .filter(|name| self.property(name).is_none());
+
+        let mut configs = Vec::new();
+        for name in known.chain(unknown) {
             let property = self.property(name);
-            let value = config.get(name).map(|text| if property.is_some_and(|it| it.format.parse(text).is_ok()) { text } else { MASK });
-            let choices = property.map(|it| it.format.choices()).unwrap_or_default();
-            let value = json!({"name": name, "value": value, "recommended_values": choices, "errors": errors.get(name).as_slice(), "visible": true});
-            json!({"definition": definition(name, property), "value": value})
-        }));
-        json!({"name": self.name, "error_count": errors.len(), "groups": ["Common"], "configs": configs})
+            // An invalid or unknown value may be a secret, so it is not echoed.
+            let shown = config.get(name).map(|text| {
+                let is_valid = property.is_some_and(|property| property.format.parse(text).is_ok());
+                if is_valid { text.as_str() } else { MASK }
+            });
+            let choices = property
+                .map(|property| property.format.choices())
+                .unwrap_or_default();
+            configs.push(json!({
+                "definition": definition(name, property),
+                "value": {
+                    "name": name,
+                    "value": shown,
+                    "recommended_values": choices,
+                    "errors": errors.get(name).as_slice(),
+                    "visible": true,
+                },
+            }));
+        }
+
+        json!({
+            "name": self.name,
+            "error_count": errors.len(),
+            "groups": ["Common"],
+            "configs": configs,
+        })
     }
 }
