@@ -74,6 +74,7 @@ impl EmbeddingEndpoint {
                 self.url
             ))
         };
+
         let mut request = self
             .agent
             .post(&self.url)
@@ -84,11 +85,15 @@ impl EmbeddingEndpoint {
         if let Some(key) = api_key {
             request = request.header("Authorization", format!("Bearer {}", key.0));
         }
+
         let input: Vec<_> = texts.iter().map(|text| truncate(text)).collect();
         let body = json!({"model": self.model, "input": input});
         let mut response = request
             .send(body.to_string())
             .map_err(|error| failed(&error))?;
+
+        // A rejection may be caused by one of the texts, so report the endpoint's reason, without
+        // the API key.
         let status = response.status();
         let body = response.body_mut().with_config();
         match status.as_u16() {
@@ -109,9 +114,11 @@ impl EmbeddingEndpoint {
                     self.url
                 )));
             }
-            // The body of an authentication error can contain a part of the key.
+            // Report only the status. The body of an authentication error can contain a part of the
+            // key.
             _ => return Err(failed(&status)),
         }
+
         let body = body
             .limit(RESPONSE_BYTES_MAX)
             .read_to_vec()
@@ -121,6 +128,8 @@ impl EmbeddingEndpoint {
     }
 }
 
+/// Returns the normalized vectors in the order of the texts, or `None` unless there is exactly one
+/// valid vector for each of `count` texts.
 fn parse(body: &[u8], count: usize) -> Option<Vec<Vec<f32>>> {
     let EmbeddingList { mut data } = serde_json::from_slice(body).ok()?;
     data.sort_by_key(|item| item.index);

@@ -13,6 +13,8 @@ use crate::model::{MODEL_FILES, ModelFile};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(1800);
+/// The maximum length of the owner or the name in a model's ID.
+const NAME_BYTES_MAX: usize = 96;
 
 /// A model hub and the directory in which its models are cached.
 #[derive(Debug, Clone)]
@@ -42,7 +44,9 @@ impl ModelHub {
     pub fn check_id(id: &str) -> Result<(), EmbeddingError> {
         let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         let is_name = |name: &str| {
-            (1..=96).contains(&name.len()) && !name.starts_with('.') && name.bytes().all(is_legal)
+            (1..=NAME_BYTES_MAX).contains(&name.len())
+                && !name.starts_with('.')
+                && name.bytes().all(is_legal)
         };
         match id.split_once('/') {
             Some((owner, name)) if is_name(owner) && is_name(name) => Ok(()),
@@ -62,11 +66,15 @@ impl ModelHub {
         if folder.is_dir() {
             return Ok(folder);
         }
+
         tracing::info!(model = id, "downloading a model");
         let cannot_store =
             |error| EmbeddingError::Unavailable(format!("cannot store model {id}: {error}"));
         let agent = tailwater_security::http::agent(DOWNLOAD_TIMEOUT, true, None)
             .map_err(EmbeddingError::Unavailable)?;
+
+        // Download to a temporary directory and then rename it, so that the cache never has a
+        // partial model.
         create_parent(&folder).map_err(cannot_store)?;
         let partial = tempfile::tempdir_in(&self.cache).map_err(cannot_store)?;
         for file in MODEL_FILES {
@@ -87,6 +95,7 @@ impl ModelHub {
                 }
             }
         }
+
         match fs::rename(partial.path(), &folder) {
             // Another process may have downloaded the model at the same time.
             Err(error) if !folder.is_dir() => Err(cannot_store(error)),
@@ -117,6 +126,7 @@ impl ModelHub {
         if let Some(token) = &self.token {
             request = request.header("Authorization", format!("Bearer {}", token.0));
         }
+
         let mut body = request
             .call()?
             .into_body()

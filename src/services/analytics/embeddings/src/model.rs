@@ -1,4 +1,8 @@
 //! Inference with a BERT model in the layout of sentence-transformers.
+//!
+//! [`LocalModel::embed`] splits each text into tokens, and runs the model on batches of texts. The
+//! model returns a vector for each token, and *pooling* combines these into one vector for the
+//! text.
 
 use std::path::Path;
 use std::{fs, io};
@@ -12,7 +16,8 @@ use tokenizers::{Encoding, Tokenizer, TruncationParams};
 
 use crate::{EmbeddingError, normalize, truncate};
 
-/// The most tokens in one forward pass, including padding, and so in one text. Attention needs quadratic memory.
+/// The maximum number of tokens in one forward pass, including padding, and therefore in one text.
+/// Attention needs quadratic memory.
 const BATCH_TOKENS_MAX: usize = 512;
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
@@ -68,17 +73,17 @@ enum Pooling {
 
 impl Pooling {
     fn from_config(config: &Value) -> Result<Self, AnyError> {
+        // The mode is given by a flag such as `pooling_mode_mean_tokens`, or by name in
+        // `pooling_mode`.
         let enabled = config
             .as_object()
             .into_iter()
             .flatten()
             .filter(|(_, value)| **value == true);
         let flags = enabled.filter_map(|(name, _)| name.strip_prefix("pooling_mode_"));
-        match flags
-            .chain(config["pooling_mode"].as_str())
-            .collect::<Vec<_>>()
-            .as_slice()
-        {
+        let modes: Vec<_> = flags.chain(config["pooling_mode"].as_str()).collect();
+
+        match modes.as_slice() {
             [] | ["mean" | "mean_tokens"] => Ok(Self::Mean),
             ["cls" | "cls_token"] => Ok(Self::ClassToken),
             other => Err(format!("pooling {other:?} is not supported").into()),
@@ -110,8 +115,11 @@ impl LocalModel {
     }
 
     fn read(folder: &Path) -> Result<Self, AnyError> {
+        // Every file that is read becomes part of the model's digest.
         let mut digest = digest::Context::new(&digest::SHA256);
         let mut read = |file: ModelFile| file.read(folder).inspect(|bytes| digest.update(bytes));
+
+        // Check that the model is BERT, without further layers.
         let config: Value = serde_json::from_slice(&read(CONFIG)?)?;
         if config["model_type"] != "bert" {
             return Err(format!("its type is {}, but only BERT runs locally; serve other models through an endpoint", config["model_type"]).into());
@@ -126,6 +134,8 @@ impl LocalModel {
             }
         }
         let pooling = Pooling::from_config(&serde_json::from_slice(&read(POOLING)?)?)?;
+
+        // Limit the tokens of a text to what both the model and a batch allow.
         let input: Value = serde_json::from_slice(&read(INPUT)?)?;
         let max_length = input["max_seq_length"]
             .as_u64()
@@ -133,6 +143,7 @@ impl LocalModel {
         let max_length = max_length
             .min(config.max_position_embeddings)
             .min(BATCH_TOKENS_MAX);
+
         // Like sentence-transformers, ignore the padding and truncation in tokenizer.json, which date from training.
         let mut tokenizer = Tokenizer::from_bytes(read(TOKENIZER)?)?;
         tokenizer
@@ -141,6 +152,7 @@ impl LocalModel {
                 max_length,
                 ..TruncationParams::default()
             }))?;
+
         let weights = VarBuilder::from_buffered_safetensors(read(WEIGHTS)?, DTYPE, &Device::Cpu)?;
         Ok(Self {
             bert: BertModel::load(weights, &config)?,
@@ -169,6 +181,8 @@ impl LocalModel {
     pub fn embed(&self, texts: &[&str]) -> Result<Vec<Vec<f32>>, EmbeddingError> {
         let failed =
             |error: AnyError| EmbeddingError::InvalidModel(format!("the model failed: {error}"));
+
+        // Split the texts into tokens.
         let encode = |text: &&str| {
             if self.lowercases {
                 self.tokenizer
@@ -182,6 +196,7 @@ impl LocalModel {
             .map(encode)
             .collect::<Result<_, _>>()
             .map_err(failed)?;
+
         // Texts of similar length share a batch, so that little time is spent on padding.
         let mut pending: Vec<(usize, &[u32])> = encodings
             .iter()
@@ -189,8 +204,10 @@ impl LocalModel {
             .enumerate()
             .collect();
         pending.sort_by_key(|(_, tokens)| tokens.len());
+
         let mut vectors = vec![Vec::new(); texts.len()];
         while let Some((_, longest)) = pending.last() {
+            // Take the longest texts that fit in a batch and have at least two thirds of its width.
             let width = longest.len().max(1);
             let first_similar = pending.partition_point(|(_, tokens)| tokens.len() < width * 2 / 3);
             let first_fitting = pending
@@ -208,14 +225,24 @@ impl LocalModel {
         Ok(vectors)
     }
 
+    /// Runs the model on a batch of token sequences, each padded to `width`, and returns a
+    /// normalized vector for each.
     fn forward(&self, batch: &[&[u32]], width: usize) -> Result<Vec<Vec<f32>>, AnyError> {
-        let padded = batch
-            .iter()
-            .flat_map(|tokens| (0..width).map(|at| tokens.get(at).map_or((0, 0), |id| (*id, 1))));
-        let (ids, mask): (Vec<u32>, Vec<u32>) = padded.unzip();
+        // Pad with zeros. The attention mask is 1 for real tokens and 0 for padding.
+        let mut ids: Vec<u32> = vec![0; batch.len() * width];
+        let mut mask: Vec<u32> = vec![0; batch.len() * width];
+        for (row, tokens) in batch.iter().enumerate() {
+            let used = row * width..row * width + tokens.len();
+            ids[used.clone()].copy_from_slice(tokens);
+            mask[used].fill(1);
+        }
+
         let ids = Tensor::from_vec(ids, (batch.len(), width), &Device::Cpu)?;
         let mask = Tensor::from_vec(mask, ids.shape(), &Device::Cpu)?;
         let output = self.bert.forward(&ids, &ids.zeros_like()?, Some(&mask))?;
+
+        // Average the vectors of the real tokens, or take that of the class token, which comes
+        // first.
         let pool = |(row, tokens): (usize, &&[u32])| {
             let pooled_tokens = match self.pooling {
                 Pooling::Mean => tokens.len(),
