@@ -53,6 +53,7 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 const SERVER_OPTIONS: ServerOptions = ServerOptions {
     connections_max: 1_024,
     connections_per_address_max: 512,
+    // A module is sent in Base64, which takes four bytes for every three.
     body_bytes_max: MODULE_BYTES_MAX / 3 * 4 + BODY_BYTES_MAX,
     public_paths: &[],
 };
@@ -108,6 +109,8 @@ pub async fn serve(
         Secrets::new(config.secrets_directory).with_source_directories(config.source_directories);
     let jobs = JobDirectory::default();
     let peers = Arc::new(Peers::new(config.trust, config.allows_insecure));
+
+    // Create the parts: search, SQL, the job types, and the Connect API.
     let search = SearchService::new(SearchConfig {
         directory: config.directory.join("indexes"),
         models_directory: config.directory.join("models"),
@@ -134,6 +137,8 @@ pub async fn serve(
         sinks: Arc::new(Sinks::new(secrets.clone())),
     });
     let connectors = tailwater_connect::router(jobs.clone(), config.connect);
+
+    // The job runtime runs the jobs of all these parts.
     let jobs_config = JobsConfig {
         credentials: config.credentials,
         sasl_mechanisms: config.service.sasl_mechanisms,
@@ -157,6 +162,7 @@ pub async fn serve(
         jobs,
     };
     let runtime = JobRuntime::new(jobs_config, &context);
+
     let router = Arc::clone(&sql)
         .router()
         .merge(search.router())
@@ -164,6 +170,7 @@ pub async fn serve(
         .merge(connectors)
         .merge(runtime.router());
 
+    // Run everything until one task ends. Dropping the set stops the others.
     let mut parts = JoinSet::new();
     parts.spawn(context.serve(
         http,
@@ -180,6 +187,7 @@ pub async fn serve(
     Ok(())
 }
 
+/// Applies the lower limit of the routes that take no module.
 async fn limit_body(request: Request) -> Result<Request, ServiceError> {
     if request.body().size_hint().lower() <= BODY_BYTES_MAX as u64 {
         Ok(request)

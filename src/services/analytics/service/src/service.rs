@@ -61,6 +61,7 @@ impl Service for AnalyticsService {
                 "jobs are disabled without --analytics-client-config",
             );
         }
+
         let advertised = settings.parse("analytics-advertise", |url| {
             AnalyticsClient::new(url, None)
                 .map(|_| url.trim_end_matches('/').to_owned())
@@ -83,6 +84,7 @@ impl Service for AnalyticsService {
             }
         };
         let secrets = settings.parse("analytics-secrets-dir", directory);
+
         let in_data_dir = context.data_dir.map(|parent| parent.join(self.name()));
         let own = AnalyticsSettings {
             directory: settings.path("analytics-dir").or(in_data_dir),
@@ -115,7 +117,7 @@ impl Service for AnalyticsService {
                 registry: context.registry,
                 connect: own
                     .connect
-                    .map(|it| it.cluster())
+                    .map(|connect| connect.cluster())
                     .transpose()
                     .map_err(io::Error::other)?,
                 directory: own.directory.unwrap_or_else(|| state_directory(&local.url)),
@@ -137,12 +139,14 @@ impl Service for AnalyticsService {
                 query_memory_bytes: own.query_memory_bytes,
                 query_timeout: own.query_timeout,
             };
+
             let postgres = context.extra_listeners.remove(POSTGRES.key);
             serve(config, context.listener, postgres, context.shutdown).await
         })
     }
 
-    /// Runs a job or SQL queries for the parent process.
+    /// Runs a job or SQL queries for the parent process. `load` parses the settings that `run` put
+    /// in the [`WorkerCommand`].
     fn run_worker(&self, role: &str) -> io::Result<()> {
         let load = |settings: &str| {
             let (kafka, registry): (KafkaEndpoint, Option<ServiceUrl>) =
@@ -191,8 +195,9 @@ struct ConnectSettings {
 }
 
 impl ConnectSettings {
+    /// Reads and checks the `connect-*` settings. Returns `None` if no cluster is configured.
     fn read(settings: &Settings) -> Result<Option<Self>, String> {
-        let text = |key| settings.value(key).map(|it| it.0.to_owned());
+        let text = |key| settings.value(key).map(|(value, _)| value.to_owned());
         let secrets = Secrets::new(settings.path("analytics-secrets-dir"));
         let own = Self {
             url: text("connect-url").unwrap_or_default(),
@@ -200,6 +205,7 @@ impl ConnectSettings {
             login: text("connect-secret").map(|name| (secrets, name)),
             allows_inline_secrets: settings.switch("connect-inline-secrets")?,
         };
+
         if own.ca.is_some() && !own.url.starts_with("https://") {
             return Err("connect-ca requires a connect-url with https://".to_owned());
         }
@@ -215,6 +221,8 @@ impl ConnectSettings {
         } else if own.url.is_empty() {
             return Ok(None);
         }
+
+        // Create a client once, so that an invalid URL or truststore is reported at startup.
         own.cluster().map(|_| Some(own))
     }
 
@@ -230,7 +238,8 @@ impl ConnectSettings {
     }
 }
 
-/// Returns the default directory of a service without a broker. It has the port, so that two on one host do not share it.
+/// Returns the default directory of a service without a broker. The name includes the port, so that
+/// two services on one host do not share it.
 fn state_directory(url: &str) -> PathBuf {
     let in_home = || {
         std::env::home_dir()
