@@ -14,10 +14,10 @@ use crate::files::DataFile;
 use crate::location::Location;
 use crate::partitioning::PartitionField;
 
-/// Maximum attempts of a commit that conflicts with unrelated ones, such as compactions.
+/// Maximum attempts of a commit that conflicts with unrelated commits, such as compactions.
 pub(crate) const COMMIT_ATTEMPTS_MAX: usize = 5;
 
-/// Maximum number of data files in a table from which a sink removes any.
+/// Maximum number of data files in a table from which a sink removes files.
 pub(crate) const STORED_FILES_MAX: usize = 200_000;
 
 /// The table property with what a merge knows about its topic's keys, as JSON.
@@ -40,7 +40,8 @@ pub(crate) fn only_appends() -> JobError {
 pub(crate) struct StoredFile {
     /// The name below the table's location.
     pub name: String,
-    /// What a committer needs to remove it: the URL of its Iceberg manifest, or its path as the Delta log spells it.
+    /// What a committer needs to remove the file: the URL of its Iceberg manifest, or its path as
+    /// the Delta log spells it.
     pub reference: Arc<str>,
     pub size_bytes: u64,
     /// The number of rows, or 0 if a Delta writer has not recorded it.
@@ -49,7 +50,7 @@ pub(crate) struct StoredFile {
     pub partition: String,
     /// The names and values of the partition columns that are not in the file.
     pub constants: Vec<(String, Option<String>)>,
-    /// The bounds of `_key`, if they are known and it has no nulls.
+    /// The lowest and highest `_key`, if they are known and the column has no nulls.
     pub key_bounds: Option<(String, String)>,
 }
 
@@ -100,7 +101,8 @@ pub(crate) trait Committer: Send + Sync {
     /// Returns the topic's offsets as of the opening or this committer's last commit.
     fn offsets(&self) -> Offsets;
 
-    /// Returns the fingerprints of a table that has just been opened. A version that ignores them may have left older ones.
+    /// Returns the fingerprints of a table that has just been opened. They may be older than the
+    /// offsets, if a version of the sink that ignores them has committed since.
     fn fingerprints(&self) -> Fingerprints;
 
     /// Sets the fingerprints that the following commits store.
@@ -109,8 +111,9 @@ pub(crate) trait Committer: Send + Sync {
     /// Returns the schema that rows must have, or `None` if the table does not exist.
     fn schema(&self) -> Option<SchemaRef>;
 
-    /// Sets the first schema, or one that adds or widens columns of [`Self::schema`]. It is stored with the next commit at the latest.
-    /// If another writer was faster, [`Self::schema`] can become that writer's instead.
+    /// Sets the first schema, or a schema that adds or widens columns of [`Self::schema`]. It is
+    /// stored with the next commit at the latest. If another writer was faster, [`Self::schema`]
+    /// can become that writer's schema instead.
     async fn set_schema(&mut self, schema: SchemaRef) -> Result<()>;
 
     /// Returns the [`KEY_STATE_PROPERTY`] of a table that has just been opened, or an empty string.
@@ -118,7 +121,8 @@ pub(crate) trait Committer: Send + Sync {
         String::new()
     }
 
-    /// Sets that property with the next commit, before which [`Self::set_schema`] must not be called. There must be a schema.
+    /// Sets the [`KEY_STATE_PROPERTY`] with the next commit. The table must have a schema, and
+    /// [`Self::set_schema`] must not be called before that commit.
     fn set_key_state(&mut self, _json: String) {}
 
     /// Returns the rollback that the opening, or a commit since the last call, has found.
@@ -148,7 +152,8 @@ pub(crate) trait Committer: Send + Sync {
     /// commit may or may not take effect, so the files must not be deleted.
     async fn commit(&mut self, changes: FileChanges, offsets: &Offsets) -> Result<()>;
 
-    /// Checks that the table has kept the last commit. Only a catalog can acknowledge one and then overwrite it.
+    /// Checks that the table has kept the last commit. Only a catalog can acknowledge a commit and
+    /// then overwrite it.
     async fn verify(&mut self) -> Result<()> {
         Ok(())
     }

@@ -17,12 +17,15 @@ const LOWEST_TIER_BYTES: u64 = 16 << 10;
 const INPUT_FILES_MAX: usize = 1000;
 const INPUT_BYTES_MAX: u64 = 256 << 20;
 
-/// Returns groups of small files, each from one partition.
+/// Returns the groups of small files to combine. The files of a group have the same partition and
+/// size tier.
 fn plan(files: Vec<Arc<StoredFile>>) -> Vec<Vec<Arc<StoredFile>>> {
+    // Tier 0 has the files below 128 KiB, tier 1 those below 1 MiB, and tier 2 the other small
+    // files.
     let mut tiers = BTreeMap::<_, Vec<_>>::new();
     for file in files
         .into_iter()
-        .filter(|it| it.size_bytes < SMALL_FILE_BYTES)
+        .filter(|file| file.size_bytes < SMALL_FILE_BYTES)
     {
         let tier = (file.size_bytes / LOWEST_TIER_BYTES)
             .max(1)
@@ -32,28 +35,35 @@ fn plan(files: Vec<Arc<StoredFile>>) -> Vec<Vec<Arc<StoredFile>>> {
             .or_default()
             .push(file);
     }
+
+    // Take the full tiers, smallest first, until a limit is reached.
     let mut count = 0;
     let mut bytes = 0;
-    let limited = tiers
-        .into_values()
-        .filter(|it| it.len() >= FAN_IN)
-        .map(|mut group| {
-            // A sink's file names sort by age.
-            group.sort_by(|a, b| a.name.cmp(&b.name));
-            group.retain(|file| {
-                count = count + 1;
-                bytes = bytes + file.size_bytes;
-                count <= INPUT_FILES_MAX && bytes <= INPUT_BYTES_MAX
-            });
-            group
+    let mut groups = Vec::new();
+    for mut group in tiers.into_values() {
+        if group.len() < FAN_IN {
+            continue;
+        }
+        // Prefer the oldest files. A sink's file names sort by age.
+        group.sort_by(|a, b| a.name.cmp(&b.name));
+        group.retain(|file| {
+            count += 1;
+            bytes += file.size_bytes;
+            count <= INPUT_FILES_MAX && bytes <= INPUT_BYTES_MAX
         });
-    limited.filter(|it| it.len() >= FAN_IN).collect()
+        if group.len() >= FAN_IN {
+            groups.push(group);
+        }
+    }
+    groups
 }
 
 /// Combines small files in a commit of its own, and returns their number. `output` must have no uncommitted rows.
 pub(crate) async fn compact(output: &mut TableOutput) -> Result<usize> {
     let (location, files) = output.committer.files().await?;
     let groups = plan(files);
+
+    // Copy the rows of each group, and finish its output before the next group starts.
     for group in &groups {
         for file in group {
             let mut scan = FileReader::open(&location, file)
@@ -65,6 +75,8 @@ pub(crate) async fn compact(output: &mut TableOutput) -> Result<usize> {
         }
         output.flush().await?;
     }
+
+    // Replace the files in one commit, which leaves the offsets unchanged.
     let removed = groups.concat();
     let offsets = output.committer.offsets();
     let count = removed.len();

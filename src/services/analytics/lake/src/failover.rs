@@ -1,8 +1,12 @@
 //! The handover of a table from one history of a topic to the next.
 //!
-//! After a failover, two clusters have the records up to the handover, each with its own offsets in the table. So before a
-//! sink writes, it seals the offsets of all earlier histories. A seal is an ordinary commit of those offsets with one more
-//! entry. It therefore conflicts with any commit of the old cluster's sink, which fails when it reads the table again.
+//! A *history* is the topic's log in one cluster, and each failover starts a new one. The table
+//! stores separate offsets for each history. After a failover, two clusters have the records up to
+//! the handover, and the sinks of both could write them.
+//!
+//! So before a sink writes, [`TableOpener::open`] *seals* the offsets of all earlier histories. A
+//! seal is an ordinary commit of those offsets with one more entry. It therefore conflicts with any
+//! commit of the old cluster's sink, which finds the seal and fails when it reads the table again.
 
 use arrow::datatypes::SchemaRef;
 use tailwater_analytics_api::SinkSpec;
@@ -17,6 +21,7 @@ use crate::error::{Result, conflict};
 /// The partition whose entry seals the offsets. Its value is the lowest 53 bits of the next history's ID, which any JSON
 /// parser keeps.
 const SEAL: i32 = -1;
+const SEAL_BITS: u32 = 53;
 
 /// Returns the stored offsets without the entries that belong to no partition.
 pub(crate) fn of_partitions(mut stored: Offsets) -> Offsets {
@@ -35,7 +40,8 @@ pub(crate) struct TableOpener {
 /// A table whose earlier histories are sealed, if it exists.
 pub(crate) struct OpenedTable {
     pub committer: Box<dyn Committer>,
-    /// The offsets of the newest history that has any, as far as the topic shares it.
+    /// The offsets of the newest history that has any, limited to the records that the topic shares
+    /// with that history.
     pub start: Offsets,
     pub warning: Option<String>,
 }
@@ -43,13 +49,16 @@ pub(crate) struct OpenedTable {
 impl TableOpener {
     /// Opens the table. If it does not exist and there is something to seal, it is created with `schema`, if there is one.
     pub(crate) async fn open(&self, schema: Option<&SchemaRef>) -> Result<OpenedTable> {
-        let (topic, TopicHistory { id, ancestors }) = (&self.options.source, &self.history);
+        let topic = &self.options.source;
+        let TopicHistory { id, ancestors } = &self.history;
         let mut start = Offsets::new();
         let mut warning = None;
         let mut is_sealed = true;
-        // The oldest comes first, because that decides between two clusters that have failed over from it.
+
+        // Seal the earlier histories. Start with the oldest, because its seal decides between two
+        // clusters that have both failed over from it.
         for (index, ancestor) in ancestors.iter().enumerate().rev() {
-            let successor = ancestors[..index].last().map_or(*id, |it| it.id);
+            let successor = ancestors[..index].last().map_or(*id, |newer| newer.id);
             let Some(stored) = Box::pin(self.seal(ancestor.id, successor, schema)).await? else {
                 is_sealed = false;
                 break;
@@ -63,14 +72,19 @@ impl TableOpener {
                 });
             }
         }
+
+        // Open the table for the current history, whose own offsets take precedence.
         let committer = Box::pin(self.committer(*id, self.options.clone())).await?;
         let own = committer.offsets();
         let exists = committer.schema().is_some();
         if own.contains_key(&SEAL) {
             return Err(self.superseded());
-        } else if exists && !is_sealed {
+        }
+        if exists && !is_sealed {
+            // Another writer has created the table since the attempt to seal it.
             return Err(conflict());
-        } else if !own.is_empty() {
+        }
+        if !own.is_empty() {
             start = of_partitions(own);
             warning = None;
         } else if exists && start.is_empty() && self.history.is_truncated() {
@@ -78,6 +92,7 @@ impl TableOpener {
                 "{topic} has had too many failovers to find older offsets in the table, so any rows from before them repeat"
             ));
         }
+
         Ok(OpenedTable {
             committer,
             start,
@@ -85,14 +100,15 @@ impl TableOpener {
         })
     }
 
-    /// Returns the final offsets of a history, or `None` if there is neither a table nor a `schema`.
+    /// Seals history `id` in favor of `successor`, and returns its final offsets. Returns `None` if
+    /// there is neither a table nor a `schema` to create one with.
     async fn seal(
         &self,
         id: Uuid,
         successor: Uuid,
         schema: Option<&SchemaRef>,
     ) -> Result<Option<Offsets>> {
-        let seal = (successor.as_u128() % (1 << 53)) as i64;
+        let seal = (successor.as_u128() % (1 << SEAL_BITS)) as i64;
         for _ in 0..COMMIT_ATTEMPTS_MAX {
             let options = TableOptions {
                 removes_files: false,
@@ -100,12 +116,16 @@ impl TableOpener {
                 ..self.options.clone()
             };
             let mut committer = self.committer(id, options).await?;
+
+            // Stop if the history is already sealed, for this successor or for another.
             let mut offsets = committer.offsets();
             match offsets.remove(&SEAL) {
                 Some(found) if found == seal => return Ok(Some(of_partitions(offsets))),
                 Some(_) => return Err(self.superseded()),
                 None => offsets.insert(SEAL, seal),
             };
+
+            // Commit the seal without any files, and create the table if necessary.
             match (committer.schema(), schema) {
                 (None, None) => return Ok(None),
                 (None, Some(schema)) => committer.set_schema(schema.clone()).await?,
@@ -125,6 +145,7 @@ impl TableOpener {
         Err(conflict())
     }
 
+    /// Opens the table with the offsets of history `id`.
     async fn committer(&self, id: Uuid, mut options: TableOptions) -> Result<Box<dyn Committer>> {
         // The name is shortened so that the key is a valid file name.
         options.source = format!("{:.200}.{id}", options.source);

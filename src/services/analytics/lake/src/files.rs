@@ -1,4 +1,8 @@
-//! The Parquet writer: rows in, one file for each partition out.
+//! The Parquet writer.
+//!
+//! [`FileSet::push`] takes rows that are grouped by the table's partitions, and [`FileSet::pop`]
+//! returns one finished file for each partition, with the statistics that the table's metadata
+//! needs.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +28,7 @@ const OPEN_COLUMNS_MAX: usize = 128;
 const STATISTICS_COLUMNS_MAX: usize = 16;
 const BOUND_BYTES_MAX: usize = 64;
 const GATHERED_ROWS_MAX: usize = 8192;
+const DICTIONARY_PAGE_BYTES_MAX: usize = 256 << 10;
 
 /// A batch, and its rows by partition. A rejected row is in no partition.
 pub(crate) struct PartitionedBatch {
@@ -58,18 +63,25 @@ pub(crate) enum Bound {
     Text(String),
 }
 
+/// A file whose rows are encoded as they arrive.
+struct OpenFile {
+    schema: SchemaRef,
+    writer: ArrowWriter<Vec<u8>>,
+}
+
 /// Unfinished files with one schema, in memory.
 ///
 /// The rows of the first few partitions are encoded as they arrive. Those of all others stay in their batches and are
 /// encoded at the end, one file at a time, so that memory does not grow with the number of partitions.
 pub(crate) struct FileSet {
     compression: Compression,
-    open: BTreeMap<Partition, (SchemaRef, ArrowWriter<Vec<u8>>)>,
-    /// Positions in `batches`, as batch and row.
+    open: BTreeMap<Partition, OpenFile>,
+    /// The rows of the other partitions, each as an index into `batches` and a row in that batch.
     deferred: BTreeMap<Partition, Vec<(usize, usize)>>,
     batches: Vec<RecordBatch>,
     deferred_bytes: usize,
-    /// The columns that have had a NaN. They get no bounds, because the formats disagree about its order.
+    /// The columns that have had a NaN. They get no bounds, because the formats disagree about the
+    /// order of NaN.
     with_nan: BTreeSet<String>,
 }
 
@@ -90,14 +102,15 @@ impl FileSet {
     }
 
     pub(crate) fn size_bytes(&self) -> usize {
-        self.deferred_bytes
-            + self
-                .open
-                .values()
-                .map(|(_, writer)| writer.memory_size() + writer.bytes_written())
-                .sum::<usize>()
+        let open_bytes: usize = self
+            .open
+            .values()
+            .map(|file| file.writer.memory_size() + file.writer.bytes_written())
+            .sum();
+        self.deferred_bytes + open_bytes
     }
 
+    /// Adds a batch's rows to the files of their partitions.
     pub(crate) fn push(
         &mut self,
         PartitionedBatch { batch, partitions }: PartitionedBatch,
@@ -105,19 +118,22 @@ impl FileSet {
         let columns = batch.schema_ref().flattened_fields().len();
         for (field, column) in batch.schema_ref().fields().iter().zip(batch.columns()) {
             let doubles = column.as_primitive_opt::<Float64Type>();
-            if doubles.is_some_and(|it| it.values().iter().any(|value| value.is_nan())) {
+            if doubles.is_some_and(|doubles| doubles.values().iter().any(|value| value.is_nan())) {
                 self.with_nan.insert(field.name().clone());
             }
         }
+
+        // Write each partition's rows to its open file. If no further file can be opened, only
+        // remember the rows' positions.
         let mut deferred_rows = 0;
         for (partition, rows) in partitions {
             let has_room = self.open.len() * columns < OPEN_COLUMNS_MAX;
-            let (_, writer) = match self.open.entry(partition) {
+            let OpenFile { writer, .. } = match self.open.entry(partition) {
                 Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) if has_room => entry.insert((
-                    batch.schema(),
-                    new_writer(batch.schema(), self.compression)?,
-                )),
+                Entry::Vacant(entry) if has_room => entry.insert(OpenFile {
+                    schema: batch.schema(),
+                    writer: new_writer(batch.schema(), self.compression)?,
+                }),
                 Entry::Vacant(entry) => {
                     deferred_rows += rows.len();
                     let positions = rows
@@ -136,6 +152,7 @@ impl FileSet {
                 writer.write(&take_record_batch(&batch, &UInt32Array::from(rows))?)?
             }
         }
+
         if deferred_rows > 0 {
             self.deferred_bytes +=
                 batch.get_array_memory_size() + deferred_rows * size_of::<(usize, usize)>();
@@ -146,18 +163,27 @@ impl FileSet {
 
     /// Finishes and removes one file.
     pub(crate) fn pop(&mut self) -> Result<Option<(DataFile, Bytes)>> {
-        let (partition, (schema, mut writer)) = if let Some(open) = self.open.pop_first() {
+        let (partition, OpenFile { schema, mut writer }) = if let Some(open) = self.open.pop_first()
+        {
             open
         } else if let Some((partition, positions)) = self.deferred.pop_first() {
+            // Gather the partition's rows from the kept batches, and encode them now.
             let batches: Vec<_> = self.batches.iter().collect();
             let mut writer = new_writer(batches[0].schema(), self.compression)?;
             for positions in positions.chunks(GATHERED_ROWS_MAX) {
                 writer.write(&interleave_record_batch(&batches, positions)?)?;
             }
-            (partition, (batches[0].schema(), writer))
+            (
+                partition,
+                OpenFile {
+                    schema: batches[0].schema(),
+                    writer,
+                },
+            )
         } else {
             return Ok(None);
         };
+
         let metadata = writer.finish()?;
         let bytes = Bytes::from(std::mem::take(writer.inner_mut()));
         let file = DataFile {
@@ -179,7 +205,7 @@ pub(crate) fn new_writer(
         .set_compression(compression)
         .set_statistics_truncate_length(Some(BOUND_BYTES_MAX))
         // A column of mostly distinct values then gives up its dictionary early.
-        .set_dictionary_page_size_limit(256 << 10)
+        .set_dictionary_page_size_limit(DICTIONARY_PAGE_BYTES_MAX)
         .set_column_dictionary_enabled(tailwater_table::OFFSET.into(), false);
     let options = ArrowWriterOptions::new()
         .with_properties(properties.build())
@@ -187,6 +213,8 @@ pub(crate) fn new_writer(
     ArrowWriter::try_new_with_options(Vec::new(), schema, options)
 }
 
+/// Returns the statistics of a finished file's leading scalar columns, and of its key, offset and
+/// timestamp.
 fn statistics(
     schema: &Schema,
     metadata: &ParquetMetaData,
@@ -206,6 +234,8 @@ fn statistics(
         if !is_wanted || field.data_type().is_nested() {
             return None;
         }
+
+        // Combine the statistics of all row groups.
         let groups: Vec<_> = metadata
             .row_groups()
             .iter()
@@ -215,20 +245,14 @@ fn statistics(
             .iter()
             .map(|group| group.null_count_opt())
             .sum::<Option<u64>>()?;
-        let bounds: Option<Vec<_>> = groups
+        let group_bounds: Option<Vec<_>> = groups
             .iter()
             .map(|group| bounds(field.data_type(), group))
             .collect();
-        let bounds = bounds
-            .into_iter()
-            .flatten()
-            .reduce(|a, b| {
-                (
-                    if b.0 < a.0 { b.0 } else { a.0 },
-                    if b.1 > a.1 { b.1 } else { a.1 },
-                )
-            })
-            .filter(|_| !with_nan.contains(field.name()));
+        let bounds = match group_bounds {
+            Some(all) if !with_nan.contains(field.name()) => all.into_iter().reduce(enclosing),
+            _ => None,
+        };
         Some(ColumnStatistics {
             field: field.clone(),
             nulls,
@@ -238,6 +262,25 @@ fn statistics(
     (0..leaves.num_columns()).filter_map(of_leaf).collect()
 }
 
+/// Returns the lower and upper bound that enclose two pairs of bounds.
+fn enclosing(
+    (lower, upper): (Bound, Bound),
+    (other_lower, other_upper): (Bound, Bound),
+) -> (Bound, Bound) {
+    let lower = if other_lower < lower {
+        other_lower
+    } else {
+        lower
+    };
+    let upper = if other_upper > upper {
+        other_upper
+    } else {
+        upper
+    };
+    (lower, upper)
+}
+
+/// Returns the lower and upper bound of a column in one row group, if its type has usable bounds.
 fn bounds(data_type: &DataType, statistics: &Statistics) -> Option<(Bound, Bound)> {
     let text = |bytes: &[u8]| {
         Some(Bound::Text(

@@ -1,4 +1,7 @@
 //! The directory or bucket prefix that holds a table.
+//!
+//! [`Location`] wraps an object store. It gives each request a timeout that grows with its size,
+//! limits what is read into memory, and reports a failed request as an error that the sink retries.
 
 use std::ffi::OsString;
 use std::ops::Range;
@@ -43,6 +46,7 @@ impl Location {
         let invalid = |reason: String| {
             JobError::Invalid(format!("cannot use the table's location: {reason}"))
         };
+
         blocking(move || {
             let path = url
                 .strip_prefix("file://")
@@ -61,6 +65,7 @@ impl Location {
                     "{url:?} is neither an absolute path nor an s3://, gs:// or az:// URL"
                 )));
             };
+
             let root = Path::parse(root).map_err(|error| invalid(error.to_string()))?;
             Ok(Self {
                 url,
@@ -101,6 +106,7 @@ impl Location {
             .ok_or_else(|| self.unavailable(&format!("{name} does not exist")))
     }
 
+    /// Reads a whole file, or returns `None` if it does not exist.
     pub(crate) async fn get_optional(&self, name: &str) -> Result<Option<Bytes>> {
         let options = GetOptions {
             range: Some((0..READ_BYTES_MAX as u64).into()),
@@ -112,6 +118,7 @@ impl Location {
         else {
             return Ok(None);
         };
+
         let size = response.meta.size as usize;
         if size > READ_BYTES_MAX {
             return Err(JobError::Fatal(format!(
@@ -119,6 +126,8 @@ impl Location {
                 self.url_of(name)
             )));
         }
+
+        // Stop reading once the body exceeds its announced size.
         let body = async {
             let mut chunks = response.into_stream();
             let mut body = Vec::new();
@@ -129,6 +138,7 @@ impl Location {
             }
             Ok(body)
         };
+
         match self.request(size, body).await? {
             Some(body) if body.len() == size => Ok(Some(body.into())),
             _ => Err(self.unavailable(&format!("the response for {name} has the wrong length"))),
@@ -156,7 +166,8 @@ impl Location {
             .ok_or_else(|| self.unavailable("not found"))
     }
 
-    /// Writes a file unless it exists. `false` does not prove that another writer made it: the request may have been retried.
+    /// Writes a file unless it exists, and returns whether it did. `false` does not prove that
+    /// another writer created the file, because the request may have been retried.
     pub(crate) async fn create(&self, name: &str, bytes: Bytes) -> Result<bool> {
         let path = self.path(name)?;
         let size = bytes.len();
@@ -178,6 +189,9 @@ impl Location {
     /// Checks that [`Self::create`] works. Some S3-compatible servers ignore its condition.
     pub(crate) async fn check_conditional_writes(&self) -> Result<()> {
         let create = || self.create("_tailwater/probe", Bytes::from_static(b"\n"));
+
+        // The second creation of the same file must fail, and so must the first if the file is left
+        // from an earlier check.
         if create().await? && create().await? {
             Err(JobError::Fatal(format!(
                 "{} ignores If-None-Match, which exactly-once delivery needs",

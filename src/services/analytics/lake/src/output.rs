@@ -1,4 +1,7 @@
 //! The files of a table's next commit.
+//!
+//! [`TableOutput`] encodes rows into Parquet files in memory, and uploads them when they grow
+//! large. Readers see none of them before [`TableOutput::commit`].
 
 use std::sync::Arc;
 
@@ -21,6 +24,11 @@ use crate::rows::RowOptions;
 
 /// The size at which unfinished files are uploaded.
 const BUFFER_BYTES_MAX: usize = 64 << 20;
+/// The size at which the writer asks for a commit. The margin lets the commit come before an
+/// upload, which would leave a small file with the rest of the chunk.
+const COMMIT_BYTES: usize = BUFFER_BYTES_MAX / 4 * 3;
+/// The size at which the writer asks for a commit while memory is short.
+const LOW_MEMORY_COMMIT_BYTES: usize = BUFFER_BYTES_MAX / 16;
 /// The number of files at which the writer asks for a commit.
 const FILES_MAX: usize = 1000;
 
@@ -32,6 +40,7 @@ pub(crate) struct TableOutput {
     /// The task that adds the latest batch to the unfinished files.
     encoding: Option<BoxFuture<'static, Result<FileSet>>>,
     uploaded: Vec<DataFile>,
+    /// Whether the sink should commit soon.
     pub is_full: bool,
     /// The number of files that commits have added.
     pub added_files: usize,
@@ -71,12 +80,14 @@ impl TableOutput {
     pub(crate) async fn write(&mut self, batch: RecordBatch) -> Result<()> {
         if self.uploaded.len() > STORED_FILES_MAX {
             return Err(too_many_files());
-        } else if batch.num_rows() == 0 {
+        }
+        if batch.num_rows() == 0 {
             return Ok(());
         }
+
         let options = Arc::clone(&self.options);
-        self.encode(blocking(move || options.partition_all(batch)).await?)
-            .await
+        let rows = blocking(move || options.partition_all(batch)).await?;
+        self.encode(rows).await
     }
 
     /// Commits all rows since the last call.
@@ -88,11 +99,12 @@ impl TableOutput {
     ) -> Result<()> {
         self.flush().await?;
         self.is_full = false;
+
         let added = std::mem::take(&mut self.uploaded);
         let files = added.len();
         let bytes = removed
             .iter()
-            .map(|it| it.size_bytes)
+            .map(|file| file.size_bytes)
             .fold(0, u64::saturating_add);
         self.committer
             .commit(
@@ -104,6 +116,7 @@ impl TableOutput {
                 offsets,
             )
             .await?;
+
         self.added_files += files;
         if operation != Operation::Overwrite {
             self.rewritten_bytes += bytes;
@@ -111,6 +124,7 @@ impl TableOutput {
         Ok(())
     }
 
+    /// Waits for the encoding task, and takes the unfinished files.
     async fn take_files(&mut self) -> Result<FileSet> {
         match self.encoding.take() {
             Some(encoding) => encoding.await,
@@ -118,21 +132,22 @@ impl TableOutput {
         }
     }
 
+    /// Starts to add rows to the unfinished files, once the previous batch is encoded.
     pub(crate) async fn encode(&mut self, mut rows: PartitionedBatch) -> Result<()> {
         self.options.omit_partition_columns(&mut rows.batch);
         let mut files = self.take_files().await?;
-        self.is_full |=
-            self.uploaded.len() + files.file_count().max(rows.partitions.len()) >= FILES_MAX;
-        // The margin lets the commit come first, which avoids a small file with the rest of the chunk.
-        self.is_full |= files.size_bytes() >= BUFFER_BYTES_MAX / 4 * 3;
-        self.is_full |= files.size_bytes() >= BUFFER_BYTES_MAX / 16 && is_memory_short();
-        if files.size_bytes() >= BUFFER_BYTES_MAX {
-            self.upload(std::mem::replace(
-                &mut files,
-                FileSet::new(self.compression),
-            ))
-            .await?;
+
+        // Ask for a commit if there are many files or many bytes.
+        let file_count = self.uploaded.len() + files.file_count().max(rows.partitions.len());
+        let size_bytes = files.size_bytes();
+        self.is_full |= file_count >= FILES_MAX || size_bytes >= COMMIT_BYTES;
+        self.is_full |= size_bytes >= LOW_MEMORY_COMMIT_BYTES && is_memory_short();
+
+        if size_bytes >= BUFFER_BYTES_MAX {
+            let full = std::mem::replace(&mut files, FileSet::new(self.compression));
+            self.upload(full).await?;
         }
+
         self.encoding = Some(Box::pin(blocking(move || {
             files.push(rows).map(|()| files).or_fatal("encode Parquet")
         })));
@@ -142,6 +157,8 @@ impl TableOutput {
     async fn upload(&mut self, files: FileSet) -> Result<()> {
         self.committer.renew_credentials().await?;
         let committer = &*self.committer;
+
+        // Finish the files one at a time on a blocking thread, while earlier ones are uploaded.
         let finished = stream::try_unfold(files, |mut files| {
             blocking(move || {
                 Ok(files

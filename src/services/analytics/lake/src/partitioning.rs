@@ -1,4 +1,8 @@
 //! The assignment of rows to a table's partitions.
+//!
+//! The setting `partition_by` is a list of [`PartitionField`]s. A field is either a column's own
+//! value, or *derived* from a time column as its hour, day or month. These partitions are those of
+//! the table, and are unrelated to the topic's.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -14,10 +18,12 @@ use tailwater_jobs::JobError;
 
 use crate::error::Result;
 
-/// With these two, `COLUMN=VALUE` fits into a file name of 255 bytes.
+/// The limits on a column's name and on its value, with which `COLUMN=VALUE` fits into a file name
+/// of 255 bytes.
 const COLUMN_BYTES_MAX: usize = 54;
 const VALUE_BYTES_MAX: usize = 200;
-/// With more, a file's name could exceed the 1,024 bytes that S3 allows.
+/// The maximum number of partition fields. With more, a file's name could exceed the 1,024 bytes
+/// that S3 allows.
 const FIELDS_MAX: usize = 3;
 const NULL_DIRECTORY: &str = "__HIVE_DEFAULT_PARTITION__";
 const MICROS_PER_HOUR: i64 = 3_600_000_000;
@@ -29,12 +35,17 @@ pub(crate) type Partition = Vec<PartitionValue>;
 
 /// Parses a `partition_by` setting.
 pub(crate) fn parse_fields(setting: Option<&str>) -> Result<Vec<PartitionField>> {
-    let texts = setting.into_iter().flat_map(|it| it.split(','));
+    let texts = setting.into_iter().flat_map(|setting| setting.split(','));
     let fields: Vec<_> = texts.map(PartitionField::parse).collect::<Result<_>>()?;
-    let names: BTreeSet<_> = fields.iter().map(|it| it.name().to_lowercase()).collect();
-    let times: Vec<_> = fields.iter().filter(|it| it.is_derived()).collect();
-    let sources: BTreeSet<_> = times.iter().map(|it| &it.column).collect();
-    if fields.len() <= FIELDS_MAX && (names.len(), sources.len()) == (fields.len(), times.len()) {
+
+    // The names must differ, and each column can have only one derived field.
+    let names: BTreeSet<_> = fields
+        .iter()
+        .map(|field| field.name().to_lowercase())
+        .collect();
+    let derived: Vec<_> = fields.iter().filter(|field| field.is_derived()).collect();
+    let sources: BTreeSet<_> = derived.iter().map(|field| &field.column).collect();
+    if fields.len() <= FIELDS_MAX && names.len() == fields.len() && sources.len() == derived.len() {
         Ok(fields)
     } else {
         Err(JobError::Invalid(format!(
@@ -67,6 +78,8 @@ pub(crate) enum PartitionValue {
 }
 
 impl PartitionField {
+    /// Parses `COLUMN`, a form like `day(COLUMN)`, or a bare `hour`, `day` or `month`, which
+    /// applies to the record's timestamp.
     fn parse(text: &str) -> Result<Self> {
         let text = text.trim();
         let call = text.strip_suffix(')').and_then(|text| text.split_once('('));
@@ -77,6 +90,7 @@ impl PartitionField {
             ("identity", column) if call.is_some() => (Transform::Identity, column),
             _ => (Transform::Identity, text),
         };
+
         // The name is used in paths, and in the Avro schema of Iceberg's manifests.
         let is_identifier = column
             .trim_start_matches('_')
@@ -92,6 +106,7 @@ impl PartitionField {
                  with a column of up to {COLUMN_BYTES_MAX} letters, digits and '_'; only a time can be a nested field"
             )));
         }
+
         Ok(Self {
             column: column.to_owned(),
             transform,
@@ -119,9 +134,9 @@ impl PartitionField {
     /// Returns the type of the source column, if `schema` has it.
     pub(crate) fn source_type<'a>(&self, schema: &'a Schema) -> Option<&'a DataType> {
         let mut names = self.column.split('.');
-        let top_level = schema.fields().find(names.next()?)?.1.data_type();
-        names.try_fold(top_level, |parent, name| match parent {
-            DataType::Struct(fields) => Some(fields.find(name)?.1.data_type()),
+        let (_, top_level) = schema.fields().find(names.next()?)?;
+        names.try_fold(top_level.data_type(), |parent, name| match parent {
+            DataType::Struct(fields) => fields.find(name).map(|(_, field)| field.data_type()),
             _ => None,
         })
     }
@@ -138,15 +153,13 @@ impl PartitionField {
         use DataType::{Boolean, Date32, Int32, Int64, Timestamp, Utf8};
         let reason = match self.source_type(schema) {
             None => "there is no such column".to_owned(),
-            Some(data_type) => match (self.is_derived(), data_type) {
-                (false, Boolean | Int32 | Int64 | Utf8 | Date32)
-                | (true, Timestamp(TimeUnit::Microsecond, _)) => return Ok(()),
-                (true, Date32) if self.transform != Transform::Hour => return Ok(()),
-                (true, other) => format!("its type is {other}, not a timestamp"),
-                (false, other) => {
-                    format!("its type is {other}, not a string, integer, boolean or date")
-                }
+            Some(data_type) if self.is_derived() => match data_type {
+                Timestamp(TimeUnit::Microsecond, _) => return Ok(()),
+                Date32 if self.transform != Transform::Hour => return Ok(()),
+                other => format!("its type is {other}, not a timestamp"),
             },
+            Some(Boolean | Int32 | Int64 | Utf8 | Date32) => return Ok(()),
+            Some(other) => format!("its type is {other}, not a string, integer, boolean or date"),
         };
         Err(JobError::Fatal(format!(
             "cannot partition by column {}: {reason}; delete the sink, and create it with --partition-by hour, day, month or another column",
@@ -167,6 +180,8 @@ impl PartitionField {
             )),
             DataType::Utf8 => match column.as_string::<i32>().value(row) {
                 NULL_DIRECTORY => Err("is reserved for null"),
+                // Escaping at most triples the length, so short text need not be escaped to check
+                // it.
                 text if text.len() * 3 > VALUE_BYTES_MAX
                     && escape(text).len() > VALUE_BYTES_MAX =>
                 {
@@ -187,6 +202,7 @@ impl PartitionField {
         value.map_err(|reason| format!("the value of partition column {} {reason}", self.column))
     }
 
+    /// Returns the hour, day or month of a time in hours since 1970.
     fn time_value(&self, hours: i64) -> Result<PartitionValue, &'static str> {
         if !VALID_HOURS.contains(&hours) {
             return Err("is outside the years 1 to 9999");

@@ -43,12 +43,12 @@ struct PlainCommit {
 pub(crate) struct PlainCommitter {
     location: Location,
     options: TableOptions,
-    /// The number of the last commit. The first is 1.
+    /// The number of the last commit, or 0 if there is none.
     version: u64,
     offsets: Offsets,
     fingerprints: Fingerprints,
     schema: Option<SchemaRef>,
-    /// The number of `schema` among the shared ones, or 0 if there is none.
+    /// The number of `schema` among the shared schemas, or 0 if there is none.
     schema_version: u64,
 }
 
@@ -64,12 +64,16 @@ impl PlainCommitter {
             schema: None,
             schema_version: 0,
         };
+
+        // Find the last commit.
         let commits = this.internal_name("commits");
         this.location
             .list(&commits, |name, _| {
                 this.version = this.version.max(version_of(name).unwrap_or(0))
             })
             .await?;
+
+        // Finish that commit, in case its writer crashed, and continue from its state.
         if this.version > 0 {
             let name = this.commit_name(this.version);
             let commit: PlainCommit = serde_json::from_slice(&this.location.get(&name).await?)
@@ -85,10 +89,12 @@ impl PlainCommitter {
             this.offsets = commit.offsets;
             this.fingerprints = commit.fingerprints;
         }
+
         this.load_shared_schema().await?;
         Ok(this)
     }
 
+    /// Adopts the latest shared schema, if there is one.
     async fn load_shared_schema(&mut self) -> Result<()> {
         let mut latest = 0;
         self.location
@@ -106,6 +112,8 @@ impl PlainCommitter {
 
     /// Finishes the last commit, and deletes staged files that can no longer be committed.
     async fn recover(&self, mut committed: BTreeMap<String, String>) -> Result<()> {
+        // Sort the staged files. A file for this or an earlier commit that the commit does not name
+        // has lost to another writer, or was left by a crash.
         let mut unpublished = BTreeMap::new();
         let mut abandoned = Vec::new();
         let classify = |name: &str, _: &_| {
@@ -120,6 +128,7 @@ impl PlainCommitter {
         self.location
             .list(&self.internal_name("staging"), classify)
             .await?;
+
         self.publish(unpublished).await?;
         let delete = |name: String| async move { self.location.delete(&name).await };
         stream::iter(abandoned)
@@ -128,6 +137,7 @@ impl PlainCommitter {
             .await
     }
 
+    /// Renames staged files to their final names, where readers see them.
     async fn publish(&self, files: BTreeMap<String, String>) -> Result<()> {
         let rename = |(from, to): (String, String)| async move {
             self.location.rename(&self.staged_name(&from), &to).await
@@ -159,9 +169,10 @@ fn schema_name(version: u64) -> String {
     format!("{SCHEMAS}/{version:020}.json")
 }
 
+/// Returns the number that starts the name of a commit, a schema or a staged file.
 fn version_of(name: &str) -> Option<u64> {
-    name.split_once('.')?
-        .0
+    let (version, _) = name.split_once('.')?;
+    version
         .parse()
         .ok()
         .filter(|version| *version < u64::MAX / 2)
@@ -197,10 +208,13 @@ impl Committer for PlainCommitter {
             self.schema_version = version;
             return Ok(());
         }
+
+        // Another writer has created this version, so use its schema.
         self.load_shared_schema().await?;
-        (self.schema_version >= version)
-            .then_some(())
-            .ok_or_else(conflict)
+        if self.schema_version < version {
+            return Err(conflict());
+        }
+        Ok(())
     }
 
     async fn upload(&self, file: &DataFile, bytes: Bytes) -> Result<()> {
@@ -226,20 +240,23 @@ impl Committer for PlainCommitter {
                 .collect(),
         };
         let bytes = serde_json::to_vec(&commit).or_fatal("encode the commit")?;
-        let is_deleted = self.version > 0
+
+        // If the previous commit is gone, the next number may be free only because the table's
+        // files were deleted.
+        if self.version > 0
             && !self
                 .location
                 .exists(&self.commit_name(self.version))
-                .await?;
-        if is_deleted
-            || !self
-                .location
-                .create(&self.commit_name(self.version + 1), bytes.into())
                 .await?
         {
             return Err(conflict());
         }
-        self.version = self.version + 1;
+        let name = self.commit_name(self.version + 1);
+        if !self.location.create(&name, bytes.into()).await? {
+            return Err(conflict());
+        }
+
+        self.version += 1;
         self.offsets = commit.offsets;
         self.publish(commit.files).await
     }

@@ -1,4 +1,9 @@
 //! The conversion of records to partitioned rows, and the choice of the table's columns.
+//!
+//! [`RowDecoder::decode`] appends records to a batch until one needs a new table or a new column.
+//! It then returns the rows so far with the proposed schema. The writer stores that schema, calls
+//! [`RowDecoder::set_schema`], and continues from the same record. A value that no column can hold
+//! goes to `_overflow`, or rejects its record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,10 +56,11 @@ pub(crate) struct DecodedRows {
 enum Outcome {
     Appended,
     Rejected(String),
-    /// It needs this schema first.
+    /// The record can be appended only after the table has this schema.
     Needs(SchemaRef),
 }
 
+/// Converts the result of an append to an [`Outcome`]. Only a failure of the registry is an error.
 fn outcome(appended: Result<(), AppendError>, success: Outcome) -> Result<Outcome> {
     match appended {
         Ok(()) => Ok(success),
@@ -63,12 +69,19 @@ fn outcome(appended: Result<(), AppendError>, success: Outcome) -> Result<Outcom
     }
 }
 
+/// A table's columns, and the rows that are being added to it.
+struct Table {
+    schema: TableSchema,
+    builder: BatchBuilder,
+}
+
 /// The decoder of one sink. Its methods block.
 pub(crate) struct RowDecoder {
     pub options: Arc<RowOptions>,
     /// Records from all over the topic, for the first schema.
     sample: Vec<Record>,
-    table: Option<(TableSchema, BatchBuilder)>,
+    /// `None` until the table has a schema.
+    table: Option<Table>,
     /// The first sign that a setting does not suit the records.
     pub warning: Option<String>,
 }
@@ -83,25 +96,28 @@ impl RowDecoder {
         }
     }
 
+    /// Uses the table's current schema for the following rows.
     pub(crate) fn set_schema(&mut self, schema: SchemaRef) -> Result<()> {
         if self
             .table
             .as_ref()
-            .is_some_and(|(current, _)| *current.arrow() == schema)
+            .is_some_and(|table| *table.schema.arrow() == schema)
         {
             return Ok(());
         }
+
         let options = &self.options;
         let has_binary_keys = schema
             .field_with_name(KEY)
-            .is_ok_and(|it| !it.data_type().is_string());
+            .is_ok_and(|key| !key.data_type().is_string());
         if options.rules.merges && (has_binary_keys || schema.index_of(TOMBSTONE).is_ok()) {
             return Err(format!("it has {TOMBSTONE} or a binary {KEY}, like that of an appending sink; use a new table")).or_fatal("merge into the table");
         }
+
         let schema =
             TableSchema::from_arrow(schema, &options.rules).or_fatal("write to the table")?;
         let builder = BatchBuilder::new(&schema, None, &options.topic, options.registry.clone());
-        self.table = Some((schema, builder));
+        self.table = Some(Table { schema, builder });
         self.sample = Vec::new();
         Ok(())
     }
@@ -111,15 +127,19 @@ impl RowDecoder {
         let mut decoded = DecodedRows {
             next: start,
             new_schema: self.required_schema(),
-
             ..DecodedRows::default()
         };
-        // The records before `examined` have already had their say about the columns.
+
+        // Append records until the batch is full or a record needs another schema. The records
+        // before `examined` are already known to need no new columns.
         let mut indices = Vec::new();
         let mut examined = start;
         while decoded.next < chunk.records.len()
             && decoded.new_schema.is_none()
-            && self.table.as_ref().is_none_or(|table| !table.1.is_full())
+            && self
+                .table
+                .as_ref()
+                .is_none_or(|table| !table.builder.is_full())
         {
             let index = decoded.next;
             match self.append(chunk, index, &mut examined)? {
@@ -135,25 +155,32 @@ impl RowDecoder {
                 break;
             }
         }
-        if let Some((_, builder)) = self.table.as_mut().filter(|_| !indices.is_empty()) {
-            let batch = builder.finish();
+
+        if !indices.is_empty()
+            && let Some(table) = &mut self.table
+        {
+            let batch = table.builder.finish();
             let rows = self
                 .options
                 .partition(batch, &indices, &mut decoded.rejections)?;
             if let Some(overflow) = rows.batch.column_by_name(OVERFLOW) {
                 let written = rows.partitions.values().flatten();
                 decoded.overflowed = written
-                    .filter(|it| overflow.is_valid(**it as usize))
+                    .filter(|&&row| overflow.is_valid(row as usize))
                     .count() as u64;
             }
-            self.warning = self
-                .warning
-                .take()
-                .or_else(|| self.options.missing_time_warning(&rows.batch))
-                .or_else(|| self.options.empty_string_warning(&rows));
+            if self.warning.is_none() {
+                self.warning = self
+                    .options
+                    .missing_time_warning(&rows.batch)
+                    .or_else(|| self.options.empty_string_warning(&rows));
+            }
             decoded.rows = Some(rows);
             decoded.indices = indices;
         }
+
+        // Partitioning may have rejected further records. If the sink stops at a rejection, report
+        // only the first and skip the rest of the chunk.
         decoded.rejections.sort_by_key(|rejection| rejection.index);
         if self.options.stops_at_rejection && !decoded.rejections.is_empty() {
             decoded.rejections.truncate(1);
@@ -165,11 +192,13 @@ impl RowDecoder {
 
     /// Returns a new schema if an existing table lacks metadata columns that the sink needs.
     pub(crate) fn required_schema(&self) -> Option<SchemaRef> {
-        let (schema, _) = self.table.as_ref()?;
+        let schema = &self.table.as_ref()?.schema;
         let extended = schema.with_required_columns();
         (extended.arrow() != schema.arrow()).then(|| extended.arrow().clone())
     }
 
+    /// Appends the record at `index` to the batch, or says why that is not possible. Advances
+    /// `examined` past the records that are found to need no new columns.
     fn append(
         &mut self,
         chunk: &RecordChunk,
@@ -177,20 +206,12 @@ impl RowDecoder {
         examined: &mut usize,
     ) -> Result<Outcome> {
         let following = &chunk.records[index..chunk.records.len().min(index + LOOKAHEAD_RECORDS)];
-        let Some((schema, builder)) = &mut self.table else {
-            let options = &self.options;
-            let records = following.iter().chain(&self.sample);
-            let unmatched = options
-                .rules
-                .unmatched_paths(options.registry.clone(), records);
-            if !unmatched.is_empty() {
-                self.warning.get_or_insert(format!(
-                    "these fields of --exclude or --type were not in the first records: {}",
-                    unmatched.join(", ")
-                ));
-            }
+        let Some(Table { schema, builder }) = &mut self.table else {
+            self.warn_of_unmatched_paths(following);
             return self.first_schema(following);
         };
+
+        // Nearly all records fit the current columns.
         let options = &self.options;
         let record = &following[0];
         let misfit = match builder.append(chunk.partition, record) {
@@ -204,8 +225,10 @@ impl RowDecoder {
                 _ => format!("{misfit}, and the sink's --schema-mode is strict"),
             }));
         }
+
+        // Try to add or widen columns. The following records help to choose the types.
         if index >= *examined && !matches!(misfit, AppendError::Rejected(_)) {
-            // If a later record has a name that no table can hold, this one is judged alone.
+            // If a later record has a name that no table can hold, consider this record alone.
             for records in [following, &following[..1]] {
                 let extended = schema.extended(options.registry.as_ref(), records)?;
                 if extended.arrow() == schema.arrow() {
@@ -216,13 +239,16 @@ impl RowDecoder {
                 }
             }
         }
-        // Otherwise the column would turn null in every row that changes.
+
+        // In a merge, reject a field whose type has changed. With its values in `_overflow`, the
+        // column would turn null in every row that changes.
         if options.rules.merges
             && !matches!(misfit, AppendError::Rejected(_))
             && let Some(reason) = schema.type_conflict(options.registry.as_ref(), record)?
         {
             return Ok(Outcome::Rejected(reason));
         }
+
         if schema.arrow().column_with_name(OVERFLOW).is_none() {
             // An existing table gets the column only for a record that it can then hold.
             let extended = schema.with_overflow_column();
@@ -233,10 +259,27 @@ impl RowDecoder {
                 Outcome::Needs(extended.arrow().clone()),
             );
         }
+
+        // Put what fits no column in `_overflow`.
         outcome(
             builder.append_with_overflow(chunk.partition, record),
             Outcome::Appended,
         )
+    }
+
+    /// Warns of the fields in `--exclude` and `--type` that neither `records` nor the sample has.
+    fn warn_of_unmatched_paths(&mut self, records: &[Record]) {
+        let options = &self.options;
+        let records = records.iter().chain(&self.sample);
+        let unmatched = options
+            .rules
+            .unmatched_paths(options.registry.clone(), records);
+        if !unmatched.is_empty() {
+            self.warning.get_or_insert(format!(
+                "these fields of --exclude or --type were not in the first records: {}",
+                unmatched.join(", ")
+            ));
+        }
     }
 
     /// Chooses the schema of a new table, for the first of `records`.
@@ -248,6 +291,9 @@ impl RowDecoder {
             let types = TopicTypes::discover(&options.topic, registry, sample, Some(rules))?;
             Ok(options.check_names(&TableSchema::for_sink(&types, rules)))
         };
+
+        // Use as many records as possible. If their names are not valid for a table, use only the
+        // first.
         let mut schema = discover(&[records, &self.sample].concat())?;
         if schema.is_err() {
             schema = discover(&records[..1])?;
@@ -260,14 +306,16 @@ impl RowDecoder {
             Ok(schema) => schema,
             Err(reason) => return Ok(Outcome::Rejected(reason)),
         };
+
         for field in &options.partitioning {
-            // A later attempt has a new sample, which may have the column.
-            field
-                .check(&schema)
-                .map_err(|error| match field.source_type(&schema) {
-                    Some(_) => error,
-                    None => JobError::Unavailable(format!("cannot partition by column {}: there is no such column in the records so far; waiting for one that has it", field.column)),
-                })?;
+            // A missing column is no fatal error: a later attempt has a new sample, which may have it.
+            if field.source_type(&schema).is_none() {
+                return Err(JobError::Unavailable(format!(
+                    "cannot partition by column {}: there is no such column in the records so far; waiting for one that has it",
+                    field.column
+                )));
+            }
+            field.check(&schema)?;
         }
         Ok(Outcome::Needs(schema))
     }
@@ -280,9 +328,10 @@ impl RowOptions {
         let sources = |is_derived| {
             let fields = partitioning
                 .iter()
-                .filter(|it| it.is_derived() == is_derived);
-            fields.map(|it| it.column.clone()).collect()
+                .filter(|field| field.is_derived() == is_derived);
+            fields.map(|field| field.column.clone()).collect()
         };
+
         let mut rules = SinkRules {
             excluded: spec.exclude.clone(),
             event_times: sources(true),
@@ -297,6 +346,7 @@ impl RowOptions {
             rules.add_hint(hint).map_err(JobError::Invalid)?;
         }
         rules.check_paths().map_err(JobError::Invalid)?;
+
         Ok(Self {
             topic: topic.to_owned(),
             registry: None,
@@ -320,6 +370,8 @@ impl RowOptions {
                 ));
             }
         }
+
+        // Iceberg's own conversion rejects the remaining ambiguous names.
         iceberg::arrow::arrow_schema_to_schema_auto_assign_ids(columns)
             .map_err(|error| error.message().to_owned())?;
         Ok(schema.arrow().clone())
@@ -329,7 +381,7 @@ impl RowOptions {
         let field = self
             .partitioning
             .iter()
-            .find(|it| it.is_derived() && it.source(batch).null_count() > 0)?;
+            .find(|field| field.is_derived() && field.source(batch).null_count() > 0)?;
         Some(format!(
             "some records are in the null partition, because their {0} is not an ISO 8601 or Unix time. For Unix times close to 1970, name the unit: --type '{0}=timestamp(ms)'",
             field.column
@@ -337,18 +389,23 @@ impl RowOptions {
     }
 
     fn empty_string_warning(&self, rows: &PartitionedBatch) -> Option<String> {
+        if !self.omits_partition_columns {
+            return None;
+        }
+
         let empty = PartitionValue::Text(String::new());
         let index = rows
             .partitions
             .keys()
-            .find_map(|values| values.iter().position(|it| *it == empty))?;
-        self.omits_partition_columns.then(|| format!(
+            .find_map(|values| values.iter().position(|value| *value == empty))?;
+        Some(format!(
             "empty strings in partition column {} read as null; to keep them, use Iceberg or partition by another column",
             self.partitioning[index].column
         ))
     }
 
-    /// Groups rows by partition. `indices` has each row's position in the chunk.
+    /// Groups rows by partition, and adds those with an invalid partition value to `rejections`.
+    /// `indices` has each row's position in the chunk.
     fn partition(
         &self,
         batch: RecordBatch,
@@ -359,11 +416,13 @@ impl RowOptions {
             let partitions = [(Partition::new(), (0..indices.len() as u32).collect())].into();
             return Ok(PartitionedBatch { batch, partitions });
         }
+
         let mut sources = Vec::new();
         for field in &self.partitioning {
             field.check(batch.schema_ref())?;
             sources.push((field, field.source(&batch)));
         }
+
         let mut partitions = BTreeMap::<Partition, Vec<_>>::new();
         for (row, &index) in indices.iter().enumerate() {
             let values = sources
@@ -382,15 +441,15 @@ impl RowOptions {
         Ok(PartitionedBatch { batch, partitions })
     }
 
-    /// Groups rows by partition, none of which may be left out.
+    /// Groups rows by partition. Fails if any row has an invalid partition value.
     pub(crate) fn partition_all(&self, batch: RecordBatch) -> Result<PartitionedBatch> {
         let indices = Vec::from_iter(0..batch.num_rows());
         let mut rejections = Vec::new();
         let rows = self.partition(batch, &indices, &mut rejections)?;
-        rejections
-            .pop()
-            .map_or(Ok(rows), |it| Err(it.reason))
-            .or_fatal("rewrite a row of the table")
+        match rejections.pop() {
+            Some(rejection) => Err(rejection.reason).or_fatal("rewrite a row of the table"),
+            None => Ok(rows),
+        }
     }
 
     /// Removes the columns that files do not store.

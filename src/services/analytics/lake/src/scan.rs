@@ -1,4 +1,8 @@
 //! The reader of a table's data files, which any engine may have written with any earlier schema.
+//!
+//! [`FileReader::open`] reads a file's footer, and [`FileScan::next`] fetches the byte ranges that
+//! the Parquet decoder asks for. [`conform`] then converts each batch to the table's current
+//! schema: it matches columns, fills missing ones with nulls, and casts widened types.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -40,9 +44,11 @@ pub(crate) struct FileReader {
 pub(crate) struct FileScan {
     reader: FileReader,
     schema: SchemaRef,
+    /// `None` while the decoder is on a blocking thread, and after the end or an error.
     decoder: Option<Box<ParquetPushDecoder>>,
 }
 
+/// Returns the action for an error message about a file.
 fn reading(file: &StoredFile) -> String {
     format!("read the data file {}", file.name)
 }
@@ -54,7 +60,7 @@ async fn fetch(
 ) -> Result<Vec<Bytes>> {
     let size = ranges
         .iter()
-        .map(|it| it.end.saturating_sub(it.start))
+        .map(|range| range.end.saturating_sub(range.start))
         .fold(0, u64::saturating_add);
     if size > FETCH_BYTES_MAX {
         return Err(format!(
@@ -70,6 +76,7 @@ impl FileReader {
         let action = reading(file);
         let decoder = ParquetMetaDataPushDecoder::try_new(file.size_bytes).or_fatal(&action)?;
         let mut decoder = decoder.with_page_index_policy(PageIndexPolicy::Skip);
+
         // The decoder asks for the footer's length, and then for the footer.
         let metadata = loop {
             match decoder.try_decode().or_fatal(&action)? {
@@ -97,21 +104,26 @@ impl FileReader {
         let roots = schema
             .fields()
             .iter()
-            .filter_map(|it| position(stored, it).transpose());
+            .filter_map(|field| position(stored, field).transpose());
         let roots: Vec<_> = roots.collect::<Result<_, _>>().or_fatal(&action)?;
-        let row_bytes = self.metadata.metadata().row_groups().iter().map(|group| {
-            let sizes = group.columns().iter().map(|it| {
-                it.unencoded_byte_array_data_bytes()
-                    .unwrap_or(it.uncompressed_size())
+
+        // Size the batches for the row group with the largest average row.
+        let mut row_bytes_max: u64 = 1;
+        for group in self.metadata.metadata().row_groups() {
+            let sizes = group.columns().iter().map(|column| {
+                column
+                    .unencoded_byte_array_data_bytes()
+                    .unwrap_or(column.uncompressed_size())
             });
-            sizes.fold(0, i64::saturating_add).unsigned_abs()
-                / group.num_rows().unsigned_abs().max(1)
-        });
+            let group_bytes = sizes.fold(0, i64::saturating_add).unsigned_abs();
+            let rows = group.num_rows().unsigned_abs().max(1);
+            row_bytes_max = row_bytes_max.max(group_bytes / rows);
+        }
+        let batch_rows = (BATCH_BYTES / row_bytes_max).clamp(1, BATCH_ROWS_MAX);
+
         let decoder = ParquetPushDecoderBuilder::new_with_metadata(self.metadata.clone())
             .with_projection(ProjectionMask::roots(self.metadata.parquet_schema(), roots))
-            .with_batch_size(
-                (BATCH_BYTES / row_bytes.fold(1, u64::max)).clamp(1, BATCH_ROWS_MAX) as usize,
-            );
+            .with_batch_size(batch_rows as usize);
         Ok(FileScan {
             reader: self.clone(),
             schema,
@@ -121,6 +133,7 @@ impl FileReader {
 }
 
 impl FileScan {
+    /// Returns the next batch in the scan's schema, or `None` at the end of the file.
     pub(crate) async fn next(&mut self) -> Result<Option<RecordBatch>> {
         let FileReader { location, file, .. } = &self.reader;
         while let Some(mut decoder) = self.decoder.take() {
@@ -144,14 +157,16 @@ impl FileScan {
     }
 }
 
-/// Chooses the Arrow types. Spark's INT96 timestamps would silently overflow in the default unit, nanoseconds.
+/// Chooses the Arrow types of a file's columns. Spark's INT96 timestamps are read as microseconds,
+/// because they would silently overflow in the default unit, nanoseconds.
 fn arrow_metadata(parquet: Arc<ParquetMetaData>) -> Result<ArrowReaderMetadata, ParquetError> {
     let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
     let default = ArrowReaderMetadata::try_new(Arc::clone(&parquet), options.clone())?;
+
     let leaves = default.parquet_schema();
     let mut fields = default.schema().fields().to_vec();
     for leaf in
-        (0..leaves.num_columns()).filter(|&it| leaves.column(it).physical_type() == Type::INT96)
+        (0..leaves.num_columns()).filter(|&leaf| leaves.column(leaf).physical_type() == Type::INT96)
     {
         let field = Arc::make_mut(&mut fields[leaves.get_column_root_idx(leaf)]);
         if field.data_type().is_nested() {
@@ -162,6 +177,7 @@ fn arrow_metadata(parquet: Arc<ParquetMetaData>) -> Result<ArrowReaderMetadata, 
         }
         field.set_data_type(DataType::Timestamp(TimeUnit::Microsecond, None));
     }
+
     if fields[..] == default.schema().fields()[..] {
         Ok(default)
     } else {
@@ -174,13 +190,16 @@ fn position(stored: &Fields, wanted: &Field) -> Result<Option<usize>, ArrowError
     fn id(field: &Field) -> Option<&String> {
         field.metadata().get(PARQUET_FIELD_ID_META_KEY)
     }
+
     if id(wanted).is_none() {
         return Ok(stored
             .iter()
-            .position(|it| it.name().eq_ignore_ascii_case(wanted.name())));
+            .position(|field| field.name().eq_ignore_ascii_case(wanted.name())));
     }
-    match stored.iter().position(|it| id(it) == id(wanted)) {
-        None if stored.iter().any(|it| id(it).is_none()) => Err(ArrowError::SchemaError(
+
+    // A column that is not found is newer than the file, unless the file lacks IDs.
+    match stored.iter().position(|field| id(field) == id(wanted)) {
+        None if stored.iter().any(|field| id(field).is_none()) => Err(ArrowError::SchemaError(
             "it has no Iceberg field IDs; rewrite it with another engine".to_owned(),
         )),
         found => Ok(found),
@@ -196,7 +215,7 @@ pub(crate) fn conform(
     let rows = batch.num_rows();
     let stored = StructArray::from(batch.clone());
     let columns = schema.fields().iter().map(|field| {
-        match constants.iter().find(|it| it.0 == *field.name()) {
+        match constants.iter().find(|(name, _)| name == field.name()) {
             Some((_, text)) => convert(
                 &(Arc::new(StringArray::from(vec![text.as_deref(); rows])) as _),
                 field,
@@ -212,6 +231,7 @@ pub(crate) fn conform(
     )
 }
 
+/// Returns a struct's column for `field`, converted to its type, or nulls if the struct lacks it.
 fn child(parent: &StructArray, field: &Field) -> Result<ArrayRef, ArrowError> {
     match position(parent.fields(), field)? {
         Some(index) => convert(parent.column(index), field),
@@ -219,12 +239,13 @@ fn child(parent: &StructArray, field: &Field) -> Result<ArrayRef, ArrowError> {
     }
 }
 
+/// Converts a stored column to the type of `field`. A value that does not fit is an error.
 fn convert(array: &ArrayRef, field: &Field) -> Result<ArrayRef, ArrowError> {
     let nulls = array.nulls().cloned();
     Ok(match (array.data_type(), field.data_type()) {
         (stored, wanted) if stored == wanted => Arc::clone(array),
         (DataType::Struct(_), DataType::Struct(fields)) => {
-            let children = fields.iter().map(|it| child(array.as_struct(), it));
+            let children = fields.iter().map(|field| child(array.as_struct(), field));
             Arc::new(StructArray::try_new(
                 fields.clone(),
                 children.collect::<Result<_, _>>()?,
@@ -241,7 +262,8 @@ fn convert(array: &ArrayRef, field: &Field) -> Result<ArrayRef, ArrowError> {
             )?)
         }
         (DataType::Map(..), DataType::Map(entry, is_sorted)) => {
-            let (map, DataType::Struct(pair)) = (array.as_map(), entry.data_type()) else {
+            let map = array.as_map();
+            let DataType::Struct(pair) = entry.data_type() else {
                 unreachable!("a map's entry is a struct");
             };
             let columns = vec![

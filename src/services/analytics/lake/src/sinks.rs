@@ -44,7 +44,9 @@ impl Sinks {
         Self { secrets }
     }
 
+    /// Creates the client for the table that `spec` names, with its credentials.
     pub(crate) async fn destination(&self, spec: &SinkSpec) -> Result<Destination> {
+        // The bucket's settings come from a secret, or else from the service's environment.
         let variables = match &spec.storage_secret {
             Some(name) => self
                 .properties(name)?
@@ -53,6 +55,7 @@ impl Sinks {
                 .collect(),
             None => std::env::vars_os().collect(),
         };
+
         let has_catalog_settings =
             spec.table.is_some() || spec.warehouse.is_some() || spec.catalog_secret.is_some();
         match (spec.iceberg.clone(), &spec.delta, &spec.parquet) {
@@ -113,6 +116,7 @@ impl Destination {
     }
 }
 
+/// Checks that a sink's settings fit together, and returns them with the options for its rows.
 fn settings(job: &JobSpec) -> Result<(&SinkSpec, RowOptions)> {
     let JobOutput::Sink(spec) = &job.output else {
         return Err(JobError::Invalid(format!("{} is not a sink", job.name)));
@@ -145,13 +149,22 @@ async fn check_first_merge(
     context: &JobContext,
 ) -> Result<Option<String>> {
     let topic = &context.topic.name;
-    if committer.schema().is_some() && !committer.files().await?.1.is_empty() {
-        return Err(JobError::Fatal(format!(
-            "the table has rows that are not from the current topic {topic}, and merging would mix them; use a new or empty table"
-        )));
+    if committer.schema().is_some() {
+        let (_, files) = committer.files().await?;
+        if !files.is_empty() {
+            return Err(JobError::Fatal(format!(
+                "the table has rows that are not from the current topic {topic}, and merging would mix them; use a new or empty table"
+            )));
+        }
     }
-    let is_trimmed = context.topic.partitions.values().any(|it| it.start > 0);
-    Ok(is_trimmed.then(|| format!("the oldest records of {topic} have been deleted, so the table may lack rows; for a capture, run `tailwater cdc snapshot`")))
+
+    let is_trimmed = context.topic.partitions.values().any(|log| log.start > 0);
+    if !is_trimmed {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "the oldest records of {topic} have been deleted, so the table may lack rows; for a capture, run `tailwater cdc snapshot`"
+    )))
 }
 
 #[async_trait]
@@ -168,7 +181,8 @@ impl JobType for Sinks {
     }
 
     async fn validate(&self, job: &JobSpec, _caller: &Caller) -> Result<()> {
-        let destination = self.destination(settings(job)?.0).await;
+        let (spec, _) = settings(job)?;
+        let destination = self.destination(spec).await;
         destination
             .map(drop)
             .map_err(|error| JobError::Invalid(error.to_string()))
@@ -176,6 +190,9 @@ impl JobType for Sinks {
 
     async fn open(&self, context: JobContext) -> Result<OpenedWriter> {
         let (spec, mut rows) = settings(&context.spec)?;
+
+        // Open the table, and seal the topic's earlier histories in it. If there is no table yet,
+        // the writer does that when it has the first schema.
         let opener = TableOpener {
             sinks: self.clone(),
             spec: spec.clone(),
@@ -199,6 +216,8 @@ impl JobType for Sinks {
         if spec.mode == SinkMode::Merge && start.is_empty() {
             warning = check_first_merge(&mut *committer, &context).await?;
         }
+
+        // A new table gets its columns from a sample of the whole topic.
         let sample = match committer.schema() {
             Some(_) => Vec::new(),
             None => {
@@ -206,12 +225,14 @@ impl JobType for Sinks {
                     .await?
             }
         };
+
         rows.registry.clone_from(&context.registry);
         rows.sampled_ends = context.topic.end_offsets();
         rows.stops_at_rejection = context.stops_at_rejection();
         Arc::make_mut(&mut rows.rules).has_topic = context.is_one_of_several;
         let mut decoder = RowDecoder::new(rows, sample);
         decoder.warning = warning;
+
         let mut writer = SinkWriter::new(spec, committer, decoder)?;
         writer.start = start;
         writer.unsealed = must_seal.then_some(opener);

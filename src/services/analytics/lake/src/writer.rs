@@ -1,4 +1,9 @@
-//! A running sink: decodes records, encodes them as Parquet, and hands the files to a committer.
+//! A running sink.
+//!
+//! The job runtime calls [`SinkWriter`] with chunks of records, and commits at intervals. The
+//! [`RowDecoder`] turns records into rows. An appending sink passes them straight to the
+//! [`TableOutput`], which encodes and uploads Parquet files. A merging sink collects them in a
+//! [`Merger`] until the commit. After a commit, the sink may compact small files.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -18,7 +23,8 @@ use crate::merge::{self, DeleteHistory, Merger};
 use crate::output::TableOutput;
 use crate::rows::RowDecoder;
 
-/// How often a commit is verified. The first time may be too soon to see a simultaneous commit.
+/// The number of times that a commit is verified. The first verification may be too soon to see a
+/// simultaneous commit.
 const VERIFICATIONS: u8 = 2;
 
 /// The writer of one sink.
@@ -74,6 +80,7 @@ impl SinkWriter {
         if spec.order_by_timestamp {
             self.history = Some(DeleteHistory::new(context.clone(), self.committed()));
         }
+
         let stored = self.output.committer.key_state();
         let committed = self.committed();
         merge::restore_key_state(
@@ -94,6 +101,7 @@ impl SinkWriter {
         }
     }
 
+    /// Gives the decoder the table's current schema, if the table exists.
     fn use_table_schema(&self) -> Result<()> {
         self.output
             .committer
@@ -101,7 +109,10 @@ impl SinkWriter {
             .map_or(Ok(()), |schema| lock(&self.decoder).set_schema(schema))
     }
 
+    /// Creates the table with `schema`, or changes its columns to that.
     async fn set_schema(&mut self, schema: SchemaRef) -> Result<()> {
+        // Create the table together with the seals. If it has offsets by now, another writer was
+        // faster.
         if let Some(opener) = self.unsealed.take() {
             let table = opener.open(Some(&schema)).await?;
             if !table.start.is_empty() {
@@ -110,6 +121,8 @@ impl SinkWriter {
             self.output.committer = table.committer;
             return self.use_table_schema();
         }
+
+        // A file has one schema, so finish the open files first.
         self.output.flush().await?;
         if let (Some(merger), Some(old)) = (&self.merger, self.output.committer.schema()) {
             lock(merger).change_schema(&old, &schema);
@@ -125,7 +138,8 @@ impl SinkWriter {
         // Each round consumes a record, or adds or widens a column, and the number of columns is limited.
         while next < chunk.records.len() {
             let chunk = Arc::clone(&chunk);
-            let decoded = with_locked(&self.decoder, move |it| it.decode(&chunk, next)).await?;
+            let decoded =
+                with_locked(&self.decoder, move |decoder| decoder.decode(&chunk, next)).await?;
             next = decoded.next;
             report.overflowed += decoded.overflowed;
             report.rejections.extend(decoded.rejections);
@@ -154,9 +168,30 @@ impl SinkWriter {
             Ok(0) | Err(JobError::Conflict(_)) => {
                 self.compaction_due = Some(self.output.added_files + compaction::FAN_IN)
             }
-            // There may be more than one compaction could take.
-            other => _ = other?,
+            // One compaction is limited, so stay due: there may be more small files.
+            Ok(_) => {}
+            Err(error) => return Err(error),
         }
+        Ok(())
+    }
+
+    /// Commits the changes that the merger has collected, and gathers its warnings in the decoder.
+    async fn commit_merge(&mut self, merger: &Arc<Mutex<Merger>>, offsets: &Offsets) -> Result<()> {
+        let mut warnings = Vec::new();
+        if let Some(history) = &mut self.history {
+            warnings.push(Box::pin(history.mark(merger, offsets)).await?);
+        }
+        warnings.push(Box::pin(merge::commit(merger, &mut self.output, offsets)).await?);
+
+        warnings.push(lock(&self.decoder).warning.take());
+        if let Some(table) = self.output.committer.schema() {
+            let offsets = offsets.clone();
+            warnings.push(
+                with_locked(merger, move |merger| merger.check_columns(&table, &offsets)).await?,
+            );
+        }
+        warnings.push(lock(merger).check_decimals());
+        lock(&self.decoder).warning = merge::join_warnings(warnings);
         Ok(())
     }
 }
@@ -164,10 +199,15 @@ impl SinkWriter {
 #[async_trait]
 impl JobWriter for SinkWriter {
     fn committed(&self) -> Offsets {
-        match self.output.committer.offsets() {
-            _ if self.output.committer.must_overwrite() => Offsets::new(),
-            stored if stored.is_empty() => self.start.clone(),
-            stored => of_partitions(stored),
+        // An overwrite starts from the beginning, whatever offsets the table has.
+        if self.output.committer.must_overwrite() {
+            return Offsets::new();
+        }
+        let stored = self.output.committer.offsets();
+        if stored.is_empty() {
+            self.start.clone()
+        } else {
+            of_partitions(stored)
         }
     }
 
@@ -188,7 +228,11 @@ impl JobWriter for SinkWriter {
     }
 
     fn is_full(&self) -> bool {
-        self.output.is_full || self.merger.as_ref().is_some_and(|it| lock(it).is_full())
+        self.output.is_full
+            || self
+                .merger
+                .as_ref()
+                .is_some_and(|merger| lock(merger).is_full())
     }
 
     fn needs_time_order(&self) -> bool {
@@ -198,20 +242,24 @@ impl JobWriter for SinkWriter {
     fn incomplete_records(&self, records: &[Record]) -> usize {
         self.merger
             .as_ref()
-            .map_or(0, |it| lock(it).incomplete_records(records))
+            .map_or(0, |merger| lock(merger).incomplete_records(records))
     }
 
     async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<WriteReport> {
         let Some(merger) = self.merger.clone() else {
             return self.write_rows(chunk).await;
         };
-        let upserts = with_locked(&merger, move |it| it.classify(&chunk)).await?;
+
+        // Classify the records as changes, and convert the upserts among them to rows.
+        let upserts = with_locked(&merger, move |merger| merger.classify(&chunk)).await?;
         let report = self.write_rows(Arc::new(upserts)).await?;
-        // Deletes need these columns too.
+
+        // Add the metadata columns even if the chunk has no upserts, because deletes need them too.
         let required = lock(&self.decoder).required_schema();
         if let Some(schema) = required {
             self.set_schema(schema).await?;
         }
+
         let rejections = with_locked(&merger, |merger| merger.apply(report.rejections)).await?;
         Ok(WriteReport {
             rejections,
@@ -220,32 +268,23 @@ impl JobWriter for SinkWriter {
     }
 
     async fn commit(&mut self, offsets: &Offsets) -> Result<CommitReport> {
-        let output = &mut self.output;
-        // Before the first row there is no table. Reading these offsets again adds no rows either.
-        let has_table = output.committer.schema().is_some();
-        if let Some(merger) = &self.merger {
-            let mut warnings = Vec::new();
-            if let Some(history) = &mut self.history {
-                warnings.push(Box::pin(history.mark(merger, offsets)).await?);
-            }
-            warnings.push(Box::pin(merge::commit(merger, output, offsets)).await?);
-            warnings.push(lock(&self.decoder).warning.take());
-            if let Some(table) = output.committer.schema() {
-                let offsets = offsets.clone();
-                warnings
-                    .push(with_locked(merger, move |it| it.check_columns(&table, &offsets)).await?);
-            }
-            warnings.push(lock(merger).check_decimals());
-            lock(&self.decoder).warning = merge::join_warnings(warnings);
-        } else if has_table && output.committer.must_overwrite() {
-            output.flush().await?;
-            let (_, files) = output.committer.files().await?;
-            output.commit(Operation::Overwrite, files, offsets).await?;
+        // Before the first row there is no table to store offsets in. Nothing is lost by that,
+        // because reading the same records again adds no rows either.
+        let has_table = self.output.committer.schema().is_some();
+        if let Some(merger) = self.merger.clone() {
+            self.commit_merge(&merger, offsets).await?;
+        } else if has_table && self.output.committer.must_overwrite() {
+            self.output.flush().await?;
+            let (_, files) = self.output.committer.files().await?;
+            self.output
+                .commit(Operation::Overwrite, files, offsets)
+                .await?;
         } else if has_table {
-            output
+            self.output
                 .commit(Operation::Append, Vec::new(), offsets)
                 .await?;
         }
+
         if has_table {
             self.verifications_left = VERIFICATIONS;
             self.compact().await?;
@@ -257,12 +296,14 @@ impl JobWriter for SinkWriter {
         })
     }
 
-    /// Notices a lost commit even if no further one follows.
+    /// Verifies the last commit, so that a lost commit is noticed even if no further commit
+    /// follows.
     async fn maintain(&mut self, log_start: &Offsets) -> Result<()> {
         // The runtime calls this before it reads from a new partition.
         if let Some(merger) = &self.merger {
             lock(merger).partitions = log_start.len();
         }
+
         if self.verifications_left > 0 {
             self.verifications_left -= 1;
             self.output.committer.verify().await?;

@@ -1,4 +1,8 @@
 //! Classic checkpoints: a table's state as one Parquet file with an action in each row.
+//!
+//! [`read`] converts the rows to JSON lines, so that they are replayed like a commit. [`write()`]
+//! goes through the commits from the newest to the oldest and then through the previous checkpoint,
+//! and keeps only the first action that it sees for each file or transaction.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
@@ -22,7 +26,9 @@ const READING: &str = "read the Delta checkpoint";
 const WRITING: &str = "write a Delta checkpoint";
 const BATCH_ROWS: usize = 1024;
 
+/// The columns of a checkpoint: a struct for each kind of action.
 static SCHEMA: LazyLock<SchemaRef> = LazyLock::new(|| {
+    // These closures make a nullable field from a name.
     let [text, int, long, boolean] = [Utf8, Int32, Int64, Boolean]
         .map(|of| move |name: &str| Field::new(name, of.clone(), true));
     let list = |name| Field::new_list(name, text("element"), true);
@@ -37,6 +43,7 @@ static SCHEMA: LazyLock<SchemaRef> = LazyLock::new(|| {
         )
     };
     let group = |name, fields: &[Field]| Field::new_struct(name, fields.to_vec(), true);
+
     let file = [
         text("path"),
         map("partitionValues"),
@@ -95,6 +102,9 @@ pub(super) fn read(
 ) -> Result<()> {
     let builder = ParquetRecordBatchReaderBuilder::try_new(bytes).or_fatal(READING)?;
     let columns = builder.parquet_schema();
+
+    // Read only the known actions, and skip the `_parsed` copies of statistics and partition
+    // values.
     let is_wanted = |leaf: &usize| match columns.column(*leaf).path().parts() {
         [kind, field, ..] if kind == "add" || kind == "remove" => {
             includes_files && !field.ends_with("_parsed")
@@ -103,13 +113,14 @@ pub(super) fn read(
         [] => false,
     };
     let projection = ProjectionMask::leaves(columns, (0..columns.num_columns()).filter(is_wanted));
+
     for batch in builder
         .with_projection(projection)
         .with_batch_size(BATCH_ROWS)
         .build()
         .or_fatal(READING)?
     {
-        // A null partition value must keep its key.
+        // Write nulls explicitly, because a null partition value must keep its key.
         let mut lines = WriterBuilder::new()
             .with_explicit_nulls(true)
             .build::<_, LineDelimited>(Vec::new());
@@ -129,6 +140,7 @@ pub(crate) async fn write(
     if !segment.commits.contains(&version) {
         return Ok(());
     }
+
     let parquet = new_writer(SCHEMA.clone(), Compression::SNAPPY).or_fatal(WRITING)?;
     let mut writer = Box::new(CheckpointWriter {
         parquet,
@@ -137,7 +149,9 @@ pub(crate) async fn write(
         tombstones_from_ms,
         rows: 0,
     });
-    // Later commits may use features that `SCHEMA` lacks.
+
+    // Replay backwards from `version`. Later commits are left out, since they may use features that
+    // `SCHEMA` lacks.
     for version in (segment.commits.start..=version).rev() {
         let bytes = location.get(&commit_name(version)).await?;
         writer = blocking(move || writer.add(&bytes, true).map(|()| writer)).await?;
@@ -148,6 +162,8 @@ pub(crate) async fn write(
             blocking(move || read(bytes, true, |lines| writer.add(lines, false)).map(|()| writer))
                 .await?;
     }
+
+    // Store the checkpoint and point to it, unless another writer has stored one.
     let pointer = json!({"version": version, "size": writer.rows}).to_string();
     let bytes = blocking(move || writer.parquet.into_inner().or_fatal(WRITING)).await?;
     if location
@@ -175,6 +191,7 @@ struct CheckpointWriter {
 }
 
 impl CheckpointWriter {
+    /// Adds the actions in `lines` that no newer action has replaced.
     fn add(&mut self, lines: &[u8], is_commit: bool) -> Result<()> {
         let mut kept = Vec::new();
         for action in actions(lines) {
@@ -186,6 +203,8 @@ impl CheckpointWriter {
                 self.seen_bytes += key.len();
                 self.seen.insert(key);
             }
+
+            // Drop expired tombstones.
             if action["remove"]["deletionTimestamp"]
                 .as_i64()
                 .is_none_or(|time| time >= self.tombstones_from_ms)
@@ -208,10 +227,14 @@ impl CheckpointWriter {
             self.parquet.write(&batch).or_fatal(WRITING)?;
         }
         self.rows += actions.len();
-        match self.seen_bytes + self.parquet.bytes_written() + self.parquet.memory_size() {
-            0..READ_BYTES_MAX => Ok(()),
-            _ => Err("the table has too many files; compact it").or_fatal(WRITING),
+
+        // The checkpoint must stay small enough to be read back.
+        let size_bytes =
+            self.seen_bytes + self.parquet.bytes_written() + self.parquet.memory_size();
+        if size_bytes >= READ_BYTES_MAX {
+            return Err("the table has too many files; compact it").or_fatal(WRITING);
         }
+        Ok(())
     }
 }
 

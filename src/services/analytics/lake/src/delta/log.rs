@@ -1,4 +1,9 @@
 //! The files in `_delta_log`, and the state that results from replaying them.
+//!
+//! Each version of a table is a commit: a numbered file with one JSON *action* on each line. A
+//! checkpoint holds the result of all commits up to its version. [`LogState::load`] replays the
+//! last checkpoint and the commits after it, and [`LogState::catch_up`] adds those that other
+//! writers have made since.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,6 +30,10 @@ const CATCH_UP_COMMITS_MAX: usize = 1000;
 /// The number of commits before a checkpoint that are searched for a `RESTORE`.
 const SEARCHED_COMMITS_MAX: usize = 1000;
 const ACTION_BYTES_MAX: usize = 4 << 20;
+/// The number of digits of the version that starts a file's name.
+const VERSION_DIGITS: usize = 20;
+/// A name is ignored if the part after its version has this length or more.
+const SUFFIX_BYTES_LIMIT: usize = 64;
 
 pub(crate) fn commit_name(version: u64) -> String {
     format!("_delta_log/{version:020}.json")
@@ -45,9 +54,9 @@ pub(super) fn actions(bytes: &[u8]) -> impl Iterator<Item = Result<Value>> {
 
 /// Splits the name of a file in the log into its version and the rest.
 fn split_name(name: &str) -> Option<(u64, &str)> {
-    let (version, rest) = name
-        .split_once('.')
-        .filter(|(version, rest)| version.len() == 20 && rest.len() < 64)?;
+    let (version, rest) = name.split_once('.').filter(|(version, rest)| {
+        version.len() == VERSION_DIGITS && rest.len() < SUFFIX_BYTES_LIMIT
+    })?;
     Some((version.parse::<i64>().ok()?.try_into().ok()?, rest))
 }
 
@@ -64,12 +73,16 @@ impl LogSegment {
     /// Lists the log, ignoring files that were written at or after `before_ms`.
     pub(crate) async fn list(location: &Location, before_ms: i64) -> Result<Self> {
         let mut segment = Self::default();
+
+        // Collect the names of checkpoint files by version and by their checkpoint's number of
+        // parts.
         let mut parts = BTreeMap::<_, Vec<_>>::new();
         let mut count = 0;
         let visit = |name: &str, file: &object_store::ObjectMeta| {
-            let Some((version, rest)) =
-                split_name(name).filter(|_| file.last_modified.timestamp_millis() < before_ms)
-            else {
+            if file.last_modified.timestamp_millis() >= before_ms {
+                return;
+            }
+            let Some((version, rest)) = split_name(name) else {
                 return;
             };
             let total = match rest.split('.').collect::<Vec<_>>()[..] {
@@ -79,7 +92,9 @@ impl LogSegment {
                 _ => return,
             };
             segment.commits.end = segment.commits.end.max(version + 1);
-            if let Some(total) = total.filter(|_| count < CHECKPOINT_FILES_MAX) {
+            if let Some(total) = total
+                && count < CHECKPOINT_FILES_MAX
+            {
                 count += 1;
                 parts
                     .entry((version, total))
@@ -88,6 +103,8 @@ impl LogSegment {
             }
         };
         location.list("_delta_log", visit).await?;
+
+        // Use the newest checkpoint that has all its parts.
         if let Some(((version, _), names)) = parts
             .into_iter()
             .rfind(|((_, total), names)| names.len() == *total)
@@ -101,14 +118,13 @@ impl LogSegment {
 
 /// Deletes the log before the last checkpoint that is older than `before_ms`, oldest first.
 pub(crate) async fn clean_up(location: &Location, before_ms: i64) -> Result<()> {
-    let Some(first_kept) = LogSegment::list(location, before_ms)
-        .await?
-        .commits
-        .start
-        .checked_sub(1)
-    else {
+    // The checkpoint's version is the one before the segment's first commit.
+    let segment = LogSegment::list(location, before_ms).await?;
+    let Some(first_kept) = segment.commits.start.checked_sub(1) else {
         return Ok(());
     };
+
+    // The listing has no order, so keep the oldest names seen so far.
     let mut expired = BTreeSet::new();
     let visit = |name: &str, _: &_| {
         if split_name(name).is_some_and(|(version, _)| version < first_kept) {
@@ -119,6 +135,7 @@ pub(crate) async fn clean_up(location: &Location, before_ms: i64) -> Result<()> 
         }
     };
     location.list("_delta_log", visit).await?;
+
     for name in expired {
         location.delete(&name).await?;
     }
@@ -134,18 +151,29 @@ pub(super) fn file_name(action: &Value) -> Option<String> {
     )
 }
 
+/// Parses an `add` action. Returns `None` if it has no path or no size.
 fn stored_file(add: &Value) -> Option<StoredFile> {
     let text = |value: &Value| value.as_str().map(str::to_owned);
     let stats: Value = add["stats"]
         .as_str()
-        .and_then(|it| it.parse().ok())
+        .and_then(|json| json.parse().ok())
         .unwrap_or_default();
+
+    // An empty partition value means null.
     let values = add["partitionValues"].as_object().into_iter().flatten();
     let mut constants = Vec::from_iter(
-        values.map(|(name, value)| (name.clone(), text(value).filter(|it| !it.is_empty()))),
+        values.map(|(name, value)| (name.clone(), text(value).filter(|text| !text.is_empty()))),
     );
     constants.sort();
-    let bounds = text(&stats["minValues"][KEY]).zip(text(&stats["maxValues"][KEY]));
+
+    let has_all_keys = stats["nullCount"][KEY] == 0;
+    let key_bounds = match (
+        text(&stats["minValues"][KEY]),
+        text(&stats["maxValues"][KEY]),
+    ) {
+        (Some(min), Some(max)) if has_all_keys => Some((min, max)),
+        _ => None,
+    };
     Some(StoredFile {
         name: file_name(add)?,
         reference: add["path"].as_str()?.into(),
@@ -153,7 +181,7 @@ fn stored_file(add: &Value) -> Option<StoredFile> {
         rows: stats["numRecords"].as_u64().unwrap_or(0),
         partition: format!("{constants:?}"),
         constants,
-        key_bounds: bounds.filter(|_| stats["nullCount"][KEY] == 0),
+        key_bounds,
     })
 }
 
@@ -177,6 +205,7 @@ pub(super) struct LogState {
 }
 
 impl LogState {
+    /// Reads the table's latest state from its last checkpoint and the commits after it.
     pub(super) async fn load(location: &Location, options: &TableOptions) -> Result<Self> {
         let LogSegment {
             checkpoint,
@@ -191,6 +220,7 @@ impl LogState {
             checkpoint_end: commits.start,
             ..Self::default()
         };
+
         for name in checkpoint {
             let bytes = location.get(&name).await?;
             state = blocking(move || {
@@ -202,6 +232,7 @@ impl LogState {
         if let Some(rollback) = state.rollback_in_checkpoint(location).await? {
             state.sink.count(rollback);
         }
+
         for version in commits {
             state = state
                 .with_commit(location.get(&commit_name(version)).await?)
@@ -210,42 +241,51 @@ impl LogState {
         Ok(state)
     }
 
-    /// Returns the rollback that follows the offsets, which it does not undo.
+    /// Returns the rollback since this source's last commit, if the sink continues from stored
+    /// offsets. A rollback does not undo those.
     pub(super) fn rollback(&self) -> Option<Rollback> {
         let continues = !self.offsets.is_empty() && self.missing_marker.is_none();
-        self.sink.rollback().filter(|_| continues)
+        if continues {
+            self.sink.rollback()
+        } else {
+            None
+        }
     }
 
-    /// Searches the commits that the checkpoint covers, back to the last one of a sink, because it has no `commitInfo`.
+    /// Looks for a `RESTORE` among the commits that the checkpoint covers, because a checkpoint has
+    /// no `commitInfo` to show it. The search goes back to the last commit of a sink.
     async fn rollback_in_checkpoint(&self, location: &Location) -> Result<Option<Rollback>> {
         let is_counting = self.sink.is_counting();
         if self.offsets.is_empty() && !is_counting {
             return Ok(None);
         }
+
         for version in (0..self.checkpoint_end).rev().take(SEARCHED_COMMITS_MAX) {
             let Some(bytes) = location.get_optional(&commit_name(version)).await? else {
                 break;
             };
             let prefix = self.app_prefix.clone();
             let last = blocking(move || {
-                let is_from_sink = |it: &Value| {
+                let is_from_sink = |action: &Value| {
                     if is_counting {
-                        SinkState::has_counts(it)
+                        SinkState::has_counts(action)
                     } else {
-                        it["txn"]["appId"]
+                        action["txn"]["appId"]
                             .as_str()
                             .is_some_and(|id| id.starts_with(&prefix))
                     }
                 };
                 let found = actions(&bytes)
                     .flatten()
-                    .find(|it| is_restore(it) || is_from_sink(it));
+                    .find(|action| is_restore(action) || is_from_sink(action));
                 Ok(found.as_ref().map(is_restore))
             });
             if let Some(is_restored) = last.await? {
                 return Ok(is_restored.then_some(Rollback::Certain));
             }
         }
+
+        // The log was cleaned up, or the search reached its limit.
         Ok(Some(Rollback::Possible))
     }
 
@@ -259,6 +299,7 @@ impl LogState {
         if self.next_version == 0 || !location.exists(&commit_name(self.next_version - 1)).await? {
             return Self::load(location, options).await;
         }
+
         for _ in 0..CATCH_UP_COMMITS_MAX {
             match location
                 .get_optional(&commit_name(self.next_version))
@@ -271,48 +312,56 @@ impl LogState {
         Err(conflict())
     }
 
+    /// Applies the commit of the next version.
     pub(super) async fn with_commit(mut self, bytes: Bytes) -> Result<Self> {
         self.next_version += 1;
         blocking(move || self.apply(&bytes).map(|()| self)).await
     }
 
+    /// Applies the actions of a commit, or of a part of a checkpoint.
     fn apply(&mut self, lines: &[u8]) -> Result<()> {
         for action in actions(lines) {
             let action = action?;
             self.sink.apply(&action);
+
             if action["protocol"].is_object() {
                 self.protocol = action["protocol"].clone();
             } else if action["metaData"].is_object() {
                 self.metadata = action["metaData"].clone();
-            } else if let (Some(files), true) = (&mut self.files, action["add"].is_object()) {
+            } else if let Some(files) = &mut self.files
+                && action["add"].is_object()
+            {
                 let file = stored_file(&action["add"])
                     .ok_or("a file has no path or size")
                     .or_fatal("read the Delta log")?;
                 Arc::make_mut(files).insert(file.name.clone(), Arc::new(file));
+                // Stop tracking the files once there are too many.
                 self.files.take_if(|files| files.len() > STORED_FILES_MAX);
-            } else if let (Some(files), Some(name)) =
-                (&mut self.files, file_name(&action["remove"]))
+            } else if let Some(files) = &mut self.files
+                && let Some(name) = file_name(&action["remove"])
             {
                 Arc::make_mut(files).remove(&name);
-            } else if self
-                .missing_marker
-                .as_ref()
-                .is_some_and(|it| action["txn"]["appId"] == *it)
-            {
-                self.missing_marker = None;
-            } else if let Some(partition) = action["txn"]["appId"]
-                .as_str()
-                .and_then(|id| id.strip_prefix(&self.app_prefix))
-            {
-                let entry = partition
-                    .parse()
-                    .ok()
-                    .zip(action["txn"]["version"].as_i64());
-                let (partition, offset) = entry
-                    .ok_or(&action)
-                    .or_fatal("read the offset in the Delta log")?;
-                self.offsets.insert(partition, offset);
+            } else {
+                self.apply_txn(&action)?;
             }
+        }
+        Ok(())
+    }
+
+    /// Applies an action if it is a `txn` with the overwrite marker or with one of the sink's offsets.
+    fn apply_txn(&mut self, action: &Value) -> Result<()> {
+        let Some(app_id) = action["txn"]["appId"].as_str() else {
+            return Ok(());
+        };
+        if self.missing_marker.as_deref() == Some(app_id) {
+            self.missing_marker = None;
+        } else if let Some(partition) = app_id.strip_prefix(&self.app_prefix) {
+            let (Ok(partition), Some(offset)) =
+                (partition.parse(), action["txn"]["version"].as_i64())
+            else {
+                return Err(action).or_fatal("read the offset in the Delta log");
+            };
+            self.offsets.insert(partition, offset);
         }
         Ok(())
     }
@@ -337,6 +386,7 @@ impl LogState {
             .flatten();
         match self.protocol["minWriterVersion"].as_i64() {
             Some(1 | 2) => Ok(()),
+            // From version 7 on, a table lists the features that it uses.
             Some(7)
                 if features.all(|feature| feature == "appendOnly" || feature == "invariants") =>
             {

@@ -65,6 +65,8 @@ impl DeltaCommitter {
             schema: None,
             new_metadata: None,
         };
+
+        // Check that the sink can write to an existing table, and hide its derived columns.
         if this.state.next_version > 0 {
             this.state.check_protocol()?;
             this.state.check_offset_retention()?;
@@ -89,7 +91,8 @@ impl DeltaCommitter {
         )
     }
 
-    /// Returns the column for each hour, day or month, by its position in the table. Delta has no hidden partitioning.
+    /// Returns the column of each derived partition field with its position in the table, ordered
+    /// by position. Delta has no hidden partitioning, so an hour, day or month needs a real column.
     fn derived_columns(&self) -> Result<Vec<(usize, Field)>> {
         let derived = self
             .options
@@ -103,6 +106,8 @@ impl DeltaCommitter {
         Ok(columns)
     }
 
+    /// Returns the position and the column of one derived field. In a new table, the column comes
+    /// last.
     fn derived_column(&self, partitioning: &PartitionField) -> Result<(usize, Field)> {
         let name = partitioning.name();
         let data_type = if partitioning.transform == Transform::Day {
@@ -110,6 +115,7 @@ impl DeltaCommitter {
         } else {
             DataType::Utf8
         };
+
         if self.state.next_version == 0 {
             return Ok((usize::MAX, Field::new(name, data_type, true)));
         }
@@ -120,7 +126,8 @@ impl DeltaCommitter {
         }
     }
 
-    /// Returns the table's latest state, unless it has changed in more than its files.
+    /// Returns the table's latest state. Fails with a conflict if another writer has changed more
+    /// than the table's files.
     async fn latest(&self) -> Result<LogState> {
         let known = &self.state;
         let latest = known
@@ -131,7 +138,7 @@ impl DeltaCommitter {
             && latest.missing_marker == known.missing_marker
             && latest.metadata == known.metadata
             && latest.protocol == known.protocol;
-        is_same.then_some(latest).ok_or_else(conflict)
+        if is_same { Ok(latest) } else { Err(conflict()) }
     }
 
     /// Returns the actions that begin the next commit.
@@ -149,18 +156,19 @@ impl DeltaCommitter {
             "isBlindAppend": operation == Operation::Append,
             "engineInfo": "Tailwater",
         }})];
+
         if self.state.next_version == 0 {
             actions.push(json!({"protocol": {"minReaderVersion": 1, "minWriterVersion": 2}}));
         }
-        actions.extend(
-            self.new_metadata
-                .take()
-                .map(|metadata| json!({"metaData": metadata})),
-        );
+        if let Some(metadata) = self.new_metadata.take() {
+            actions.push(json!({"metaData": metadata}));
+        }
         if let Some(marker) = self.options.overwrite_marker() {
             actions.push(txn_action(&marker, 0));
         }
-        // Idle partitions are repeated, so that `delta.setTransactionRetentionDuration` does not expire them.
+
+        // Store the offsets of idle partitions too, so that `delta.setTransactionRetentionDuration`
+        // does not expire them.
         for (partition, offset) in offsets {
             let app_id = format!("{}{partition}", self.state.app_prefix);
             actions.push(txn_action(&app_id, *offset));
@@ -177,15 +185,20 @@ impl DeltaCommitter {
         {
             return Ok(());
         }
+
+        // Advance the mark first, so that a failed checkpoint is not retried at every commit.
         self.state.checkpoint_end = self.state.next_version;
-        let tombstones_from_ms = setting("delta.deletedFileRetentionDuration")
-            .map_or(now_ms() - TOMBSTONE_RETENTION_MS, |_| i64::MIN);
+        let tombstones_from_ms = match setting("delta.deletedFileRetentionDuration") {
+            Some(_) => i64::MIN,
+            None => now_ms() - TOMBSTONE_RETENTION_MS,
+        };
         checkpoint::write(
             &self.location,
             self.state.next_version - 1,
             tombstones_from_ms,
         )
         .await?;
+
         match setting("delta.logRetentionDuration").or(setting("delta.enableExpiredLogCleanup")) {
             None | Some("true") => log::clean_up(&self.location, now_ms() - LOG_RETENTION_MS).await,
             Some(_) => Ok(()),
@@ -216,6 +229,7 @@ impl Committer for DeltaCommitter {
         for (index, field) in self.derived_columns()? {
             fields.insert(index.min(fields.len()), field.into());
         }
+
         let mut metadata = match &self.state.metadata {
             Value::Null => json!({
                 "id": Uuid::now_v7(),
@@ -242,7 +256,8 @@ impl Committer for DeltaCommitter {
     }
 
     fn set_key_state(&mut self, json: String) {
-        // New metadata conflicts with the transactions of other engines. This value settles after the first few keys.
+        // Write metadata only if the value changes, because new metadata conflicts with the
+        // transactions of other engines. The value settles after the first few keys.
         if json != self.key_state() {
             let metadata = self
                 .new_metadata
@@ -282,10 +297,12 @@ impl Committer for DeltaCommitter {
         let append_only = self.state.metadata["configuration"]["delta.appendOnly"].as_str();
         if changes_data
             && !removed.is_empty()
-            && append_only.is_some_and(|it| it.eq_ignore_ascii_case("true"))
+            && append_only.is_some_and(|setting| setting.eq_ignore_ascii_case("true"))
         {
             return Err("the table sets delta.appendOnly").or_fatal("change or delete rows");
         }
+
+        // Serialize the actions that are the same in every attempt.
         let leading = self.leading_actions(operation, offsets);
         let options = self.options.clone();
         let removals = removed
@@ -296,12 +313,17 @@ impl Committer for DeltaCommitter {
             .map(move |file| add_action(&options, &file, changes_data));
         let actions = leading.into_iter().chain(removals).chain(additions);
         let lines = blocking(|| Ok(to_lines(actions))).await?;
+
+        // Create the log's next file, and retry if another writer took that version. Only an append
+        // may follow other writers' commits: any other operation depends on the files that it has
+        // read.
         for _ in 0..COMMIT_ATTEMPTS_MAX {
             let latest = self.latest().await?;
             if operation != Operation::Append && latest.next_version != self.state.next_version {
                 break;
             }
-            // These depend on the commits of other writers.
+
+            // Add the sink's state, which depends on the commits of other writers.
             let changes = latest.sink.changes(&self.fingerprints).into_iter();
             let state = to_lines(changes.map(|(id, version)| txn_action(&id, version)));
             let bytes = Bytes::from([lines.as_str(), &state].concat());
@@ -341,6 +363,7 @@ fn remove_action(file: &StoredFile, changes_data: bool) -> Value {
     }})
 }
 
+/// Returns the `add` action of a new file, with the statistics that let readers skip it.
 fn add_action(options: &TableOptions, file: &DataFile, changes_data: bool) -> Value {
     let mut stats =
         json!({"numRecords": file.rows, "minValues": {}, "maxValues": {}, "nullCount": {}});
@@ -348,15 +371,16 @@ fn add_action(options: &TableOptions, file: &DataFile, changes_data: bool) -> Va
         let name = column.field.name();
         let data_type = column.field.data_type();
         stats["nullCount"][name] = column.nulls.into();
-        if let Some((min, max)) = column
-            .bounds
-            .as_ref()
-            .and_then(|(min, max)| bound(data_type, min, 0).zip(bound(data_type, max, 999)))
+        // Round the upper bound of a timestamp up to the next millisecond.
+        if let Some((min, max)) = &column.bounds
+            && let Some(min) = bound(data_type, min, 0)
+            && let Some(max) = bound(data_type, max, 999)
         {
             stats["minValues"][name] = min;
             stats["maxValues"][name] = max;
         }
     }
+
     let partition: Value = options
         .partition_names()
         .into_iter()
@@ -374,6 +398,7 @@ fn add_action(options: &TableOptions, file: &DataFile, changes_data: bool) -> Va
 
 /// Formats a bound. Timestamps are in milliseconds, rounded down after adding `rounding_us`.
 fn bound(data_type: &DataType, bound: &Bound, rounding_us: i64) -> Option<Value> {
+    // Times before the year 1 get no bound.
     let time = |ms| {
         Some(format!("{:.3}", Timestamp::from_millisecond(ms).ok()?))
             .filter(|text| text.as_str() > "0001")

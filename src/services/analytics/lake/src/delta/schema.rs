@@ -52,13 +52,19 @@ fn format_type(data_type: &DataType) -> Option<Value> {
             let entries = format_type(entries.data_type())?;
             let key = &entries["fields"][0];
             let value = &entries["fields"][1];
-            json!({"type": "map", "keyType": key["type"], "valueType": value["type"], "valueContainsNull": value["nullable"]})
+            json!({
+                "type": "map",
+                "keyType": key["type"],
+                "valueType": value["type"],
+                "valueContainsNull": value["nullable"],
+            })
         }
-        _ => primitives()
-            .iter()
-            .find(|(_, known)| known == data_type)?
-            .0
-            .into(),
+        _ => {
+            let (name, _) = primitives()
+                .into_iter()
+                .find(|(_, known)| known == data_type)?;
+            name.into()
+        }
     })
 }
 
@@ -70,9 +76,12 @@ fn format_field(field: &Field) -> Option<Value> {
         .parse()
         .ok()?;
     let data_type = format_type(field.data_type())?;
-    Some(
-        json!({"name": field.name(), "type": data_type, "nullable": field.is_nullable(), "metadata": metadata}),
-    )
+    Some(json!({
+        "name": field.name(),
+        "type": data_type,
+        "nullable": field.is_nullable(),
+        "metadata": metadata,
+    }))
 }
 
 /// Parses a schema. `serde_json` limits its depth.
@@ -82,6 +91,7 @@ pub(crate) fn parse(text: &str) -> Result<Schema> {
         .as_array()
         .ok_or("it has no fields")
         .or_fatal("read the table's schema")?;
+
     let unsupported = |column: &Value| {
         JobError::Fatal(format!(
             "the table's column {} has an invariant or an unsupported type",
@@ -94,6 +104,8 @@ pub(crate) fn parse(text: &str) -> Result<Schema> {
     Ok(Schema::new(fields.collect::<Result<Fields>>()?))
 }
 
+/// Parses a field. Returns `None` if its type is unsupported, or if it has an invariant, which a
+/// sink cannot enforce.
 fn parse_field(json: &Value) -> Option<Field> {
     let field = Field::new(
         json["name"].as_str()?,
@@ -117,6 +129,8 @@ fn parse_type(json: &Value) -> Option<DataType> {
             json[nullable] == true,
         ))
     };
+
+    // A primitive type is a string, and a nested type is an object with `type`.
     Some(match json.as_str().or(json["type"].as_str())? {
         "struct" => DataType::Struct(
             json["fields"]
@@ -139,10 +153,8 @@ fn parse_type(json: &Value) -> Option<DataType> {
                 DataType::Decimal128(precision.trim().parse().ok()?, scale.trim().parse().ok()?)
             }
             None => {
-                primitives()
-                    .into_iter()
-                    .find(|(known, _)| *known == name)?
-                    .1
+                let (_, data_type) = primitives().into_iter().find(|(known, _)| *known == name)?;
+                data_type
             }
         },
     })

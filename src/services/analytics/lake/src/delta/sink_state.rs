@@ -22,6 +22,8 @@ const RESTORES: &str = "restores";
 const GAPS: &str = "gaps";
 /// The value of all numbers of a fingerprint that has been removed.
 const REMOVED: i64 = -1;
+/// The count of numbers that make up a fingerprint.
+const FINGERPRINT_NUMBERS: usize = 6;
 
 /// The table's counts, and the entries of one source.
 #[derive(Clone, Default)]
@@ -54,7 +56,8 @@ impl SinkState {
     pub(super) fn apply(&mut self, action: &Value) {
         if is_restore(action) {
             self.count(Rollback::Certain);
-        } else if let Some((key, version)) = key(action).zip(action["txn"]["version"].as_i64())
+        } else if let Some(key) = key(action)
+            && let Some(version) = action["txn"]["version"].as_i64()
             && (key == RESTORES || key == GAPS || key.starts_with(&self.own_prefix))
         {
             self.entries.insert(key.to_owned(), version);
@@ -68,37 +71,52 @@ impl SinkState {
         *count = count.saturating_add(1);
     }
 
-    /// Returns what has been counted since this source's last commit.
+    /// Returns the most serious rollback that has been counted since this source's last commit.
     pub(super) fn rollback(&self) -> Option<Rollback> {
         let is_new = |name| self.get(name) > self.get(&format!("{}{name}", self.own_prefix));
         [Rollback::Certain, Rollback::Possible]
             .into_iter()
-            .find(|it| is_new(counter(*it)))
+            .find(|rollback| is_new(counter(*rollback)))
     }
 
     pub(super) fn fingerprints(&self) -> Fingerprints {
         let stored = self.stored_fingerprints().into_iter();
         stored
-            .filter(|(_, numbers)| *numbers != [REMOVED; 6])
+            .filter(|(_, numbers)| *numbers != [REMOVED; FINGERPRINT_NUMBERS])
             .map(|(partition, numbers)| (partition, numbers.into()))
             .collect()
     }
 
     /// Returns the `appId`s and versions for the commit that follows this state.
     pub(super) fn changes(&self, fingerprints: &Fingerprints) -> Vec<(String, i64)> {
-        let own = &self.own_prefix;
+        // A `txn` entry cannot be deleted, so mark the fingerprints that are gone as removed.
         let mut wanted = self.stored_fingerprints();
-        wanted.values_mut().for_each(|it| *it = [REMOVED; 6]);
-        wanted.extend(fingerprints.iter().map(|(key, it)| (*key, (*it).into())));
-        let numbers = wanted.into_iter().flat_map(|(partition, numbers)| {
-            let keys = (0..).map(move |index| format!("{own}{partition}.{index}"));
-            keys.zip(numbers)
-        });
-        let own_counts = [RESTORES, GAPS].map(|name| (format!("{own}{name}"), self.get(name)));
-        numbers
-            .chain(own_counts)
-            .filter(|(key, version)| self.entries.get(key) != Some(version))
-            .chain([RESTORES, GAPS].map(|name| (name.to_owned(), self.get(name))))
+        for numbers in wanted.values_mut() {
+            *numbers = [REMOVED; FINGERPRINT_NUMBERS];
+        }
+        for (&partition, &fingerprint) in fingerprints {
+            wanted.insert(partition, fingerprint.into());
+        }
+
+        // Store this source's entries only where they change.
+        let own = &self.own_prefix;
+        let mut changes = Vec::new();
+        for (partition, numbers) in wanted {
+            for (index, number) in numbers.into_iter().enumerate() {
+                changes.push((format!("{own}{partition}.{index}"), number));
+            }
+        }
+        for name in [RESTORES, GAPS] {
+            changes.push((format!("{own}{name}"), self.get(name)));
+        }
+        changes.retain(|(key, version)| self.entries.get(key) != Some(version));
+
+        // Store the table's counts in every commit. A later search for restores stops there.
+        for name in [RESTORES, GAPS] {
+            changes.push((name.to_owned(), self.get(name)));
+        }
+        changes
+            .into_iter()
             .map(|(key, version)| (format!("{PREFIX}{key}"), version))
             .collect()
     }
@@ -107,7 +125,7 @@ impl SinkState {
         self.entries.get(key).copied().unwrap_or(0)
     }
 
-    fn stored_fingerprints(&self) -> BTreeMap<i32, [i64; 6]> {
+    fn stored_fingerprints(&self) -> BTreeMap<i32, [i64; FINGERPRINT_NUMBERS]> {
         let partitions = self.entries.keys().filter_map(|key| {
             let partition = key.strip_prefix(&self.own_prefix)?.strip_suffix(".0")?;
             partition.parse::<i32>().ok()

@@ -11,7 +11,8 @@ use tailwater_jobs::JobError;
 use crate::error::{OrFatal, Result};
 use crate::location::StorageVariables;
 
-/// The table properties of the REST specification's `LoadTableResult`, and their variables. A later one takes precedence.
+/// The table properties of the REST specification's `LoadTableResult`, each with the variable that
+/// it sets. The first two are required, and a later entry takes precedence.
 const VENDED: [(&str, &str); 6] = [
     ("s3.access-key-id", "AWS_ACCESS_KEY_ID"),
     ("s3.secret-access-key", "AWS_SECRET_ACCESS_KEY"),
@@ -42,10 +43,12 @@ impl RequestSigner {
         region: Option<&String>,
         variables: &StorageVariables,
     ) -> Result<Self> {
-        let is_name = |it: &&String| {
-            !it.is_empty() && it.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+        let is_name = |text: &&String| {
+            !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
         };
-        let Some((service, region)) = service.filter(is_name).zip(region.filter(is_name)) else {
+        let service = service.filter(is_name);
+        let region = region.filter(is_name);
+        let (Some(service), Some(region)) = (service, region) else {
             return Err(JobError::Invalid(
                 "SigV4 needs rest.signing-name and rest.signing-region in the catalog secret, such as glue and eu-west-1".to_owned(),
             ));
@@ -66,9 +69,11 @@ impl RequestSigner {
                 tailwater_cloud::classify_lookup(error).detail
             ))
         })?;
+
+        // The authorizer needs its own request type, so sign a copy and take its headers.
         let body = request
             .body()
-            .and_then(|it| it.as_bytes())
+            .and_then(|body| body.as_bytes())
             .unwrap_or_default();
         let mut signed = HttpRequest::new(body.to_vec().into());
         *signed.method_mut() = request.method().clone();
@@ -76,7 +81,8 @@ impl RequestSigner {
         AwsAuthorizer::new(&credential, &self.service, &self.region)
             .try_authorize(&mut signed, None)
             .or_fatal(SIGNING)?;
-        request.headers_mut().extend(signed.into_parts().0.headers);
+        let (signed, _) = signed.into_parts();
+        request.headers_mut().extend(signed.headers);
         Ok(())
     }
 }
@@ -87,32 +93,36 @@ pub(super) fn vended_variables(
     own: &StorageVariables,
 ) -> Result<StorageVariables> {
     let location = format!("{}/", table.metadata.location());
+
+    // The credentials for the location override the table's general configuration.
     let scoped = table
         .storage_credentials
         .iter()
         .flatten()
-        .filter(|it| location.starts_with(&it.prefix));
+        .filter(|credential| location.starts_with(&credential.prefix));
     let scoped = scoped
-        .max_by_key(|it| it.prefix.len())
+        .max_by_key(|credential| credential.prefix.len())
         .into_iter()
-        .flat_map(|it| &it.config);
+        .flat_map(|credential| &credential.config);
     let config: HashMap<_, _> = table
         .config
         .iter()
         .chain(scoped)
         .map(|(key, value)| (key.as_str(), value.trim()))
         .collect();
+
     if VENDED[..2]
         .iter()
-        .any(|(key, _)| config.get(key).is_none_or(|it| it.is_empty()))
+        .any(|(key, _)| config.get(key).is_none_or(|value| value.is_empty()))
     {
         return Err(JobError::Unavailable(format!(
             "the catalog has vended no S3 credentials for {location}"
         )));
     }
+
     let inherited = own
         .iter()
-        .filter(|(name, _)| INHERITED.iter().any(|it| name == it));
+        .filter(|(name, _)| INHERITED.iter().any(|inherited| name == inherited));
     let vended = VENDED
         .iter()
         .filter_map(|(key, name)| Some((name.into(), config.get(key)?.into())));

@@ -1,4 +1,8 @@
 //! The requests to an Iceberg REST catalog for one table.
+//!
+//! [`RestCatalog`] loads, creates and updates the table. It authenticates with a fixed token, with
+//! OAuth 2 client credentials, or with AWS SigV4. If the catalog secret asks for it, each load also
+//! brings temporary (*vended*) credentials for the table's bucket.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -93,14 +97,15 @@ impl RestCatalog {
                 "--iceberg must be an http:// or https:// URL without credentials or a query",
             );
         }
+
         let is_name =
             |part: &str| !part.is_empty() && !part.contains(|c: char| c == '/' || c.is_control());
-        let Some(table) = TableIdent::from_strs(table.split('.'))
-            .ok()
-            .filter(|_| table.split('.').all(is_name))
-        else {
-            return invalid("an Iceberg sink needs --table NAMESPACE.NAME");
+        let has_valid_parts = table.split('.').all(is_name);
+        let table = match TableIdent::from_strs(table.split('.')) {
+            Ok(table) if has_valid_parts => table,
+            _ => return invalid("an Iceberg sink needs --table NAMESPACE.NAME"),
         };
+
         let credentials = credentials.unwrap_or_default();
         if credentials
             .keys()
@@ -113,12 +118,13 @@ impl RestCatalog {
         }
         if credentials
             .get(DELEGATION_KEY)
-            .is_some_and(|it| it != VENDED_CREDENTIALS)
+            .is_some_and(|value| value != VENDED_CREDENTIALS)
         {
             return invalid(&format!(
                 "{DELEGATION_KEY} can only be {VENDED_CREDENTIALS}"
             ));
         }
+
         Ok(Self {
             signer: signer(&credentials, &variables)?,
             variables,
@@ -149,6 +155,7 @@ impl RestCatalog {
         struct Properties {
             prefix: Option<String>,
         }
+
         self.log_in().await?;
         let query = self
             .warehouse
@@ -158,6 +165,8 @@ impl RestCatalog {
             .request(&format!("config{}", query.unwrap_or_default()), None)
             .await?;
         let config: CatalogConfig = self.parse(response).await?;
+
+        // The catalog may name a prefix for the paths of all further requests.
         let prefix = config
             .overrides
             .prefix
@@ -169,12 +178,15 @@ impl RestCatalog {
         Ok(())
     }
 
+    /// Returns the table's metadata, or `None` if it does not exist. Also stores vended
+    /// credentials.
     pub(super) async fn load(&mut self) -> Result<Option<TableMetadata>> {
         let response = self.request(&self.table_path(), None).await?;
         if response.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
         let table: LoadTableResult = self.parse(response).await?;
+
         if self.credentials.contains_key(DELEGATION_KEY) {
             self.variables = vended_variables(&table, &self.variables)?;
             self.vended_at = Some(Instant::now());
@@ -184,7 +196,7 @@ impl RestCatalog {
 
     pub(super) fn has_old_credentials(&self) -> bool {
         self.vended_at
-            .is_some_and(|it| it.elapsed() >= VENDED_AGE_MAX)
+            .is_some_and(|time| time.elapsed() >= VENDED_AGE_MAX)
     }
 
     /// Creates the table and its namespace, unless they exist.
@@ -201,6 +213,7 @@ impl RestCatalog {
             )
             .await?;
         }
+
         let table = json!({
             "name": self.table.name,
             "schema": schema,
@@ -265,6 +278,7 @@ impl RestCatalog {
             .get("oauth2-server-uri")
             .cloned()
             .unwrap_or_else(|| format!("{}/v1/oauth/tokens", self.url));
+
         let form = [
             ("grant_type", "client_credentials"),
             ("client_id", id),
@@ -280,7 +294,7 @@ impl RestCatalog {
         Ok(true)
     }
 
-    /// Returns `false` for a conflict.
+    /// Sends a change. Returns `false` if the catalog reports a conflict.
     async fn post(&mut self, path: &str, body: Value) -> Result<bool> {
         match self.request(path, Some(&body)).await? {
             response if response.status == StatusCode::CONFLICT => Ok(false),
@@ -291,6 +305,8 @@ impl RestCatalog {
     /// Sends a GET, or a POST with a body. Renews an expired token.
     async fn request(&mut self, path: &str, body: Option<&Value>) -> Result<CatalogResponse> {
         let response = self.send(self.build(path, body)).await?;
+
+        // Besides 401, the REST specification uses status 419 for an expired token.
         if matches!(response.status.as_u16(), 401 | 419) && self.log_in().await? {
             self.send(self.build(path, body)).await
         } else {
@@ -307,9 +323,13 @@ impl RestCatalog {
         if self.credentials.contains_key(DELEGATION_KEY) {
             request = request.header("X-Iceberg-Access-Delegation", VENDED_CREDENTIALS);
         }
-        self.token.iter().fold(request, RequestBuilder::bearer_auth)
+        match &self.token {
+            Some(token) => request.bearer_auth(token),
+            None => request,
+        }
     }
 
+    /// Signs and sends a request, and reads a response of limited size.
     async fn send(&self, request: RequestBuilder) -> Result<CatalogResponse> {
         let failed = |error: iceberg_reqwest::Error| {
             self.unavailable(&tailwater_cloud::describe(&error.without_url()))
@@ -338,6 +358,7 @@ impl RestCatalog {
         Box::pin(response).await
     }
 
+    /// Converts an unsuccessful response to an error that reveals no credentials.
     fn check(&self, response: &CatalogResponse) -> Result<()> {
         #[derive(Deserialize)]
         struct ErrorResponse {
@@ -346,22 +367,26 @@ impl RestCatalog {
         if response.status.is_success() {
             return Ok(());
         }
-        // The message about a wrong signature quotes the request, including its session token.
+
+        // Do not quote the response. The message about a wrong signature contains the request,
+        // including its session token.
         if self.signer.is_some() && matches!(response.status.as_u16(), 401 | 403) {
             return Err(self.unavailable(&format!(
                 "{}: check the AWS credentials and their permissions",
                 response.status
             )));
         }
-        let message = serde_json::from_slice(&response.body)
+
+        // Quote the catalog's message, with the token removed.
+        let mut message = serde_json::from_slice(&response.body)
             .map_or(String::new(), |body: ErrorResponse| {
                 format!(": {}", body.error.message)
             });
-        let message = self
-            .token
-            .iter()
-            .filter(|token| !token.is_empty())
-            .fold(message, |message, token| message.replace(token, "*"));
+        if let Some(token) = &self.token
+            && !token.is_empty()
+        {
+            message = message.replace(token, "*");
+        }
         Err(self.unavailable(&format!("{}{message}", response.status)))
     }
 

@@ -1,4 +1,7 @@
-//! The data files in a table's manifests.
+//! Reads the data files in a table's manifests, and deletes the files of expired snapshots.
+//!
+//! A snapshot has a *manifest list*, which names *manifests*. Each manifest has entries for data
+//! files, which mark a file as added, existing or deleted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,12 +40,13 @@ pub(super) fn has_live_files(manifest: &ManifestFile) -> bool {
     manifest.has_added_files() || manifest.has_existing_files()
 }
 
-/// Lists the current snapshot. Rewriting a file without applying the delete files would restore deleted rows.
+/// Lists the data files of the current snapshot. Fails if the table has delete files, because
+/// rewriting a data file without applying them would restore deleted rows.
 pub(super) async fn live_files(
     location: &Location,
     table: &TableMetadata,
 ) -> Result<Vec<Arc<StoredFile>>> {
-    let (Some(snapshot), mut files) = (table.current_snapshot(), Vec::new()) else {
+    let Some(snapshot) = table.current_snapshot() else {
         return Ok(Vec::new());
     };
     let key_id = table
@@ -50,13 +54,15 @@ pub(super) async fn live_files(
         .field_id_by_name(tailwater_table::KEY);
     let mut manifests = read_list(location, snapshot).await?;
     manifests.retain(has_live_files);
+
+    let mut files = Vec::new();
     for manifest in manifests {
         let listed_in: Arc<str> = manifest.manifest_path.as_str().into();
         for entry in read(location, &manifest)
             .await?
             .entries()
             .iter()
-            .filter(|it| it.is_alive())
+            .filter(|entry| entry.is_alive())
         {
             let file = &entry.data_file;
             if manifest.content != ManifestContentType::Data
@@ -68,6 +74,7 @@ pub(super) async fn live_files(
                 ))
                 .or_fatal("replace the table's files");
             }
+
             files.push(Arc::new(StoredFile {
                 name: location.name_of(file.file_path())?.to_owned(),
                 reference: Arc::clone(&listed_in),
@@ -82,6 +89,7 @@ pub(super) async fn live_files(
                 key_bounds: key_id.and_then(|id| key_bounds(file, id)),
             }));
         }
+
         if files.len() > STORED_FILES_MAX {
             return Err(too_many_files());
         }
@@ -89,38 +97,57 @@ pub(super) async fn live_files(
     Ok(files)
 }
 
+/// Returns a file's bounds of the key column `id`, unless that has nulls.
 fn key_bounds(file: &DataFile, id: i32) -> Option<(String, String)> {
     let text = |bound: &Datum| match bound.literal() {
         PrimitiveLiteral::String(text) => Some(text.clone()),
         _ => None,
     };
-    let bounds = text(file.lower_bounds().get(&id)?).zip(text(file.upper_bounds().get(&id)?));
-    bounds.filter(|_| file.null_value_counts().get(&id) == Some(&0))
+    if file.null_value_counts().get(&id) != Some(&0) {
+        return None;
+    }
+    let lower = text(file.lower_bounds().get(&id)?)?;
+    let upper = text(file.upper_bounds().get(&id)?)?;
+    Some((lower, upper))
 }
 
-/// Returns the sequence number above which no remaining snapshot can have a file that `removal` has removed.
+/// Returns the sequence number above which no remaining snapshot can have a file that `removal` has
+/// removed.
 ///
-/// Only the snapshots that sinks have made directly after it on the main branch are known to lack the file. Any other one
-/// may have all files up to its own sequence number, because of a rollback, a branch or a file that was added again.
+/// Only the snapshots that sinks have made directly after `removal` on the main branch are known to
+/// lack the file. Any other snapshot may have all files up to its own sequence number, because of a
+/// rollback, a branch or a file that was added again.
 fn shared_until(table: &TableMetadata, removal: &Snapshot, expired: &[SnapshotRef]) -> i64 {
-    let parent = |it: &&SnapshotRef| table.snapshot_by_id(it.parent_snapshot_id()?);
+    let parent = |snapshot: &&SnapshotRef| table.snapshot_by_id(snapshot.parent_snapshot_id()?);
     let ancestors =
         std::iter::successors(table.current_snapshot(), parent).take(table.snapshots().len());
-    let mut known: BTreeSet<_> = expired.iter().map(|it| it.snapshot_id()).collect();
-    for ancestor in ancestors.take_while(|it| super::snapshot::is_own(it)) {
+
+    // Walk back through the sinks' snapshots to `removal`, and collect those that cannot keep the
+    // file.
+    let mut known: BTreeSet<_> = expired
+        .iter()
+        .map(|snapshot| snapshot.snapshot_id())
+        .collect();
+    for ancestor in ancestors.take_while(|snapshot| super::snapshot::is_own(snapshot)) {
         if ancestor.snapshot_id() == removal.snapshot_id() {
             let others = table
                 .snapshots()
-                .filter(|it| !known.contains(&it.snapshot_id()));
-            return others.map(|it| it.sequence_number()).max().unwrap_or(0);
+                .filter(|other| !known.contains(&other.snapshot_id()));
+            return others
+                .map(|other| other.sequence_number())
+                .max()
+                .unwrap_or(0);
         }
         known.insert(ancestor.snapshot_id());
     }
+
+    // `removal` was not reached, so any of its files may still be in use.
     i64::MAX
 }
 
-/// Deletes the manifest lists of expired snapshots, and the data files that they removed and no other snapshot has. `table`
-/// is the version before they expired. Names are checked because they come from the catalog.
+/// Deletes the manifest lists of expired snapshots, and the data files that they removed and no
+/// other snapshot has. `table` is the version from before they expired. Only files with a sink's
+/// names are deleted, because the names come from the catalog.
 pub(super) async fn delete_expired(
     location: &Location,
     table: &TableMetadata,
@@ -135,6 +162,7 @@ pub(super) async fn delete_expired(
             delete_removed_files(location, snapshot, shared_until(table, snapshot, expired))
                 .await?;
         }
+
         let name = location.name_of(snapshot.manifest_list())?;
         if name.starts_with(&format!("metadata/snap-{}-", snapshot.snapshot_id())) {
             location.delete(name).await?;
@@ -143,13 +171,17 @@ pub(super) async fn delete_expired(
     Ok(())
 }
 
+/// Deletes the data files that `snapshot` removed, if their sequence number is above
+/// `shared_until`.
 async fn delete_removed_files(
     location: &Location,
     snapshot: &Snapshot,
     shared_until: i64,
 ) -> Result<()> {
     let mut manifests = read_list(location, snapshot).await?;
-    manifests.retain(|it| it.added_snapshot_id == snapshot.snapshot_id() && it.has_deleted_files());
+    manifests.retain(|manifest| {
+        manifest.added_snapshot_id == snapshot.snapshot_id() && manifest.has_deleted_files()
+    });
     for manifest in manifests {
         for entry in read(location, &manifest).await?.entries() {
             let name = location.name_of(entry.file_path())?;

@@ -9,6 +9,7 @@ mod catalog;
 mod manifests;
 mod snapshot;
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use arrow::datatypes::{DataType, Field, FieldRef, Fields, Schema, SchemaRef};
@@ -36,6 +37,9 @@ use crate::error::{OrFatal, Result, blocking, conflict};
 use crate::files::DataFile;
 use crate::location::{Location, StorageVariables};
 
+/// The schema ID that stands for the schema that the same commit has added last.
+const LAST_ADDED_SCHEMA: i32 = -1;
+
 /// The committer of an Iceberg table.
 pub(crate) struct IcebergCommitter {
     catalog: RestCatalog,
@@ -45,12 +49,13 @@ pub(crate) struct IcebergCommitter {
     table: Option<OpenTable>,
     must_overwrite: bool,
     found_rollback: bool,
-    /// The [`KEY_STATE_PROPERTY`] that commits store, with its value.
-    key_state: Option<(String, String)>,
+    /// The value of [`KEY_STATE_PROPERTY`] that commits store.
+    key_state: Option<String>,
     /// The snapshot that [`Committer::files`] has listed last.
     listed_snapshot_id: Option<i64>,
 }
 
+/// The state of a table that exists.
 struct OpenTable {
     location: Location,
     /// The variables with which `location` was opened.
@@ -60,6 +65,7 @@ struct OpenTable {
     /// The schema with field IDs, including uncommitted columns.
     schema: SchemaRef,
     last_column_id: i32,
+    /// Whether the next commit must store `schema`.
     changes_schema: bool,
 }
 
@@ -77,6 +83,7 @@ impl IcebergCommitter {
             fingerprints: Fingerprints::new(),
             table: None,
         };
+
         if let Some(metadata) = this.catalog.load().await? {
             this.offsets = this.stored_offsets(&metadata)?;
             this.fingerprints = json_property(&metadata, &this.fingerprints_property())?;
@@ -95,20 +102,27 @@ impl IcebergCommitter {
         format!("tailwater.fingerprints.{}", self.options.source)
     }
 
-    /// Checks that the snapshot with the offsets is an ancestor of the current one, as far as those have not expired.
+    /// Notes a rollback if the snapshot that stored the offsets is no ancestor of the current one.
+    /// Ancestors that have expired cannot be checked.
     fn note_rollback(&mut self, table: &TableMetadata) {
         let stored = table.properties().get(&self.sequence_property());
-        let Some(own) = stored.and_then(|it| it.parse::<i64>().ok()) else {
+        let Some(own) = stored.and_then(|text| text.parse::<i64>().ok()) else {
             return;
         };
-        let ancestors = std::iter::successors(table.current_snapshot(), |it| {
-            table.snapshot_by_id(it.parent_snapshot_id()?)
+
+        // Walk back from the current snapshot. After a rollback, the ancestors' sequence numbers
+        // skip the sink's own. The limit guards against a cycle.
+        let ancestors = std::iter::successors(table.current_snapshot(), |snapshot| {
+            table.snapshot_by_id(snapshot.parent_snapshot_id()?)
         });
         let mut numbers = ancestors
             .take(table.snapshots().len())
-            .map(|it| it.sequence_number());
-        self.found_rollback |=
-            !self.must_overwrite && numbers.find(|it| *it <= own).is_some_and(|it| it < own);
+            .map(|snapshot| snapshot.sequence_number());
+        if !self.must_overwrite
+            && let Some(reached) = numbers.find(|number| *number <= own)
+        {
+            self.found_rollback |= reached < own;
+        }
     }
 
     /// Returns the property with the sequence number of the snapshot that has stored the offsets.
@@ -116,6 +130,7 @@ impl IcebergCommitter {
         format!("tailwater.sequence-number.{}", self.options.source)
     }
 
+    /// Returns whether this job must overwrite the table and has not done so yet.
     fn lacks_marker(&self, metadata: &TableMetadata) -> bool {
         self.options
             .overwrite_marker()
@@ -126,7 +141,8 @@ impl IcebergCommitter {
         json_property(metadata, &self.offsets_property())
     }
 
-    /// Writes further rows for this version of the table. The offsets stay, so a commit still detects another writer.
+    /// Adopts this version of the table for further rows. The offsets stay unchanged, so a commit
+    /// still detects another writer.
     async fn use_table(&mut self, metadata: TableMetadata) -> Result<()> {
         if metadata.format_version() != FormatVersion::V2 {
             return Err(format!(
@@ -135,6 +151,8 @@ impl IcebergCommitter {
             ))
             .or_fatal("write to the table");
         }
+
+        // Compare the table's partition fields with the sink's, by source column and transform.
         let schema = metadata.current_schema();
         let name = |field: &spec::PartitionField| {
             let column = schema.name_by_field_id(field.source_id).unwrap_or_default();
@@ -144,14 +162,10 @@ impl IcebergCommitter {
                 None => format!("{}({column})", field.transform),
             }
         };
-        self.options.check_partition_names(
-            &metadata
-                .default_partition_spec()
-                .fields()
-                .iter()
-                .map(name)
-                .collect::<Vec<_>>(),
-        )?;
+        let fields = metadata.default_partition_spec().fields();
+        let names: Vec<_> = fields.iter().map(name).collect();
+        self.options.check_partition_names(&names)?;
+
         self.table = Some(OpenTable {
             location: Location::open(metadata.location(), &self.catalog.variables).await?,
             variables: self.catalog.variables.clone(),
@@ -186,37 +200,49 @@ impl IcebergCommitter {
         self.reload().await
     }
 
+    /// Reopens the table's location if the catalog has vended new credentials.
     async fn use_vended_credentials(&mut self) -> Result<()> {
         let variables = &self.catalog.variables;
-        if let Some(table) = self.table.as_mut().filter(|it| it.variables != *variables) {
+        if let Some(table) = self
+            .table
+            .as_mut()
+            .filter(|table| table.variables != *variables)
+        {
             table.location = Location::open(table.metadata.location(), variables).await?;
             table.variables.clone_from(variables);
         }
         Ok(())
     }
 
-    /// Loads the table, unless it has changed in more than its files.
+    /// Loads the table. Fails with a conflict if another writer has changed more than its files.
     async fn latest(&mut self) -> Result<Arc<TableMetadata>> {
         let latest = Arc::new(self.catalog.load().await?.ok_or_else(conflict)?);
         self.use_vended_credentials().await?;
         self.note_rollback(&latest);
+
         let known = &self.table.as_ref().ok_or_else(conflict)?.metadata;
         let is_same = layout_requirements(known) == layout_requirements(&latest)
             && latest.location() == known.location()
             && latest.format_version() == FormatVersion::V2
             && self.lacks_marker(&latest) == self.must_overwrite
             && self.stored_offsets(&latest)? == self.offsets;
-        is_same.then_some(latest).ok_or_else(conflict)
+        if is_same { Ok(latest) } else { Err(conflict()) }
     }
 
-    /// Returns `false` if another commit came between loading the table and updating it.
+    /// Makes one attempt to commit. Returns `false` if another commit came between loading the
+    /// table and updating it.
     async fn try_commit(&mut self, changes: &FileChanges, offsets: &Offsets) -> Result<bool> {
         let latest = self.latest().await?;
+
+        // Only an append may follow other writers' commits. Any other operation depends on the
+        // files that it has listed.
         if changes.operation != Operation::Append
             && latest.current_snapshot_id() != self.listed_snapshot_id
         {
             return Err(conflict());
         }
+
+        // The catalog must reject the commit if the table changes from here on.
         let table = self.table.as_ref().ok_or_else(conflict)?;
         let mut requirements = layout_requirements(&latest);
         requirements.push(TableRequirement::RefSnapshotIdMatch {
@@ -231,14 +257,17 @@ impl IcebergCommitter {
             schema = next_schema(&latest, &table.schema)
                 .or_fatal("change the table's columns")?
                 .into();
-            // -1 stands for the schema that was added last.
             updates.extend([
                 TableUpdate::AddSchema {
                     schema: schema.as_ref().clone(),
                 },
-                TableUpdate::SetCurrentSchema { schema_id: -1 },
+                TableUpdate::SetCurrentSchema {
+                    schema_id: LAST_ADDED_SCHEMA,
+                },
             ]);
         }
+
+        // Write the snapshot, make it the head of the main branch, and store the offsets with it.
         let snapshot = Box::pin(
             SnapshotWriter::new(table.location.clone(), latest.clone(), schema).write(changes),
         )
@@ -247,22 +276,7 @@ impl IcebergCommitter {
             snapshot.snapshot_id(),
             SnapshotRetention::branch(None, None, None),
         );
-        let marker = self
-            .options
-            .overwrite_marker()
-            .map(|key| (key, true.to_string()));
-        let sequence = (
-            self.sequence_property(),
-            snapshot.sequence_number().to_string(),
-        );
-        let property = (
-            self.offsets_property(),
-            serde_json::to_string(offsets).or_fatal("encode the offsets")?,
-        );
-        let fingerprints = (
-            self.fingerprints_property(),
-            serde_json::to_string(&self.fingerprints).or_fatal("encode the fingerprints")?,
-        );
+        let properties = self.commit_properties(offsets, snapshot.sequence_number())?;
         updates.extend([
             TableUpdate::AddSnapshot { snapshot },
             TableUpdate::SetSnapshotRef {
@@ -270,23 +284,23 @@ impl IcebergCommitter {
                 reference,
             },
             TableUpdate::SetProperties {
-                updates: [property, fingerprints, sequence]
-                    .into_iter()
-                    .chain(marker)
-                    .chain(self.key_state.clone())
-                    .collect(),
+                updates: properties,
             },
         ]);
+
+        // Expire old snapshots in the same commit.
         let (expired, latest) = blocking(move || Ok((snapshot::expired(&latest)?, latest))).await?;
         if !expired.is_empty() {
             updates.push(TableUpdate::RemoveSnapshots {
                 snapshot_ids: expired.iter().map(|old| old.snapshot_id()).collect(),
             });
         }
+
         if !self.catalog.commit(requirements, updates).await? {
             return Ok(false);
         }
 
+        // The commit has taken effect, so a failure to clean up is only logged.
         self.offsets = offsets.clone();
         self.must_overwrite = false;
         if let Err(error) = manifests::delete_expired(&table.location, &latest, &expired).await {
@@ -296,6 +310,30 @@ impl IcebergCommitter {
             self.reload().await?;
         }
         Ok(true)
+    }
+
+    /// Returns the table properties that a commit sets. `sequence_number` is that of its snapshot.
+    fn commit_properties(
+        &self,
+        offsets: &Offsets,
+        sequence_number: i64,
+    ) -> Result<HashMap<String, String>> {
+        let offsets = serde_json::to_string(offsets).or_fatal("encode the offsets")?;
+        let fingerprints =
+            serde_json::to_string(&self.fingerprints).or_fatal("encode the fingerprints")?;
+        let mut properties = HashMap::from([
+            (self.offsets_property(), offsets),
+            (self.fingerprints_property(), fingerprints),
+            (self.sequence_property(), sequence_number.to_string()),
+        ]);
+
+        if let Some(marker) = self.options.overwrite_marker() {
+            properties.insert(marker, true.to_string());
+        }
+        if let Some(key_state) = &self.key_state {
+            properties.insert(KEY_STATE_PROPERTY.to_owned(), key_state.clone());
+        }
+        Ok(properties)
     }
 }
 
@@ -337,12 +375,12 @@ impl Committer for IcebergCommitter {
 
     fn key_state(&self) -> String {
         let table = self.table.as_ref();
-        let stored = table.and_then(|it| it.metadata.properties().get(KEY_STATE_PROPERTY));
+        let stored = table.and_then(|table| table.metadata.properties().get(KEY_STATE_PROPERTY));
         stored.cloned().unwrap_or_default()
     }
 
     fn set_key_state(&mut self, json: String) {
-        self.key_state = Some((KEY_STATE_PROPERTY.to_owned(), json));
+        self.key_state = Some(json);
     }
 
     async fn renew_credentials(&mut self) -> Result<()> {
@@ -394,7 +432,7 @@ impl Committer for IcebergCommitter {
     }
 }
 
-/// Parses a property that holds a JSON object. A missing one is empty.
+/// Parses a property that holds a JSON object. A missing property counts as an empty object.
 fn json_property<T: DeserializeOwned>(table: &TableMetadata, key: &str) -> Result<T> {
     serde_json::from_str(table.properties().get(key).map_or("{}", String::as_str))
         .or_fatal(&format!("read table property {key}"))
@@ -416,6 +454,7 @@ fn layout_requirements(table: &TableMetadata) -> Vec<TableRequirement> {
     ]
 }
 
+/// Converts `columns`, which have field IDs, to the table's next schema.
 fn next_schema(table: &TableMetadata, columns: &Schema) -> iceberg::Result<spec::Schema> {
     let last_id = table
         .schemas_iter()
@@ -430,7 +469,7 @@ fn next_schema(table: &TableMetadata, columns: &Schema) -> iceberg::Result<spec:
         .build()
 }
 
-/// Gives each field without an ID the next one, at any depth.
+/// Assigns the next field ID to each field that has none, at any depth.
 fn with_ids(fields: &Fields, last_id: &mut i32) -> Fields {
     fields.iter().map(|field| with_id(field, last_id)).collect()
 }
@@ -451,6 +490,7 @@ fn with_child_ids(field: &Field, last_id: &mut i32) -> Field {
     field.clone().with_data_type(match field.data_type() {
         DataType::Struct(fields) => DataType::Struct(with_ids(fields, last_id)),
         DataType::List(item) => DataType::List(with_id(item, last_id)),
+        // A map's entry struct exists only in Arrow, so only the key and the value get IDs.
         DataType::Map(entries, is_sorted) => {
             DataType::Map(with_child_ids(entries, last_id).into(), *is_sorted)
         }

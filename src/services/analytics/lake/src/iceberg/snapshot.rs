@@ -1,6 +1,10 @@
 //! The manifests and the manifest list of a commit, and the choice of snapshots to expire.
+//!
+//! [`SnapshotWriter::write`] writes manifests for the added files, and rewrites the manifests that
+//! list a removed file. The new manifest list names these together with the unchanged manifests.
+//! The snapshot takes effect only when the catalog accepts it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use iceberg::io::FileIO;
@@ -15,12 +19,13 @@ use uuid::Uuid;
 use super::manifests;
 use crate::committer::{self, FileChanges, StoredFile};
 use crate::error::{OrFatal, Result, blocking};
-use crate::files::{Bound, ColumnStatistics, DataFile};
+use crate::files::{Bound, DataFile};
 use crate::location::Location;
 use crate::now_ms;
 use crate::partitioning::PartitionValue;
 
-/// Once a table has this many small manifests, the next commit merges them. Otherwise each commit would add one for ever.
+/// Once a table has this many small manifests, the next commit merges them. Otherwise their number
+/// would grow with every commit.
 const MERGED_MANIFESTS: usize = 50;
 const SMALL_MANIFEST_FILES_MAX: u32 = 200;
 /// The number of added files in one manifest.
@@ -29,7 +34,10 @@ const MANIFEST_FILES_MAX: usize = 1000;
 const SNAPSHOTS_KEPT: usize = 100;
 const EXPIRED_PER_COMMIT_MAX: usize = 100;
 /// The entry in a snapshot's summary that marks it as a sink's.
-const ENGINE: (&str, &str) = ("engine-name", "tailwater");
+const ENGINE_KEY: &str = "engine-name";
+const ENGINE_NAME: &str = "tailwater";
+/// Makes a manifest entry inherit the sequence number of its snapshot.
+const INHERITED_SEQUENCE_NUMBER: i64 = -1;
 const WRITING: &str = "write an Iceberg manifest";
 
 pub(super) fn data_name(file: &DataFile) -> String {
@@ -40,7 +48,7 @@ pub(super) fn data_name(file: &DataFile) -> String {
 pub(super) fn is_data_name(name: &str) -> bool {
     let id = name
         .strip_prefix("data/")
-        .and_then(|it| it.strip_suffix(".parquet"));
+        .and_then(|rest| rest.strip_suffix(".parquet"));
     id.is_some_and(|id| Uuid::parse_str(id).is_ok_and(|id| id.get_version_num() == 7))
 }
 
@@ -57,6 +65,7 @@ pub(super) struct SnapshotWriter {
 
 impl SnapshotWriter {
     pub(super) fn new(location: Location, table: Arc<TableMetadata>, schema: SchemaRef) -> Self {
+        // Derive a positive snapshot ID from a new UUID.
         let (high, low) = Uuid::now_v7().as_u64_pair();
         Self {
             id: (high ^ low).cast_signed() & i64::MAX,
@@ -72,22 +81,26 @@ impl SnapshotWriter {
         let id = self.id;
         let parent = self.table.current_snapshot_id();
         let sequence_number = self.table.next_sequence_number();
+
+        // List the added files in new manifests, and keep or rewrite the existing ones.
         let mut manifests = Vec::new();
         for files in changes.added.chunks(MANIFEST_FILES_MAX) {
             let mut writer = self.new_manifest(self.table.default_partition_spec_id())?;
             let this = self.clone();
             let files = files.to_vec();
             let add = move || {
-                files
-                    .iter()
-                    .try_for_each(|file| {
-                        writer.add_file(this.describe(file)?, -1).or_fatal(WRITING)
-                    })
-                    .map(|()| writer)
+                for file in &files {
+                    writer
+                        .add_file(this.describe(file)?, INHERITED_SEQUENCE_NUMBER)
+                        .or_fatal(WRITING)?;
+                }
+                Ok(writer)
             };
             manifests.push(self.finish_manifest(blocking(add).await?).await?);
         }
         manifests.extend(self.existing_manifests(&changes.removed).await?);
+
+        // Write the manifest list.
         let url = self
             .location
             .url_of(&format!("metadata/snap-{id}-0-{}.avro", Uuid::now_v7()));
@@ -100,6 +113,7 @@ impl SnapshotWriter {
         })
         .await?;
         self.upload(&url).await?;
+
         Ok(Snapshot::builder()
             .with_snapshot_id(id)
             .with_parent_snapshot_id(parent)
@@ -111,16 +125,18 @@ impl SnapshotWriter {
             .build())
     }
 
-    /// Returns the current manifests, with replacements for those that list `removed` files.
+    /// Returns the current manifests, with replacements for the manifests that list `removed`
+    /// files.
     async fn existing_manifests(&self, removed: &[Arc<StoredFile>]) -> Result<Vec<ManifestFile>> {
         let Some(parent) = self.table.current_snapshot() else {
             return Ok(Vec::new());
         };
-        let affected: BTreeSet<_> = removed.iter().map(|it| &*it.reference).collect();
+        let affected: BTreeSet<_> = removed.iter().map(|file| &*file.reference).collect();
         let urls: BTreeSet<_> = removed
             .iter()
-            .map(|it| self.location.url_of(&it.name))
+            .map(|file| self.location.url_of(&file.name))
             .collect();
+
         let mut replaced = Vec::new();
         let mut unchanged = Vec::new();
         for manifest in manifests::read_list(&self.location, parent).await? {
@@ -144,21 +160,28 @@ impl SnapshotWriter {
         let mut writer = self.new_manifest(sources[0].partition_spec_id)?;
         for source in sources {
             let manifest = manifests::read(&self.location, source).await?;
-            for entry in manifest.entries().iter().filter(|it| it.is_alive()) {
+            for entry in manifest.entries().iter().filter(|entry| entry.is_alive()) {
                 let file = entry.data_file.clone();
+
+                // An entry without its own numbers inherits those of its manifest.
                 let id = entry.snapshot_id.unwrap_or(source.added_snapshot_id);
                 let sequence = entry.sequence_number.unwrap_or(source.sequence_number);
                 let file_sequence = entry.file_sequence_number.or(Some(source.sequence_number));
-                match removed.contains(entry.file_path()) {
-                    true => writer.add_delete_file(file, sequence, file_sequence),
-                    false => writer.add_existing_file(file, id, sequence, file_sequence),
+                if removed.contains(entry.file_path()) {
+                    writer
+                        .add_delete_file(file, sequence, file_sequence)
+                        .or_fatal(WRITING)?;
+                } else {
+                    writer
+                        .add_existing_file(file, id, sequence, file_sequence)
+                        .or_fatal(WRITING)?;
                 }
-                .or_fatal(WRITING)?;
             }
         }
         self.finish_manifest(writer).await
     }
 
+    /// Returns `list` with its oldest small manifests merged into one, if there are enough of them.
     async fn merge_small_manifests(&self, list: Vec<ManifestFile>) -> Result<Vec<ManifestFile>> {
         let is_small = |manifest: &ManifestFile| {
             let files = manifest
@@ -170,6 +193,7 @@ impl SnapshotWriter {
                     added.saturating_add(existing) <= SMALL_MANIFEST_FILES_MAX
                 })
         };
+
         let (mut small, mut manifests): (Vec<_>, Vec<_>) = list.into_iter().partition(is_small);
         if let Some(start) = small.len().checked_sub(MERGED_MANIFESTS) {
             let oldest = small.split_off(start);
@@ -204,6 +228,7 @@ impl SnapshotWriter {
         Ok(manifest)
     }
 
+    /// Copies an encoded file from memory to the table's location.
     async fn upload(&self, url: &str) -> Result<()> {
         let bytes = self
             .memory
@@ -215,6 +240,7 @@ impl SnapshotWriter {
         self.location.put(self.location.name_of(url)?, bytes).await
     }
 
+    /// Returns the manifest's description of a new file.
     fn describe(&self, file: &DataFile) -> Result<iceberg::spec::DataFile> {
         use PartitionValue::{Boolean, Day, Hour, Int, Long, Month, Null, Text};
         let partition = file.partition.iter().map(|value| match value {
@@ -224,22 +250,24 @@ impl SnapshotWriter {
             Long(value) => Some(Literal::long(*value)),
             Text(value) => Some(Literal::string(value)),
         });
-        let columns = file.columns.iter().filter_map(|column| {
-            Some((
-                self.schema
-                    .as_struct()
-                    .field_by_name(column.field.name())?
-                    .id,
-                column,
-            ))
-        });
-        let bounds = columns
-            .clone()
-            .filter_map(|(id, column): (_, &ColumnStatistics)| {
-                let (lower, upper) = column.bounds.as_ref()?;
-                Some(((id, datum(lower)), (id, datum(upper))))
-            });
-        let (lower_bounds, upper_bounds) = bounds.unzip();
+
+        // Iceberg stores a column's statistics under its field ID.
+        let mut value_counts = HashMap::new();
+        let mut null_counts = HashMap::new();
+        let mut lower_bounds = HashMap::new();
+        let mut upper_bounds = HashMap::new();
+        for column in &file.columns {
+            let Some(field) = self.schema.as_struct().field_by_name(column.field.name()) else {
+                continue;
+            };
+            value_counts.insert(field.id, file.rows);
+            null_counts.insert(field.id, column.nulls);
+            if let Some((lower, upper)) = &column.bounds {
+                lower_bounds.insert(field.id, datum(lower));
+                upper_bounds.insert(field.id, datum(upper));
+            }
+        }
+
         let spec = self.table.default_partition_spec();
         DataFileBuilder::default()
             .content(DataContentType::Data)
@@ -249,60 +277,57 @@ impl SnapshotWriter {
             .partition(partition.collect())
             .record_count(file.rows)
             .file_size_in_bytes(file.size_bytes)
-            .value_counts(columns.clone().map(|(id, _)| (id, file.rows)).collect())
-            .null_value_counts(columns.map(|(id, column)| (id, column.nulls)).collect())
+            .value_counts(value_counts)
+            .null_value_counts(null_counts)
             .lower_bounds(lower_bounds)
             .upper_bounds(upper_bounds)
             .build()
             .or_fatal(WRITING)
     }
 
+    /// Returns the snapshot's summary: what it adds and removes, and the table's new totals.
     fn summary(&self, changes: &FileChanges) -> Summary {
-        let mut properties = vec![(ENGINE.0.to_owned(), ENGINE.1.to_owned())];
-        let sums = |added: fn(&DataFile) -> u64, removed: fn(&Arc<StoredFile>) -> u64| {
+        let FileChanges { added, removed, .. } = changes;
+        let added_rows: u64 = added.iter().map(|file| file.rows).sum();
+        let added_bytes: u64 = added.iter().map(|file| file.size_bytes).sum();
+        let removed_rows = removed
+            .iter()
+            .map(|file| file.rows)
+            .fold(0, u64::saturating_add);
+        let removed_bytes = removed
+            .iter()
+            .map(|file| file.size_bytes)
+            .fold(0, u64::saturating_add);
+
+        // Each counter has a name, Iceberg's word for its decrease, an increase and a decrease.
+        let counters = [
             (
-                changes.added.iter().map(added).sum::<u64>(),
-                changes
-                    .removed
-                    .iter()
-                    .map(removed)
-                    .fold(0, u64::saturating_add),
-            )
-        };
-        for (name, verb, (added, removed)) in [
-            ("data-files", "deleted", sums(|_| 1, |_| 1)),
-            ("records", "deleted", sums(|it| it.rows, |it| it.rows)),
-            (
-                "files-size",
-                "removed",
-                sums(|it| it.size_bytes, |it| it.size_bytes),
+                "data-files",
+                "deleted",
+                added.len() as u64,
+                removed.len() as u64,
             ),
-            ("delete-files", "removed", (0, 0)),
-            ("position-deletes", "removed", (0, 0)),
-            ("equality-deletes", "removed", (0, 0)),
-        ] {
-            let total = format!("total-{name}");
-            let previous = self.table.current_snapshot().map_or(Some(0), |parent| {
-                parent
-                    .summary()
-                    .additional_properties
-                    .get(&total)?
-                    .parse()
-                    .ok()
-            });
-            properties.extend(previous.map(|previous| {
-                (
-                    total,
-                    added
-                        .saturating_add(previous)
-                        .saturating_sub(removed)
-                        .to_string(),
-                )
-            }));
-            properties.extend((added > 0).then(|| (format!("added-{name}"), added.to_string())));
-            properties
-                .extend((removed > 0).then(|| (format!("{verb}-{name}"), removed.to_string())));
+            ("records", "deleted", added_rows, removed_rows),
+            ("files-size", "removed", added_bytes, removed_bytes),
+            ("delete-files", "removed", 0, 0),
+            ("position-deletes", "removed", 0, 0),
+            ("equality-deletes", "removed", 0, 0),
+        ];
+        let mut properties = vec![(ENGINE_KEY.to_owned(), ENGINE_NAME.to_owned())];
+        for (name, verb, increase, decrease) in counters {
+            let total_key = format!("total-{name}");
+            if let Some(previous) = self.previous_total(&total_key) {
+                let total = increase.saturating_add(previous).saturating_sub(decrease);
+                properties.push((total_key, total.to_string()));
+            }
+            if increase > 0 {
+                properties.push((format!("added-{name}"), increase.to_string()));
+            }
+            if decrease > 0 {
+                properties.push((format!("{verb}-{name}"), decrease.to_string()));
+            }
         }
+
         Summary {
             operation: match changes.operation {
                 committer::Operation::Compact => Operation::Replace,
@@ -310,6 +335,19 @@ impl SnapshotWriter {
                 _ => Operation::Overwrite,
             },
             additional_properties: properties.into_iter().collect(),
+        }
+    }
+
+    /// Returns a total from the current snapshot's summary, or `None` if its writer has omitted it.
+    fn previous_total(&self, key: &str) -> Option<u64> {
+        match self.table.current_snapshot() {
+            Some(parent) => parent
+                .summary()
+                .additional_properties
+                .get(key)?
+                .parse()
+                .ok(),
+            None => Some(0),
         }
     }
 }
@@ -336,8 +374,8 @@ pub(super) fn is_own(snapshot: &Snapshot) -> bool {
     snapshot
         .summary()
         .additional_properties
-        .get(ENGINE.0)
-        .is_some_and(|name| name == ENGINE.1)
+        .get(ENGINE_KEY)
+        .is_some_and(|name| name == ENGINE_NAME)
 }
 
 /// Returns the old snapshots that sinks have made and that no tag or branch points to.
@@ -353,15 +391,19 @@ pub(super) fn expired(table: &TableMetadata) -> Result<Vec<SnapshotRef>> {
     {
         return Ok(Vec::new());
     }
-    // `TableMetadata` has no accessor for all references.
+
+    // Find the snapshots that tags and branches point to. `TableMetadata` has no accessor for all
+    // references, so read them from its JSON.
     let json = serde_json::to_value(table).or_fatal("read the table's references")?;
     let references = json["refs"].as_object().into_iter().flatten();
     let referenced: BTreeSet<_> = references
         .filter_map(|(_, reference)| reference["snapshot-id"].as_i64())
         .collect();
+
+    // Consider the oldest snapshots beyond the number to keep.
     let mut snapshots: Vec<_> = table.snapshots().cloned().collect();
     snapshots.sort_by_key(|snapshot| snapshot.sequence_number());
-    // The commit adds one.
+    // The commit adds one more snapshot.
     snapshots.truncate(snapshots.len() + 1 - kept);
     snapshots.retain(|snapshot| {
         is_own(snapshot)

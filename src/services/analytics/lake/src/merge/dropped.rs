@@ -14,7 +14,7 @@ use crate::rows::RowOptions;
 
 fn is_value_column(column: &FieldRef) -> bool {
     TableSchema::stored(Schema::new([Arc::clone(column)]).into(), false)
-        .is_ok_and(|it| it.value_column_count() == 1)
+        .is_ok_and(|schema| schema.value_column_count() == 1)
 }
 
 /// Returns a warning if `upsert` is a change event whose schema lacks columns of `table`. Blocks on the registry.
@@ -40,14 +40,14 @@ pub(super) fn warning(
             .arrow()
             .fields()
             .iter()
-            .map(|it| it.name().to_lowercase()),
+            .map(|column| column.name().to_lowercase()),
     );
-    let dropped = table.fields().iter().filter(|it| {
-        !current.contains(&it.name().to_lowercase())
-            && !rules.excludes(it.name())
-            && is_value_column(it)
+    let dropped = table.fields().iter().filter(|column| {
+        !current.contains(&column.name().to_lowercase())
+            && !rules.excludes(column.name())
+            && is_value_column(column)
     });
-    let names = Vec::from_iter(dropped.map(|it| it.name().as_str())).join(", ");
+    let names = Vec::from_iter(dropped.map(|column| column.name().as_str())).join(", ");
     Ok((!names.is_empty()).then(|| format!(
         "columns that the source has dropped are no longer maintained: {names:.500}. Rows keep their old values until they change; \
          `tailwater cdc snapshot` clears them all, and a new table with --exclude omits the columns"

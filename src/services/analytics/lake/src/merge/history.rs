@@ -104,7 +104,7 @@ impl DeleteHistory {
         let queries = Vec::from_iter(committed.keys().filter_map(|&partition| {
             let other = oldest
                 .iter()
-                .find(|it| it.partition != i64::from(partition))?;
+                .find(|origin| origin.partition != i64::from(partition))?;
             let query = match other.timestamp_ms {
                 ..0 => OffsetQuery::Earliest,
                 time_ms => OffsetQuery::At(time_ms),
@@ -140,18 +140,18 @@ impl DeleteHistory {
             // If retention overtakes the reader, the next attempt starts further on.
             let retriable = |error: SourceError| JobError::Unavailable(error.to_string());
             while let Some(chunk) = reader.next().await.map_err(retriable)? {
-                cache = with_locked(merger, move |it| {
-                    cache.extend(&chunk, &mut it.decoder)?;
-                    if cache.size_bytes > CACHE_BYTES_MAX / it.partitions {
-                        cache.mark(partition, &mut it.pending);
+                cache = with_locked(merger, move |merger| {
+                    cache.extend(&chunk, &mut merger.decoder)?;
+                    if cache.size_bytes > CACHE_BYTES_MAX / merger.partitions {
+                        cache.mark(partition, &mut merger.pending);
                         cache.restart_at(chunk.next_offset);
                     }
                     Ok(cache)
                 })
                 .await?;
             }
-            let marking = with_locked(merger, move |it| {
-                cache.mark(partition, &mut it.pending);
+            let marking = with_locked(merger, move |merger| {
+                cache.mark(partition, &mut merger.pending);
                 Ok(cache)
             });
             self.caches.insert(partition, marking.await?);

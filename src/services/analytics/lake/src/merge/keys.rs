@@ -103,9 +103,9 @@ pub(crate) async fn restore_key_state(
     // If retention overtakes the reader, the next attempt starts further on.
     let retriable = |error: SourceError| JobError::Unavailable(error.to_string());
     while let Some(chunk) = reader.next().await.map_err(retriable)? {
-        with_locked(merger, move |it| {
+        with_locked(merger, move |merger| {
             let mut records = chunk.records.iter();
-            records.try_for_each(|record| admit(it, chunk.partition, record))
+            records.try_for_each(|record| admit(merger, chunk.partition, record))
         })
         .await?;
     }

@@ -87,7 +87,7 @@ impl Merger {
             .iter()
             .rev()
             .take(2)
-            .take_while(|it| self.partitions == 1 && Change::moves_row(it))
+            .take_while(|record| self.partitions == 1 && Change::moves_row(record))
             .count()
     }
 
@@ -109,7 +109,7 @@ impl Merger {
             let columns = change
                 .as_ref()
                 .ok()
-                .and_then(|it| self.decoder.primary_key_columns(it));
+                .and_then(|change| self.decoder.primary_key_columns(change));
             if change.is_ok() {
                 keys::admit(self, chunk.partition, record)?;
             }
@@ -139,7 +139,7 @@ impl Merger {
             if self
                 .newest
                 .as_ref()
-                .is_none_or(|it| !it.0.supersedes(origin))
+                .is_none_or(|(newest, _)| !newest.supersedes(origin))
             {
                 self.newest = Some((origin, last.clone()));
             }
@@ -209,7 +209,7 @@ impl Merger {
                     },
                 )) => {
                     unchanged.retain(|field| !self.options.rules.excludes(field));
-                    match rejected.next_if(|it| it.index == upserts) {
+                    match rejected.next_if(|rejection| rejection.index == upserts) {
                         Some(rejection) => rejections.push(Rejection { index, ..rejection }),
                         None => self.pending.upsert(
                             &key,
@@ -337,20 +337,20 @@ async fn rewrite_file(
     let schema = output.schema()?;
     let keys = schema
         .index_of(KEY)
-        .and_then(|it| schema.project(&[it]))
+        .and_then(|position| schema.project(&[position]))
         .or_fatal("merge")?;
     let mut scan = reader.scan(keys.into())?;
     loop {
         let Some(keys) = scan.next().await? else {
             return Ok(false);
         };
-        if with_locked(rewrite, move |it| it.affects(&keys)).await? {
+        if with_locked(rewrite, move |rewrite| rewrite.affects(&keys)).await? {
             break;
         }
     }
     scan = reader.scan(schema)?;
     while let Some(stored) = scan.next().await? {
-        for rows in with_locked(rewrite, move |it| it.apply(&stored)).await? {
+        for rows in with_locked(rewrite, move |rewrite| rewrite.apply(&stored)).await? {
             output.write(rows).await?;
         }
     }

@@ -137,7 +137,7 @@ impl PendingChanges {
         let last = self
             .versions
             .get(key)
-            .map(|it| (it.row, it.unchanged.clone()));
+            .map(|last| (last.row, last.unchanged.clone()));
         let (row, unchanged) = last.unwrap_or_default();
         self.insert(
             key,
@@ -162,12 +162,14 @@ impl PendingChanges {
     /// Returns the origin of each partition's oldest row, in ascending order of time.
     pub(super) fn oldest_rows(&self) -> Vec<Origin> {
         let mut oldest = BTreeMap::new();
-        for RowVersion { origin, .. } in self.versions.values().filter(|it| !it.is_deleted) {
+        for RowVersion { origin, .. } in
+            self.versions.values().filter(|version| !version.is_deleted)
+        {
             let known = oldest.entry(origin.partition).or_insert(*origin);
             known.timestamp_ms = known.timestamp_ms.min(origin.timestamp_ms);
         }
         let mut origins = Vec::from_iter(oldest.into_values());
-        origins.sort_by_key(|it| it.timestamp_ms);
+        origins.sort_by_key(|origin| origin.timestamp_ms);
         origins
     }
 
@@ -203,16 +205,16 @@ impl PendingChanges {
             let fields = version
                 .unchanged
                 .keys()
-                .map(|it| it.len() + key.len() + NODE_BYTES);
+                .map(|field| field.len() + key.len() + NODE_BYTES);
             self.size_bytes += key.len() + 2 * size_of::<RowVersion>() + fields.sum::<usize>();
             self.versions.insert(key.into(), version);
         } else if let Some(newer) = self.versions.get_mut(key) {
             // This change may have replaced the stored values.
-            newer
-                .unchanged
-                .values_mut()
-                .filter(|it| matches!(it, ValueSource::Stored(_)))
-                .for_each(|it| *it = ValueSource::Missing);
+            for source in newer.unchanged.values_mut() {
+                if matches!(source, ValueSource::Stored(_)) {
+                    *source = ValueSource::Missing;
+                }
+            }
         }
     }
 

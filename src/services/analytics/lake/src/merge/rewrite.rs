@@ -34,7 +34,7 @@ pub(super) struct Rewrite {
 fn keys(stored: &RecordBatch) -> Result<impl Iterator<Item = &str>> {
     match stored[KEY]
         .as_string_opt::<i32>()
-        .filter(|it| it.null_count() == 0)
+        .filter(|keys| keys.null_count() == 0)
     {
         Some(keys) => Ok(keys.iter().flatten()),
         None => Err(JobError::Fatal(format!(
@@ -48,7 +48,7 @@ impl Rewrite {
         for batch in pending
             .batches
             .iter_mut()
-            .filter(|it| *it.schema_ref() != schema)
+            .filter(|batch| *batch.schema_ref() != schema)
         {
             *batch = conform(batch, &schema, &[]).or_fatal(MERGING)?;
         }
@@ -81,7 +81,7 @@ impl Rewrite {
     pub(super) fn apply(&mut self, stored: &RecordBatch) -> Result<Vec<RecordBatch>> {
         let integers = |name| {
             cast(&stored[name], &DataType::Int64)
-                .map(|it| it.as_primitive::<Int64Type>().clone())
+                .map(|column| column.as_primitive::<Int64Type>().clone())
                 .or_fatal(MERGING)
         };
         let partitions = integers(PARTITION)?;
