@@ -319,13 +319,13 @@ impl SharePartition {
         let may_renew = is_renewal && self.settings(broker).allows_renewal;
         let version = self.change(broker, |window, rules| {
             // When no memory is left, accept only an acknowledgement that cannot split a range of the window.
-            let cannot_split = match batches {
+            let may_split = match batches {
                 [batch] => {
-                    batch.acknowledge_types.len() == 1 && batch.first_offset <= window.start()
+                    batch.acknowledge_types.len() != 1 || batch.first_offset > window.start()
                 }
-                _ => false,
+                _ => true,
             };
-            if !cannot_split && broker.coordinator_memory.room(1).old == 0 {
+            if may_split && broker.coordinator_memory.room(1).old == 0 {
                 return Err(GroupError::CoordinatorNotAvailable);
             }
 

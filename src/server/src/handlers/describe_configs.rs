@@ -182,9 +182,7 @@ fn too_large(resource_type: i8, name: StrBytes) -> DescribeConfigsResult {
 
 /// Returns the bytes that the entries of a result take in memory.
 fn weight(result: &DescribeConfigsResult) -> usize {
-    let text_bytes = |text_bytes: &Option<StrBytes>| {
-        text_bytes.as_ref().map_or(0, |text_bytes| text_bytes.len())
-    };
+    let text_bytes = |text: &Option<StrBytes>| text.as_ref().map_or(0, |text| text.len());
     let configs = result.configs.iter().map(|config| {
         let synonyms = config
             .synonyms

@@ -105,9 +105,8 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns the Unix time in milliseconds.
+/// Returns [`tailwater_client::now_ms`] without a sign, for the times that services store that way.
 #[must_use]
 pub fn now_ms() -> u64 {
-    let elapsed = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
-    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
+    tailwater_client::now_ms().cast_unsigned()
 }

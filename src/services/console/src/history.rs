@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering};
+use tailwater_client::now_ms;
 
-use crate::{lock, now_ms};
+use crate::lock;
 
 const RETENTION_MS: i64 = 3_600_000;
 /// The minimum time between two points. With the retention, this limits a series to 900 points.

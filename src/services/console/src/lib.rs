@@ -90,8 +90,3 @@ pub async fn serve(
     }
     Ok(())
 }
-
-/// Returns the Unix time in milliseconds.
-fn now_ms() -> i64 {
-    jiff::Timestamp::now().as_millisecond()
-}

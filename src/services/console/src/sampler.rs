@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tailwater_client::now_ms;
 
 use futures_util::future::{join, join_all};
 use tokio::time::sleep;
@@ -16,7 +17,7 @@ use crate::context::Console;
 use crate::error::Result;
 use crate::history::{History, Rate};
 use crate::session::Session;
-use crate::{discovery, lock, now_ms};
+use crate::{discovery, lock};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Once no page has been viewed for [`IDLE_AFTER_MS`], the brokers are polled only in one of this many intervals.

@@ -23,7 +23,7 @@ use tokio::time::sleep;
 use crate::apply::{ApplyCommand, Sections};
 use crate::downloads;
 use crate::error::{EdgeError, Result};
-use crate::site::{Activity, Backoff, Site, connect, describe};
+use crate::site::{Activity, RetrySchedule, Site, connect, describe};
 
 const STATE_FILE: &str = "site.json";
 /// The longest delay before a file that failed is tried again. The cause may have been temporary.
@@ -64,7 +64,7 @@ pub(crate) struct Configurator {
     /// The latest revision that the upstream cluster has assigned.
     wanted: Option<Revision>,
     upstream: Option<Connection>,
-    backoff: Backoff,
+    retry: RetrySchedule,
 }
 
 impl Configurator {
@@ -94,7 +94,7 @@ impl Configurator {
             file,
             wanted: None,
             upstream: None,
-            backoff: Backoff::default(),
+            retry: RetrySchedule::default(),
         };
         this.publish();
         this
@@ -109,14 +109,14 @@ impl Configurator {
             let fetched = Box::pin(self.fetch()).await;
             let is_connected = self.site.report(Activity::Fetch, fetched).is_some();
 
-            if self.backoff.is_due() {
+            if self.retry.is_due() {
                 if is_connected && let Some(wanted) = self.pending() {
                     let tried = Box::pin(self.try_revision(wanted.clone())).await;
                     let describe = |error| format!("rejected revision {}: {error}", wanted.number);
                     self.site.report(Activity::Apply, tried.map_err(describe));
                 }
                 self.roll_back().await;
-                self.backoff.record(
+                self.retry.record(
                     self.pending().is_none() && self.stored.undo.is_none(),
                     RETRY_DELAY_MAX,
                 );
@@ -175,7 +175,7 @@ impl Configurator {
                 number,
                 text: config.file,
             });
-            self.backoff = Backoff::default();
+            self.retry = RetrySchedule::default();
         }
         self.upstream = Some(Connection {
             client,

@@ -19,7 +19,7 @@ use crate::error::{EdgeError, Result};
 use crate::outgoing::Converter;
 use crate::pacer::Pacer;
 use crate::session::Session;
-use crate::site::{Activity, Backoff, Site, connect};
+use crate::site::{Activity, RetrySchedule, Site, connect};
 use crate::source::{Discontinuity, LogReader, TopicBounds};
 
 /// The longest delay between attempts, in heartbeat intervals.
@@ -48,7 +48,7 @@ pub(crate) async fn run(site: Arc<Site>) {
             site: &site,
             settings: &settings,
             pacer: Pacer::new(rate),
-            backoffs: BTreeMap::new(),
+            retries: BTreeMap::new(),
             round: 0,
         };
         tokio::select! {
@@ -63,7 +63,7 @@ struct Forwarder<'a> {
     site: &'a Site,
     settings: &'a EdgeSettings,
     pacer: Pacer,
-    backoffs: BTreeMap<Activity, Backoff>,
+    retries: BTreeMap<Activity, RetrySchedule>,
     /// The number of rounds so far, which rotates the partition that is read first.
     round: usize,
 }
@@ -113,13 +113,13 @@ impl Forwarder<'_> {
     }
 
     fn is_due(&self, activity: &Activity) -> bool {
-        self.backoffs.get(activity).is_none_or(Backoff::is_due)
+        self.retries.get(activity).is_none_or(RetrySchedule::is_due)
     }
 
     /// Shows the outcome of an activity in the status, and schedules its next attempt.
     fn report<T>(&mut self, activity: Activity, outcome: Result<T>) -> Option<T> {
         let delay_max = self.settings.heartbeat * RETRY_HEARTBEATS_MAX;
-        self.backoffs
+        self.retries
             .entry(activity.clone())
             .or_default()
             .record(outcome.is_ok(), delay_max);

@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use tailwater_backoff::Backoff;
 use tailwater_client::{Client, Config, Error, Tokio, Topic};
 use tailwater_fleet::{EdgeSettings, SiteName};
 use tailwater_schema::RegistryClient;
@@ -131,13 +132,21 @@ pub(crate) async fn describe(client: &mut Client<Tokio>, name: &str) -> Result<A
 }
 
 /// The time of the next attempt. Delays are randomized, so that a fleet does not reconnect all at once.
-#[derive(Default)]
-pub(crate) struct Backoff {
-    delay: Duration,
+pub(crate) struct RetrySchedule {
+    backoff: Backoff,
     due: Option<Instant>,
 }
 
-impl Backoff {
+impl Default for RetrySchedule {
+    fn default() -> Self {
+        Self {
+            backoff: Backoff::new(Self::DELAY_MIN, Duration::MAX),
+            due: None,
+        }
+    }
+}
+
+impl RetrySchedule {
     const DELAY_MIN: Duration = Duration::from_millis(250);
 
     pub(crate) fn is_due(&self) -> bool {
@@ -146,12 +155,13 @@ impl Backoff {
 
     /// Doubles the delay after a failure, and clears it after a success.
     pub(crate) fn record(&mut self, has_succeeded: bool, delay_max: Duration) {
-        self.delay = if has_succeeded {
-            Duration::ZERO
-        } else {
-            (self.delay * 2).max(Self::DELAY_MIN).min(delay_max)
-        };
+        if has_succeeded {
+            *self = Self::default();
+            return;
+        }
+
         let [random] = random_bytes();
-        self.due = Some(Instant::now() + self.delay.mul_f32(0.5 + f32::from(random) / 512.0));
+        self.backoff.set_max(delay_max);
+        self.due = Some(Instant::now() + self.backoff.next_delay_with_jitter(0.5..1.0, random));
     }
 }

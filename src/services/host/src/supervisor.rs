@@ -15,6 +15,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rustix::thread::{CpuSet, sched_setaffinity};
+use tailwater_backoff::Backoff;
 use tailwater_shards_api::{lower_thread_priority, usable_cpus};
 
 use crate::handoff::{Handoff, wait_until_closed};
@@ -100,7 +101,7 @@ impl Shared {
 
     /// Runs one child after another, until the supervisor is dropped.
     fn supervise(&self, handoff: &Handoff) {
-        let mut delay = Duration::ZERO;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
             let began = Instant::now();
             let ended = self.run_child(handoff);
@@ -108,7 +109,10 @@ impl Shared {
                 return;
             }
 
-            delay = next_delay(delay, began.elapsed());
+            if began.elapsed() > BACKOFF_MAX {
+                backoff.reset();
+            }
+            let delay = backoff.next_delay();
             let restart_in_ms = delay.as_millis() as u64;
             match ended {
                 Ok(status) => tracing::warn!(%status, restart_in_ms, "services process exited"),
@@ -168,15 +172,6 @@ impl Shared {
     }
 }
 
-/// Returns the delay before the next start, given the previous delay and how long the process has run.
-fn next_delay(previous: Duration, uptime: Duration) -> Duration {
-    if uptime > BACKOFF_MAX {
-        BACKOFF_MIN
-    } else {
-        (previous * 2).clamp(BACKOFF_MIN, BACKOFF_MAX)
-    }
-}
-
 /// Waits for the child to exit, and kills it if it does not.
 fn reap(child: &mut Child) -> io::Result<ExitStatus> {
     let deadline = Instant::now() + EXIT_TIMEOUT;
@@ -217,13 +212,4 @@ fn lower_priority(shard_cpus: &[usize]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn restart_delay_doubles_up_to_the_limit_and_resets_after_a_long_run() {
-        let quick = Duration::from_secs(1);
-        assert_eq!(next_delay(Duration::ZERO, quick), BACKOFF_MIN);
-        assert_eq!(next_delay(BACKOFF_MIN, quick), 2 * BACKOFF_MIN);
-        assert_eq!(next_delay(BACKOFF_MAX, quick), BACKOFF_MAX);
-        assert_eq!(next_delay(BACKOFF_MAX, BACKOFF_MAX + quick), BACKOFF_MIN);
-    }
 }

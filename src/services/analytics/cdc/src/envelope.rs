@@ -207,7 +207,7 @@ impl TableEncoder {
         only_removals: bool,
     ) -> Vec<Record> {
         let mut records = Vec::new();
-        let now_ms = tailwater_service::now_ms().cast_signed();
+        let now_ms = tailwater_client::now_ms();
         let mut add =
             |op: &'static str, before: Option<Row<'a>>, after: Option<Row<'a>>, headers| {
                 if only_removals && after.is_some() {

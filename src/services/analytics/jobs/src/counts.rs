@@ -5,6 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::JobStatus;
+use tailwater_client::now_ms;
 use tailwater_source::Offsets;
 use uuid::Uuid;
 
@@ -76,7 +77,7 @@ impl PendingCommits {
             status.records_written += counts.written;
             status.records_rejected += counts.rejected;
             status.records_overflowed += counts.overflowed;
-            status.last_commit_ms = Some(crate::now_ms());
+            status.last_commit_ms = Some(now_ms());
         }
     }
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_analytics_api::dead_letter as header;
+use tailwater_client::now_ms;
 use tailwater_client::{
     Codec, Compression, Config, Error, ErrorCode, Header, Record, TransactionConfig,
     TransactionalProducer,
@@ -20,7 +21,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::job_type::connect;
-use crate::{JobContext, JobError, Rejection, now_ms, shorten};
+use crate::{JobContext, JobError, Rejection, shorten};
 
 /// The most dead letters of earlier sessions that are remembered. Only an index that is being
 /// rebuilt can have more of them ahead of its position.

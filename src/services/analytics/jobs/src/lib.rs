@@ -77,11 +77,6 @@ pub use topics::matches as matches_pattern;
 pub use validation::is_encrypted;
 pub use worker::{SettingsLoader, WorkerCommand, WorkerLogin};
 
-/// Returns the Unix time in milliseconds, as Kafka represents it.
-fn now_ms() -> i64 {
-    i64::try_from(tailwater_service::now_ms()).unwrap_or(i64::MAX)
-}
-
 /// Shortens a message, which may quote a record or another server, to a size that fits a status or a header.
 fn shorten(message: &str) -> String {
     const CHARS_MAX: usize = 1_000;

@@ -6,12 +6,13 @@
 use std::time::Duration;
 
 use tailwater_analytics_api::JobSpec;
+use tailwater_client::now_ms;
 use tailwater_client::{Client, Config, DelegationToken, SaslCredentials, Tokio};
 use tailwater_security::{Operation, Scram};
 use tokio::time::sleep;
 
 use crate::job_type::connect;
-use crate::{JobError, JobRuntime, now_ms};
+use crate::{JobError, JobRuntime};
 
 /// The remaining lifetime at which a token is replaced.
 const RENEWAL_MARGIN_MS: i64 = 30 * 60 * 1_000;

@@ -11,12 +11,13 @@ use axum::{Json, Router};
 use tailwater_analytics_api::{
     Job, JobKind, LineageEdge, ResumeRequest, StartPosition, TargetState,
 };
+use tailwater_client::now_ms;
 use tailwater_source::AcceptedLoss;
 use tokio::time::Instant;
 
 use crate::request::{JobRequest, OFFSETS_TIMEOUT, offsets_to_store, parse};
 use crate::state::Settings;
-use crate::{JobError, JobRuntime, access, lineage, now_ms, validation};
+use crate::{JobError, JobRuntime, access, lineage, validation};
 
 type Result<T> = std::result::Result<T, JobError>;
 

@@ -21,6 +21,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tailwater_analytics_api::{JobState, JobStatus, SourceStatus};
+use tailwater_backoff::Backoff;
+use tailwater_client::now_ms;
 use tailwater_service::lock;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -377,7 +379,7 @@ impl Runner {
     async fn reuse_or_open(&self, login: Option<OwnerLogin>) -> Result<OwnerLogin, JobError> {
         let owner = &self.job.definition.owner;
         let spec = &self.job.settings.spec;
-        match login.filter(|login| crate::now_ms() < login.renew_at_ms) {
+        match login.filter(|login| now_ms() < login.renew_at_ms) {
             Some(open) => Ok(open),
             None => Box::pin(OwnerLogin::open(&self.runtime, owner, spec)).await,
         }
@@ -485,7 +487,7 @@ impl Runner {
     /// Opens one session after another for a topic, until the job stops or the topic is gone. For a
     /// processor, a run of its worker takes the place of a session.
     async fn run_sessions(&self, topic: &str) {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let spec = &self.job.settings.spec;
         let is_worker = spec.kind().is_processor() && topic == spec.topic;
         while !self.is_stopping() {
@@ -512,7 +514,7 @@ impl Runner {
             drop(permit);
 
             match outcome.unwrap_or_else(panicked) {
-                Ok(()) => backoff = BACKOFF_MIN,
+                Ok(()) => backoff.reset(),
                 Err(JobError::NotFound(_))
                     if !topics::is_named(spec, topic) && !spec.kind().is_processor() =>
                 {
@@ -530,15 +532,14 @@ impl Runner {
                 // Retry without showing an error at first. Probably the writer of another of the
                 // job's topics has added columns.
                 Err(JobError::Conflict(_))
-                    if spec.has_several_topics() && backoff < BACKOFF_MAX => {}
+                    if spec.has_several_topics() && backoff.peek() < BACKOFF_MAX => {}
                 Err(error) => self.report_error(topic, &error),
             }
 
             if started.elapsed() > BACKOFF_MAX {
-                backoff = BACKOFF_MIN;
+                backoff.reset();
             }
-            let _ = timeout(backoff, self.stop_requested()).await;
-            backoff = BACKOFF_MAX.min(backoff * 2);
+            let _ = timeout(backoff.next_delay(), self.stop_requested()).await;
         }
     }
 }

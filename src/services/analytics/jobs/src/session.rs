@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tailwater_analytics_api::{JobOutput, JobSpec, JobState};
+use tailwater_client::now_ms;
 use tailwater_service::lock;
 use tailwater_source::{
     InputCursor, Offsets, Record, RecordChunk, SourceError, TopicReader, TopicSnapshot, Verdict,
@@ -32,7 +33,7 @@ use crate::time_order::TimeOrder;
 use crate::tombstones::TombstoneWatch;
 use crate::{
     JobContext, JobError, JobWriter, OpenedWriter, Rejection, SessionPolicy, TopicHistory,
-    Warnings, now_ms, shorten, topics,
+    Warnings, shorten, topics,
 };
 
 const POLL_WAIT: Duration = Duration::from_millis(200);

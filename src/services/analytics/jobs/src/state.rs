@@ -23,6 +23,7 @@ use tailwater_analytics_api::{
     ConnectorConfig, Job, JobKind, JobSpec, JobState, JobStatus, TargetState,
 };
 use tailwater_client::Record;
+use tailwater_client::now_ms;
 use tailwater_source::{AcceptedLoss, Fingerprints, Offsets};
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -46,7 +47,7 @@ pub(crate) trait Entry: Serialize + DeserializeOwned {
 
     fn tombstone(id: Uuid) -> Record {
         Record {
-            timestamp: crate::now_ms(),
+            timestamp: now_ms(),
             ..Record::default()
         }
         .with_key(format!("{}/{id}", Self::TYPE))

@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use tailwater_client::now_ms;
 use tailwater_client::{Client, OffsetQuery, Tokio};
 use tailwater_source::{InputCursor, Loss, Verdict, is_uncompacted};
 
-use crate::{JobError, now_ms};
+use crate::JobError;
 
 /// Kafka's default `delete.retention.ms`, which is assumed without `DescribeConfigs` on the topic.
 const DEFAULT_RETENTION_MS: i64 = 86_400_000;

@@ -31,8 +31,3 @@ mod tests;
 mod writer;
 
 pub use sinks::Sinks;
-
-/// Returns the time in Unix milliseconds.
-fn now_ms() -> i64 {
-    jiff::Timestamp::now().as_millisecond()
-}

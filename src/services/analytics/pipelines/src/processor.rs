@@ -149,7 +149,7 @@ impl Steps {
     fn stamp(&self, mut record: Record) -> Record {
         record.offset = self.next_offset;
         if record.timestamp <= 0 {
-            record.timestamp = tailwater_service::now_ms().cast_signed();
+            record.timestamp = tailwater_client::now_ms();
         }
         record
     }

@@ -33,7 +33,7 @@ pub(crate) fn module_records(digest: &str, module: &Bytes) -> impl Iterator<Item
         .chunks(CHUNK_BYTES)
         .enumerate()
         .map(move |(index, chunk)| Record {
-            timestamp: tailwater_service::now_ms().cast_signed(),
+            timestamp: tailwater_client::now_ms(),
             ..Record::new(module.slice_ref(chunk))
                 .with_key(format!("{MODULE_KEY_PREFIX}{digest}/{index:04}"))
         })

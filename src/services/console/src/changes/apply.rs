@@ -3,6 +3,7 @@
 use std::slice::from_ref;
 use std::sync::Arc;
 
+use tailwater_client::now_ms;
 use tailwater_client::{Producer, ProducerConfig, Record};
 use tailwater_security::{ITERATIONS_DEFAULT, Scram};
 
@@ -131,7 +132,7 @@ async fn produce(
 
     let mut producer = Producer::new(client, ProducerConfig::default());
     let record = Record {
-        timestamp: crate::now_ms(),
+        timestamp: now_ms(),
         ..record.clone()
     };
     let mut delivered = producer.send(&topic, partition, &record).await?;

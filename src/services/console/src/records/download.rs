@@ -9,10 +9,10 @@ use std::time::Duration;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
-use serde::Serialize;
-use tailwater_client::{OffsetQuery, Record};
+
+use tailwater_client::{JsonRecord, OffsetQuery, Record};
 use tailwater_schema::RecordDecoder;
-use tailwater_security::base64;
+
 use tokio::task::block_in_place;
 
 use super::scan::PAGE_RECORDS;
@@ -101,56 +101,11 @@ fn too_large() -> ConsoleError {
     ))
 }
 
-/// The JSON form of a record.
-#[derive(Serialize)]
-struct JsonRecord<'a> {
-    topic: &'a str,
-    partition: i32,
-    offset: i64,
-    timestamp: i64,
-    key: Option<JsonBytes<'a>>,
-    value: Option<JsonBytes<'a>>,
-    headers: Vec<JsonHeader<'a>>,
-}
-
-#[derive(Serialize)]
-struct JsonHeader<'a> {
-    key: JsonBytes<'a>,
-    value: Option<JsonBytes<'a>>,
-}
-
-#[derive(Serialize)]
-#[serde(untagged)]
-enum JsonBytes<'a> {
-    Text(&'a str),
-    Binary { base64: String },
-}
-
-fn json_bytes(bytes: &[u8]) -> JsonBytes<'_> {
-    str::from_utf8(bytes).map_or_else(
-        |_| JsonBytes::Binary {
-            base64: base64(bytes),
-        },
-        JsonBytes::Text,
-    )
-}
-
+/// Returns a record as one line of JSON.
 fn line(topic: &str, partition: i32, record: &Record) -> Result<String> {
     if record.bytes() > FILE_BYTES_MAX {
         return Err(too_large());
     }
-    let headers = record.headers.iter().map(|header| JsonHeader {
-        key: json_bytes(&header.key),
-        value: header.value.as_deref().map(json_bytes),
-    });
-    let record = JsonRecord {
-        topic,
-        partition,
-        offset: record.offset,
-        timestamp: record.timestamp,
-        key: record.key.as_deref().map(json_bytes),
-        value: record.value.as_deref().map(json_bytes),
-        headers: headers.collect(),
-    };
+    let record = JsonRecord::new(topic, partition, record);
     Ok(serde_json::to_string(&record).expect("a record is serializable") + "\n")
 }

@@ -4,6 +4,7 @@
 
 use std::error::Error;
 use std::ops::Range;
+use tailwater_client::now_ms;
 
 use maud::{Markup, PreEscaped, html};
 use plotters::prelude::*;
@@ -39,7 +40,7 @@ impl Period {
             .and_then(|seconds| seconds.parse().ok());
         Self {
             seconds: seconds.unwrap_or(300).clamp(60, 3600),
-            end_ms: crate::now_ms(),
+            end_ms: now_ms(),
             gap_ms: SAMPLE_GAP_MS,
         }
     }

@@ -3,6 +3,7 @@
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};
+use tailwater_client::now_ms;
 
 use super::{form, format, problem, prose};
 use crate::context::Console;
@@ -225,7 +226,7 @@ pub(crate) fn render(
                     div.actions { (page.actions) }
                 }
                 (page.body)
-                footer.muted { "Updated " (format::time(crate::now_ms(), "%H:%M:%S")) ". All times are in UTC." }
+                footer.muted { "Updated " (format::time(now_ms(), "%H:%M:%S")) ". All times are in UTC." }
             }
         }
         form #change method="post" data-change hidden { (form::hidden("csrf", &session.csrf_token)) }

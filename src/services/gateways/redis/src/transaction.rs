@@ -13,8 +13,8 @@
 
 use std::time::Duration;
 
+use tailwater_client::now_ms;
 use tailwater_client::{Client, Producer, ProducerConfig, Record, Tokio};
-use tailwater_service::now_ms;
 
 use crate::command::Command;
 use crate::error::{RedisError, Result};
@@ -203,7 +203,7 @@ impl Transaction {
 async fn write_batch(user: &User, target: &Target, records: Vec<Record>) -> Result<Option<i64>> {
     let mut lease = user.gateway.producers.acquire(&user.caller).await?;
     let producer = &mut lease.client;
-    let timestamp = now_ms() as i64;
+    let timestamp = now_ms();
 
     // Refresh the metadata, because the topic may have gained partitions while the producer was
     // idle.

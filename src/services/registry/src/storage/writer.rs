@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
+use tailwater_backoff::Backoff;
 use tailwater_client::{ErrorCode, Record, TransactionConfig, TransactionalProducer};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
@@ -134,7 +135,7 @@ impl Writer {
 
     /// Commits the queued writes until the queue is dropped.
     pub(crate) async fn run(mut self) {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
             // Drop the writes whose callers have given up. Only a transaction that is in doubt has writes in flight here,
             // so their outcome is audited as unknown.
@@ -147,7 +148,7 @@ impl Writer {
             // With nothing left to do, wait for the next write.
             if self.waiting.is_empty() && self.in_flight.is_empty() {
                 self.in_doubt = None;
-                backoff = BACKOFF_MIN;
+                backoff.reset();
                 let Some(write) = self.receiver.recv().await else {
                     return;
                 };
@@ -155,13 +156,12 @@ impl Writer {
             }
 
             match Box::pin(self.step()).await {
-                Ok(()) => backoff = BACKOFF_MIN,
+                Ok(()) => backoff.reset(),
                 Err(error) => {
                     self.producer = None;
                     self.handle_failure(&error);
                     // The instance that took over gets time to commit, and the jitter breaks ties.
-                    sleep(jittered(backoff)).await;
-                    backoff = BACKOFF_MAX.min(backoff * 2);
+                    sleep(backoff.next_delay_with_jitter(0.5..1.5, random_byte())).await;
                 }
             }
         }
@@ -408,11 +408,11 @@ fn take_wanted(writes: &mut VecDeque<Write>) -> impl Iterator<Item = Write> + us
     writes.filter(|write| !write.reply.is_closed())
 }
 
-/// Returns a random duration from half of `backoff` to one and a half times it.
-fn jittered(backoff: Duration) -> Duration {
+/// Returns a random byte, or the middle value if the system has no randomness.
+fn random_byte() -> u8 {
     let random = ring::rand::generate::<[u8; 1]>(&ring::rand::SystemRandom::new());
     let [byte] = random.map_or([128], |random| random.expose());
-    backoff * (128 + u32::from(byte)) / 256
+    byte
 }
 
 #[cfg(test)]

@@ -83,7 +83,7 @@ impl Snapshot {
             .collect::<Result<_>>()?;
         // Text is then decoded in the same way as that in the log.
         connection.execute("SET character_set_results = binary")?;
-        let micros = tailwater_service::now_ms().cast_signed() * 1000;
+        let micros = tailwater_client::now_ms() * 1000;
         let probe = Vec::from_iter(
             names
                 .iter()

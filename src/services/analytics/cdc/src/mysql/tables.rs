@@ -226,8 +226,7 @@ impl Tables {
                 .map(|(name, cause)| (name.to_owned(), Divergence::new(cause, true))),
         );
         for (name, divergence) in repairable {
-            let now =
-                chrono::DateTime::from_timestamp_millis(tailwater_service::now_ms().cast_signed());
+            let now = chrono::DateTime::from_timestamp_millis(tailwater_client::now_ms());
             self.warning = Some(format!(
                 "at {}, the job started a new snapshot of {name}, because {}",
                 now.unwrap_or_default().format("%FT%TZ"),

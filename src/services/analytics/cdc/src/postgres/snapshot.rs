@@ -103,7 +103,7 @@ impl Snapshot {
             .execute(&format!("DROP_REPLICATION_SLOT {temporary}"))?;
         self.point = Some(Transaction {
             commit_lsn: lsn,
-            micros: tailwater_service::now_ms().cast_signed() * 1000,
+            micros: tailwater_client::now_ms() * 1000,
             id: None,
         });
         Ok(())

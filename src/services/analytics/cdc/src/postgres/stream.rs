@@ -103,7 +103,7 @@ impl Stream {
         }
         self.feedback_due = Instant::now() + FEEDBACK_INTERVAL;
         let lsn = lsn.to_be_bytes();
-        let clock = tailwater_service::now_ms().cast_signed() * 1000 - EPOCH_MICROS;
+        let clock = tailwater_client::now_ms() * 1000 - EPOCH_MICROS;
         // Written, flushed and applied, the time, and a request for a reply.
         let update = [&b"r"[..], &lsn, &lsn, &lsn, &clock.to_be_bytes(), &[1]].concat();
         self.connection

@@ -13,6 +13,7 @@ use std::{io, thread};
 
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{ErrorPolicy, JobOutput, JobStatus};
+use tailwater_client::now_ms;
 use tailwater_client::{Config, Record, TransactionConfig, TransactionalProducer};
 use tailwater_service::WorkerChannel;
 use tailwater_source::{
@@ -31,7 +32,7 @@ use crate::dead_letters::{DeadLetterOrigin, TRANSACTION_TIMEOUT};
 use crate::job_type::connect;
 use crate::loss::{dismiss_missing, prune_missing, report_loss, report_missing};
 use crate::tombstones::TombstoneWatch;
-use crate::{JobError, SettingsLoader, now_ms, shorten};
+use crate::{JobError, SettingsLoader, shorten};
 
 const MEMORY_BYTES_MAX: usize = 1 << 30;
 const STACK_BYTES: usize = 16 << 20;

@@ -9,13 +9,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tailwater_analytics_api::STATE_TOPIC_PREFIX;
+use tailwater_client::now_ms;
 use tailwater_client::{Client, Error, Record, Tokio, TransactionalProducer, partition_of_key};
 use uuid::Uuid;
 
 use super::buffer::RETENTION;
 use super::provision::{find, is_unused};
+use crate::JobError;
 use crate::dead_letters::without_content;
-use crate::{JobError, now_ms};
 
 /// The size of the buffered records at which they are committed.
 const BUFFER_BYTES: usize = 16 << 20;

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tailwater_analytics_api::{ErrorPolicy, JobState, JobStatus};
+use tailwater_client::now_ms;
 use tailwater_service::{WorkerExit, WorkerProcess, WorkerReceiver, WorkerSender, lock};
 use tailwater_source::{SourceError, TopicSnapshot};
 use tokio::sync::{mpsc, oneshot};
@@ -24,7 +25,7 @@ use super::{ProcessorSetup, provision};
 use crate::login::OwnerLogin;
 use crate::loss::show_loss;
 use crate::runner::Runner;
-use crate::{JobError, WorkerLogin, lineage, now_ms, topics};
+use crate::{JobError, WorkerLogin, lineage, topics};
 
 const STATE_DIRECTORY: &str = "state";
 const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(500);

@@ -16,6 +16,7 @@ use iceberg::spec::Transform;
 use jiff::Timestamp;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde_json::{Value, json};
+use tailwater_client::now_ms;
 use tailwater_source::{Fingerprints, Offsets};
 use uuid::Uuid;
 
@@ -27,7 +28,6 @@ use crate::committer::{
 use crate::error::{OrFatal, Result, blocking, conflict};
 use crate::files::{Bound, DataFile};
 use crate::location::Location;
-use crate::now_ms;
 use crate::partitioning::{PartitionField, PartitionValue};
 
 /// The number of commits between checkpoints, unless the table sets `delta.checkpointInterval`.

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use tailwater_client::now_ms;
 
 use iceberg::io::FileIO;
 use iceberg::spec::{
@@ -21,7 +22,6 @@ use crate::committer::{self, FileChanges, StoredFile};
 use crate::error::{OrFatal, Result, blocking};
 use crate::files::{Bound, DataFile};
 use crate::location::Location;
-use crate::now_ms;
 use crate::partitioning::PartitionValue;
 
 /// Once a table has this many small manifests, the next commit merges them. Otherwise their number

@@ -167,7 +167,7 @@ impl FileTail {
 
         // The file ends without a line break. Wait for one, unless the file was rotated and is no longer written to.
         let (modified_s, _) = file.entry.modified;
-        let now_s = tailwater_service::now_ms().cast_signed() / 1000;
+        let now_s = tailwater_client::now_ms() / 1000;
         let is_settled =
             !self.directory.selects(&file.entry) && modified_s < now_s - SETTLED_SECONDS;
         Ok(is_settled.then_some(Line {

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ring::rand::{SystemRandom, generate};
+use tailwater_backoff::Backoff;
+use tailwater_client::now_ms;
 use tailwater_client::{
     Client, Consumer, Error, ErrorCode, NewTopic, OffsetQuery, Record, Tokio, Topic,
     TransactionConfig, TransactionalProducer,
@@ -89,7 +91,7 @@ impl Writer {
         request: &KeyedRequest,
         deadline: Instant,
     ) -> Result<Outcome, ApiError> {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
             let error = match timeout_at(deadline, Box::pin(self.attempt(request))).await {
                 Ok(Ok(outcome)) => return outcome,
@@ -101,7 +103,7 @@ impl Writer {
                 // If this fails, the next owner of the ID or the timeout ends the transaction.
                 _ = timeout(ABORT_TIMEOUT, producer.abort()).await;
             }
-            if error.error_code != UNAVAILABLE || Instant::now() + backoff >= deadline {
+            if error.error_code != UNAVAILABLE || Instant::now() + backoff.peek() >= deadline {
                 return Err(error);
             }
 
@@ -110,8 +112,7 @@ impl Writer {
             // Random, so that two instances do not keep fencing each other.
             let random =
                 generate::<[u8; 4]>(&SystemRandom::new()).map_or(128, |bytes| bytes.expose()[0]);
-            sleep(backoff * u32::from(random) / 255).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            sleep(backoff.next_delay_with_jitter(0.0..1.0, random)).await;
         }
     }
 
@@ -311,8 +312,4 @@ fn transaction_error(error: Error) -> ApiError {
         401 | 403 | 404 | 413 | 422 | 429 | 501 => error,
         _ => ApiError::new(UNAVAILABLE, error.message),
     }
-}
-
-fn now_ms() -> i64 {
-    jiff::Timestamp::now().as_millisecond()
 }
