@@ -1,4 +1,10 @@
-//! The topics that a caller may query.
+//! The topics that a caller may query, and the column types that are inferred for them.
+//!
+//! [`TopicCatalog::table`] infers a topic's columns from a sample of its records. A scan may later
+//! meet a *misfit*: a record that these columns cannot hold, such as a fraction in an integer
+//! column. [`TopicCatalog::retry_with_wider_types`] then *examines* more of the topic, *widens* the
+//! types until they hold everything seen, and restarts the query. The service caches the widened
+//! types for later queries.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -20,13 +26,17 @@ use crate::type_cache::EncodedTypes;
 use crate::views::{StoredTable, is_written_by};
 use crate::worker::WorkerMessage;
 
-/// The amount of a topic that is examined before a query's first new start. It quadruples with each further one.
+/// The amount of a topic that is examined before a query's first restart. It quadruples with each
+/// further restart.
 const EXAMINED_BYTES: usize = 64 << 20;
-/// The amount of a topic that is examined for a query that depends on all of it, or after one that has sent rows.
+/// The amount of a topic that is examined if a query's meaning depends on all records, or if a
+/// query meets a misfit after it has sent rows.
 const EXAMINED_BYTES_MAX: usize = 1 << 30;
-/// The least that a record counts as.
+/// The minimum size that an examined record counts as, which also bounds the number of examined
+/// records.
 const RECORD_BYTES_MIN: usize = 512;
-const STARTS_MAX: u32 = 20;
+/// How often a query may restart with wider types.
+const RESTARTS_MAX: u32 = 20;
 
 pub(crate) const DATABASE: &str = "tailwater";
 pub(crate) const SCHEMA: &str = "public";
@@ -42,6 +52,7 @@ pub(crate) async fn table_names(caller: Caller) -> QueryResult<Vec<String>> {
         .map(|name| &**name)
         .filter(|name| !name.starts_with('_'))
         .collect();
+
     let operations = Box::pin(caller.topic_operations(&names)).await?;
     let readable = names
         .into_iter()
@@ -64,9 +75,9 @@ pub(crate) struct TopicCatalog {
     pub(crate) query: Arc<QueryContext>,
     tables: Mutex<BTreeMap<String, TopicTable>>,
     memory: MemoryReservation,
-    /// Whether no further table is loaded.
+    /// Whether the catalog loads no further tables, as for a continuous query.
     pub(crate) is_fixed: bool,
-    /// Those of the statement, which are set before any table is loaded.
+    /// The statement's references to fields. The planner sets them before it loads any table.
     pub(crate) references: Mutex<Arc<FieldReferences>>,
 }
 
@@ -90,6 +101,7 @@ impl TopicCatalog {
             is_fixed: true,
             ..Self::new(Arc::clone(query))
         };
+
         for (name, stored) in tables {
             let topic = TopicSnapshot {
                 name: name.as_str().into(),
@@ -102,6 +114,7 @@ impl TopicCatalog {
         Ok(catalog)
     }
 
+    /// Returns a table whose columns are stored with a view, and not inferred.
     fn stored_table(&self, topic: TopicSnapshot, stored: StoredTable) -> QueryResult<TopicTable> {
         Ok(TopicTable {
             query: Arc::clone(&self.query),
@@ -119,7 +132,7 @@ impl TopicCatalog {
         })
     }
 
-    /// Returns the columns of the view that owns a topic. Other topics stay readable while the list of jobs is not.
+    /// Returns the stored columns of the view that writes `topic`, if there is such a view.
     fn find_view(
         &self,
         topic: &TopicSnapshot,
@@ -130,22 +143,25 @@ impl TopicCatalog {
                 .service
                 .request(&WorkerMessage::FindView(topic.id))
         };
-        if sample.iter().any(|it| is_written_by(&topic.name, it)) {
-            request()
-        } else if sample.is_empty() {
-            request().or_else(|error| {
-                if error.kind == ErrorKind::Unavailable {
-                    Ok(None)
-                } else {
-                    Err(error)
-                }
-            })
-        } else {
-            Ok(None)
+        if sample
+            .iter()
+            .any(|record| is_written_by(&topic.name, record))
+        {
+            return request();
+        }
+        if !sample.is_empty() {
+            return Ok(None);
+        }
+
+        // An empty topic may or may not belong to a view. Keep it readable while the list of jobs is unavailable.
+        match request() {
+            Err(error) if error.kind == ErrorKind::Unavailable => Ok(None),
+            result => result,
         }
     }
 
-    /// Widens the types of the loaded tables for many more records than their samples, and returns them.
+    /// Widens the types of all loaded tables by examining up to [`EXAMINED_BYTES`] of each, and
+    /// returns the tables.
     pub(crate) async fn examine_all(&self) -> QueryResult<Vec<TopicTable>> {
         let loaded = || Vec::from_iter(lock(&self.tables).values().cloned());
         for table in loaded() {
@@ -156,10 +172,8 @@ impl TopicCatalog {
 
     /// Returns a copy for planning, in which the inferred integer columns of `table` are doubles.
     pub(crate) fn with_fractions(&self, table: &TopicTable) -> Self {
-        let (mut tables, columns) = (
-            lock(&self.tables).clone(),
-            TableSchema::for_query(&table.types.with_fractions()),
-        );
+        let mut tables = lock(&self.tables).clone();
+        let columns = TableSchema::for_query(&table.types.with_fractions());
         tables.insert(
             table.topic.name.to_string(),
             TopicTable {
@@ -178,6 +192,7 @@ impl TopicCatalog {
         lock(&self.tables).is_empty()
     }
 
+    /// Returns the table of the topic `name`, and loads it on first use.
     pub(crate) async fn table(&self, name: &str) -> QueryResult<TopicTable> {
         if let Some(table) = lock(&self.tables).get(name) {
             return Ok(table.clone());
@@ -185,6 +200,7 @@ impl TopicCatalog {
         if self.is_fixed {
             return Err(SourceError::UnknownTopic(name.into()).into());
         }
+
         let table = Box::pin(self.load(name)).await?;
         self.memory
             .try_grow(table.columns.arrow().fields().size())?;
@@ -192,6 +208,7 @@ impl TopicCatalog {
         Ok(table)
     }
 
+    /// Samples a topic and derives its columns.
     async fn load(&self, name: &str) -> QueryResult<TopicTable> {
         let mut client = self.query.connect().await?;
         let topic = TopicSnapshot::load(&mut client, name).await?;
@@ -199,9 +216,12 @@ impl TopicCatalog {
         if let Some(view) = self.find_view(&topic, &sample)? {
             return self.stored_table(topic, view);
         }
+
         let mut types = TopicTypes::discover(name, self.query.registry.as_ref(), &sample, None)?;
+
         let mut examined = Offsets::new();
-        // A sample proves that the caller may read the topic.
+
+        // Add the types that earlier queries have cached. Use the cache only if the sample has records, which proves that the caller may read the topic.
         if !sample.is_empty() {
             let known: EncodedTypes = self
                 .query
@@ -210,14 +230,18 @@ impl TopicCatalog {
             let decode = |bytes: ByteBuf| -> (ValueType, Offsets) {
                 ciborium::from_reader(&bytes[..]).unwrap_or_default()
             };
-            let declared = decode(known.declared);
-            let inferred = decode(known.inferred);
-            types.merge(declared.0, inferred.0);
-            let in_both = |(partition, end): (i32, i64)| {
-                Some((partition, end.min(*inferred.1.get(&partition)?)))
-            };
-            examined.extend(declared.1.into_iter().filter_map(in_both));
+            let (declared_type, declared_ends) = decode(known.declared);
+            let (inferred_type, inferred_ends) = decode(known.inferred);
+            types.merge(declared_type, inferred_type);
+
+            // A record counts as examined only if both cache entries cover it.
+            for (partition, declared_end) in declared_ends {
+                if let Some(&inferred_end) = inferred_ends.get(&partition) {
+                    examined.insert(partition, declared_end.min(inferred_end));
+                }
+            }
         }
+
         Ok(TopicTable {
             query: Arc::clone(&self.query),
             topic: Arc::new(topic),
@@ -235,36 +259,41 @@ impl TopicCatalog {
         &self,
         attempt: impl AsyncFn() -> QueryResult<T>,
     ) -> QueryResult<T> {
-        let mut starts = 0;
+        let mut restarts = 0;
         loop {
             let error = match Box::pin(attempt()).await {
-                Err(error) if starts < STARTS_MAX => error,
+                Err(error) if restarts < RESTARTS_MAX => error,
                 ended => return ended,
             };
-            let (misfit, mut is_wider) = (lock(&self.query.misfit).take(), false);
+
+            let misfit = lock(&self.query.misfit).take();
+            let is_planning_error = matches!(
+                error.kind,
+                ErrorKind::UnknownColumn | ErrorKind::InvalidQuery
+            );
             if let Some(misfit) = &misfit {
-                let bytes = EXAMINED_BYTES.saturating_mul(4_usize.pow(starts));
+                let bytes = EXAMINED_BYTES.saturating_mul(4_usize.pow(restarts));
                 self.widen(&misfit.table, Some(misfit), bytes).await?;
-            } else if starts == 0
-                && matches!(
-                    error.kind,
-                    ErrorKind::UnknownColumn | ErrorKind::InvalidQuery
-                )
-            {
-                // The sample may lack a field, or have only nulls in it.
+            } else if restarts == 0 && is_planning_error {
+                // The sample may lack a field, or have only nulls in it. Retry if more records change any columns.
                 let tables = Vec::from_iter(lock(&self.tables).values().cloned());
+                let mut is_wider = false;
                 for table in &tables {
                     is_wider |= self.widen(table, None, EXAMINED_BYTES).await?;
                 }
-            }
-            if misfit.is_none() && !is_wider {
+                if !is_wider {
+                    return Err(error);
+                }
+            } else {
                 return Err(error);
             }
-            starts += 1;
+            restarts += 1;
         }
     }
 
-    /// Returns the error of a query that has sent rows. If a record did not fit, the next query gets wider types.
+    /// Handles the failure of a query that cannot restart because it has sent rows, and returns the
+    /// error to report. If a misfit caused the failure, widens the cached types so that the next
+    /// query succeeds.
     pub(crate) async fn prepare_next_query(&self, error: QueryError) -> QueryError {
         let Some(misfit) = lock(&self.query.misfit).take() else {
             return error;
@@ -282,8 +311,10 @@ impl TopicCatalog {
         tables: Vec<TopicTable>,
         remedy: &str,
     ) -> QueryResult<bool> {
+        // A statement can scan a topic several times. Examine each topic once.
+        let by_name = BTreeMap::from_iter(tables.iter().map(|table| (&table.topic.name, table)));
         let mut is_wider = false;
-        for table in BTreeMap::from_iter(tables.iter().map(|it| (&it.topic.name, it))).values() {
+        for table in by_name.values() {
             is_wider |= self.widen(table, None, EXAMINED_BYTES_MAX).await?;
             let name = &*table.topic.name;
             if !unexamined_ranges(&lock(&self.tables)[name]).is_empty() {
@@ -306,9 +337,12 @@ impl TopicCatalog {
         if misfit.is_none() && unexamined_ranges(&table).is_empty() {
             return Ok(false);
         }
+
         let types = Box::pin(self.examine(&mut table, misfit, bytes)).await?;
         let columns = TableSchema::for_query(&types);
         let is_wider = columns.arrow() != table.columns.arrow();
+
+        // Cache the types in the service, together with the offsets that they cover.
         let encode = |value: &ValueType| {
             let mut bytes = Vec::new();
             ciborium::into_writer(&(value, &table.examined), &mut bytes)
@@ -319,15 +353,19 @@ impl TopicCatalog {
             declared: encode(&types.declared),
             inferred: encode(&types.inferred),
         };
+
         self.query
             .service
             .send::<()>(&WorkerMessage::StoreTypes(cache_key(&table.topic), found))?;
+
         table.types = Arc::new(types);
         table.columns = columns;
         lock(&self.tables).insert(name, table);
         Ok(is_wider)
     }
 
+    /// Reads about `bytes` of unexamined records, and returns the types that hold them and
+    /// `misfit`. Advances `table.examined`, which is the end of each partition's examined prefix.
     async fn examine(
         &self,
         table: &mut TopicTable,
@@ -342,27 +380,33 @@ impl TopicCatalog {
                 .iter()
                 .map(|(partition, range)| (*partition, range.start)),
         );
+
         if let Some(Misfit {
             partition, record, ..
         }) = misfit
         {
             types.observe(registry, std::slice::from_ref(record))?;
-            // What follows a change is likely to have further ones.
-            if let Some((_, before)) = ranges
-                .iter_mut()
-                .find(|it| it.0 == *partition && it.1.contains(&record.offset))
-            {
-                let after = record.offset..std::mem::replace(&mut before.end, record.offset);
+
+            // Read the records after the misfit first, because further changes are likely to follow it.
+            let containing = ranges.iter_mut().find(|(candidate, range)| {
+                candidate == partition && range.contains(&record.offset)
+            });
+            if let Some((_, range)) = containing {
+                let after = record.offset..range.end;
+                range.end = record.offset;
                 ranges.insert(0, (*partition, after));
             }
         }
+
         let mut reader = TopicReader::new(self.query.connect().await?, &table.topic);
         for (partition, range) in ranges {
+            // Only a range that continues the examined prefix can extend that prefix.
             let is_contiguous = range.start == starts[&partition];
             let end = range.end;
             if range.is_empty() {
                 continue;
             }
+
             reader.assign(partition, range);
             loop {
                 // If the query needs records that cannot be read, it reports that itself.
@@ -372,29 +416,30 @@ impl TopicCatalog {
                     _ => return Ok(types),
                 };
                 types.observe(registry, &chunk.records)?;
-                table
-                    .examined
-                    .extend(is_contiguous.then_some((partition, chunk.next_offset.min(end))));
-                let sizes = chunk
-                    .records
-                    .iter()
-                    .map(|it| it.value.as_ref().map_or(0, |value| value.len()));
-                bytes = bytes.saturating_sub(sizes.map(|size| size.max(RECORD_BYTES_MIN)).sum());
+                if is_contiguous {
+                    table.examined.insert(partition, chunk.next_offset.min(end));
+                }
+
+                for record in &chunk.records {
+                    let size = record.value.as_ref().map_or(0, |value| value.len());
+                    bytes = bytes.saturating_sub(size.max(RECORD_BYTES_MIN));
+                }
             }
-            table
-                .examined
-                .extend(is_contiguous.then_some((partition, end)));
+            if is_contiguous {
+                table.examined.insert(partition, end);
+            }
         }
         Ok(types)
     }
 }
 
+/// Returns the partitions that have unexamined records, each with the offsets of these records.
 fn unexamined_ranges(table: &TopicTable) -> Vec<(i32, Range<i64>)> {
     let rest = |(partition, range): (&i32, &Range<i64>)| {
         let start = table
             .examined
             .get(partition)
-            .map_or(range.start, |it| range.start.max(*it));
+            .map_or(range.start, |examined_end| range.start.max(*examined_end));
         (start < range.end).then_some((*partition, start..range.end))
     };
     table.topic.partitions.iter().filter_map(rest).collect()

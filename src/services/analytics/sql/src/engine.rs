@@ -1,4 +1,12 @@
 //! Admission of queries, and supervision of their worker processes.
+//!
+//! [`QueryEngine::start`] checks the caller's quotas and spawns a `Supervisor` task. The supervisor
+//! waits for a slot, takes a worker process from the pool, and forwards the worker's output to the
+//! [`RunningQuery`] that the client reads. It stops the worker if the query exceeds a limit or the
+//! client disconnects.
+//!
+//! A *followed* query keeps returning rows as records arrive. Such queries have their own quota and
+//! take no slot.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -56,9 +64,9 @@ pub(crate) struct RunningQuery<T> {
     pub(crate) deadline: Instant,
     started: Instant,
     statistics: Arc<Mutex<QueryStatistics>>,
-    /// It holds one item, so a slow client pauses the query.
+    /// The worker's output. The channel holds one item, so a slow client pauses the query.
     items: mpsc::Receiver<(T, MemoryReservation)>,
-    /// The memory of the last item, which the caller has until it asks for the next.
+    /// The memory of the latest item. It stays reserved until the caller asks for the next item.
     item_memory: Option<MemoryReservation>,
     outcome: JoinHandle<QueryResult<()>>,
     _open: QuotaPermit<String>,
@@ -73,6 +81,7 @@ impl<T> RunningQuery<T> {
             self.item_memory = Some(memory);
             return Ok(Some(item));
         }
+
         let outcome = (&mut self.outcome).await;
         outcome
             .map_err(|error| ErrorKind::Internal.error(error))?
@@ -100,6 +109,7 @@ struct Supervisor<T> {
     engine: Arc<QueryEngine>,
     caller: Caller,
     principal: String,
+    /// The permit of a followed query, which takes no slot.
     followed: Option<QuotaPermit<String>>,
     statistics: Arc<Mutex<QueryStatistics>>,
     output: mpsc::Sender<(T, MemoryReservation)>,
@@ -122,6 +132,7 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
                 () = self.output.closed() => return Err(cancelled()),
             }
         }
+
         let worker = engine.workers.take(
             &self.principal,
             slot.as_ref().is_some_and(QuerySlot::is_background),
@@ -129,7 +140,11 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
         let mut worker = worker.map_err(|error| {
             ErrorKind::Busy.error(format!("cannot start the query's process: {error}"))
         })?;
-        let (memory_exceeded, _) = (worker.watch(), admitted.send(()));
+
+        let memory_exceeded = worker.watch();
+        let _ = admitted.send(());
+
+        // Serve the worker until the query ends or something cuts it short.
         let failed = |error| Ok(Ending::Busy(Err(error)));
         let ended = tokio::select! {
             ended = Box::pin(self.serve(&mut worker, setup, &mut slot)) => ended,
@@ -138,6 +153,8 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
             () = sleep(limit) => failed(ErrorKind::TimeLimit.error(format!("the query exceeded its time limit of {limit:?}"))),
             () = async { self.output.closed().await; sleep(EXIT_DELAY).await } => failed(cancelled()),
         };
+
+        // Reuse the worker only if it is idle.
         let outcome = match ended {
             Ok(Ending::Idle(outcome)) => {
                 engine.workers.release(worker);
@@ -153,7 +170,8 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
         outcome
     }
 
-    /// Fails with the error of the worker's socket.
+    /// Sends the query to the worker and handles the worker's messages until the query ends. Fails
+    /// only if the worker's socket fails.
     async fn serve<'a>(
         &'a self,
         worker: &mut WorkerProcess,
@@ -163,6 +181,7 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
         let types = &self.engine.types;
         let principal = &self.principal;
         worker.send(&setup).await?;
+
         loop {
             let (message, memory) = worker.receive().await?;
             match message {
@@ -213,9 +232,12 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
             .await
             .ok()
             .and_then(Result::ok);
+
         if room.is_none() && self.followed.is_some() {
+            // A followed query has no slot to give up.
             room = self.output.reserve().await.ok();
         } else if room.is_none() && !self.output.is_closed() {
+            // The client is slow. Let another query have the slot until the client reads again.
             *slot = None;
             let (reserved, resumed) = self
                 .engine
@@ -225,6 +247,7 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
             room = reserved.ok();
             *slot = Some(resumed);
         }
+
         if let Some(room) = room {
             room.send(item);
         }
@@ -271,6 +294,7 @@ impl QueryEngine {
             bytes_read: Counter::default(),
             config,
         };
+
         context.register_metric(
             "queries_running",
             "SQL queries that are running",
@@ -300,19 +324,18 @@ impl QueryEngine {
         let config = &self.config;
         let principal = caller.principal();
         let open = admit_request(&self.open, &principal)?;
+
         let follows = matches!(&task, Task::Query(request) if request.follow);
-        let too_many = || {
-            ErrorKind::Busy.error(format!(
-                "too many followed queries (at most {FOLLOWED_PER_USER_MAX} per user)"
-            ))
-        };
-        let followed = follows
-            .then(|| {
-                self.followed
-                    .try_acquire(principal.clone())
-                    .ok_or_else(too_many)
-            })
-            .transpose()?;
+        let mut followed = None;
+        if follows {
+            let Some(permit) = self.followed.try_acquire(principal.clone()) else {
+                return Err(ErrorKind::Busy.error(format!(
+                    "too many followed queries (at most {FOLLOWED_PER_USER_MAX} per user)"
+                )));
+            };
+            followed = Some(permit);
+        }
+
         let setup = WorkerSetup {
             task,
             login: WorkerLogin::new(&config.worker, caller.kafka()?),
@@ -331,14 +354,19 @@ impl QueryEngine {
             statistics: Arc::clone(&statistics),
             output,
         };
-        let limit = options.timeout.unwrap_or(Duration::MAX).min(if follows {
+
+        // The client can only shorten the time limit.
+        let limit_max = if follows {
             FOLLOW_TIME_MAX
         } else {
             config.query_timeout
-        });
+        };
+        let limit = options.timeout.unwrap_or(Duration::MAX).min(limit_max);
+
         let (admit, admitted) = oneshot::channel();
         let outcome = tokio::spawn(supervisor.run(setup, limit, admit));
-        // Without a slot, the first call of `next` returns the reason.
+        // Wait for admission. If the query is rejected, the first call of `next` returns the
+        // reason.
         let _ = admitted.await;
         Ok(RunningQuery {
             deadline: Instant::now() + limit,
@@ -362,9 +390,12 @@ impl QueryEngine {
             .next()
             .await?
             .expect("a successful task outputs its value");
+
+        // Wait for the end of the task, which can still fail.
         running.next().await.map(|_| value)
     }
 
+    /// Counts a finished query in the metrics.
     fn record(&self, statistics: &QueryStatistics, outcome: &QueryResult<()>) {
         let outcome = match outcome.as_ref().map_err(|error| error.kind) {
             Ok(()) => "succeeded",

@@ -74,6 +74,7 @@ impl ErrorKind {
         }
     }
 
+    /// Creates an error of this kind, with `message` truncated to [`MESSAGE_CHARS_MAX`].
     pub(crate) fn error(self, message: impl ToString) -> QueryError {
         let message = message
             .to_string()
@@ -115,6 +116,7 @@ impl QueryError {
         self
     }
 
+    /// Converts the error to the body of an HTTP error response.
     pub(crate) fn into_failure(self) -> QueryFailure {
         let message = match self.position {
             Some(SqlPosition { line, column }) => {
@@ -147,6 +149,8 @@ impl From<QueryError> for DataFusionError {
 
 impl From<DataFusionError> for QueryError {
     fn from(error: DataFusionError) -> Self {
+        // DataFusion can collect several errors and wrap each in context. Classify the innermost
+        // cause of the first.
         let first = error.iter().next().unwrap_or(&error);
         let root = first.find_root();
         let kind = match root {
@@ -172,7 +176,8 @@ impl From<DataFusionError> for QueryError {
                 return ErrorKind::Unsupported.error("not supported: this use of a subquery or of an outer query's column; use a join");
             }
             DataFusionError::NotImplemented(_) => return ErrorKind::Unsupported.error(root),
-            // A type error, which wider types may cure.
+            // This is a type error. Report it as an invalid query, so that the query is retried
+            // with wider types.
             DataFusionError::Execution(text) if text.starts_with("Cannot access field") => {
                 ErrorKind::InvalidQuery
             }
@@ -181,11 +186,12 @@ impl From<DataFusionError> for QueryError {
             }
             _ => ErrorKind::Internal,
         };
+
         let span = first.diagnostic().and_then(|diagnostic| diagnostic.span);
-        kind.error(reword(kind, &root.message()))
-            .at(span.map_or(Location::empty(), |span| {
-                Location::new(span.start.line, span.start.column)
-            }))
+        let location = span.map_or(Location::empty(), |span| {
+            Location::new(span.start.line, span.start.column)
+        });
+        kind.error(reword(kind, &root.message())).at(location)
     }
 }
 
@@ -204,20 +210,19 @@ fn reword(kind: ErrorKind, message: &str) -> String {
     if message.ends_with("not found in struct") {
         return format!("{message}: put a name with capitals in double quotes");
     }
-    match message
+
+    // If DataFusion suggests a column with capitals, the user has probably forgotten the quotes.
+    let suggestion = message
         .split_once("Did you mean")
-        .or(message.split_once("Valid fields"))
+        .or(message.split_once("Valid fields"));
+    if kind == ErrorKind::UnknownColumn
+        && let Some((_, names)) = suggestion
+        && names.contains(char::is_uppercase)
     {
-        Some((_, name))
-            if kind == ErrorKind::UnknownColumn && name.contains(char::is_uppercase) =>
-        {
-            format!(
-                "{} Put a column name with capitals in double quotes.",
-                message.replace("?.", "?")
-            )
-        }
-        _ => message.to_owned(),
+        let message = message.replace("?.", "?");
+        return format!("{message} Put a column name with capitals in double quotes.");
     }
+    message.to_owned()
 }
 
 impl From<ArrowError> for QueryError {

@@ -1,4 +1,8 @@
 //! Encoding of results as JSON, CSV and Parquet.
+//!
+//! [`ResultEncoder`] uses Arrow's writers. Columns whose type the format lacks are first converted
+//! to text, and values that Arrow would print differently than PostgreSQL get their own JSON
+//! encoder.
 
 use std::collections::HashSet;
 use std::sync::{Arc, LazyLock};
@@ -45,6 +49,7 @@ pub(crate) fn describe_columns(schema: &Schema) -> Vec<Column> {
     schema.fields().iter().map(describe).collect()
 }
 
+/// Returns the SQL name of a type, as the HTTP API and error messages show it.
 pub(crate) fn type_name(data_type: &DataType) -> String {
     use DataType as T;
     let name = match data_type {
@@ -93,23 +98,27 @@ fn needs_own_text(array: &dyn Array) -> bool {
             .as_primitive::<Float32Type>()
             .values()
             .iter()
-            .all(|it| it.is_finite()),
+            .all(|value| value.is_finite()),
         DataType::Float64 => !array
             .as_primitive::<Float64Type>()
             .values()
             .iter()
-            .all(|it| it.is_finite()),
+            .all(|value| value.is_finite()),
         other => matches!(Type::of(other), Type::Numeric | Type::Interval),
     }
 }
 
-/// Encodes JSON as it is, and the values for which [`needs_own_text`] holds.
+/// The factory of [`ValueEncoder`]s, for JSON columns and for arrays for which [`needs_own_text`]
+/// holds.
 #[derive(Debug)]
 struct ExactValues;
 
-/// The values, and for floats Arrow's encoder of the finite ones. A value's text must not depend on its neighbours, because it
-/// identifies the rows of a view.
-struct ValueEncoder<'a>(Vec<Value>, Option<NullableEncoder<'a>>);
+/// A JSON encoder that prints an array's values as PostgreSQL does.
+struct ValueEncoder<'a> {
+    values: Vec<Value>,
+    /// Arrow's encoder, which prints the finite values of a float array. A value's text identifies a row of a view, so it must not depend on whether the array also has an infinite value.
+    finite_floats: Option<NullableEncoder<'a>>,
+}
 
 static ARROW_OPTIONS: LazyLock<EncoderOptions> = LazyLock::new(EncoderOptions::default);
 
@@ -123,34 +132,37 @@ impl EncoderFactory for ExactValues {
         if *array.data_type() != JSON && !needs_own_text(array) {
             return Ok(None);
         }
+
         let values = Value::from_array(&make_array(array.to_data()))?;
-        Ok(Some(NullableEncoder::new(
-            Box::new(ValueEncoder(
-                values,
-                array
-                    .data_type()
-                    .is_floating()
-                    .then(|| make_encoder(field, array, &ARROW_OPTIONS))
-                    .transpose()?,
-            )),
-            array.logical_nulls(),
-        )))
+        let finite_floats = if array.data_type().is_floating() {
+            Some(make_encoder(field, array, &ARROW_OPTIONS)?)
+        } else {
+            None
+        };
+        let encoder = Box::new(ValueEncoder {
+            values,
+            finite_floats,
+        });
+        Ok(Some(NullableEncoder::new(encoder, array.logical_nulls())))
     }
 }
 
 impl Encoder for ValueEncoder<'_> {
     fn encode(&mut self, row: usize, out: &mut Vec<u8>) {
-        let mut json = to_json(&self.0[row]).0;
-        if let Some(arrow) = self
-            .1
-            .as_mut()
-            .filter(|_| json.ends_with(|it: char| it.is_ascii_digit()))
+        let mut json = to_json(&self.values[row]).0;
+
+        // NaN and the infinities are quoted, so only a finite float ends with a digit.
+        if let Some(arrow) = &mut self.finite_floats
+            && json.ends_with(|last: char| last.is_ascii_digit())
         {
             return arrow.encode(row, out);
         }
+
+        // Write malformed JSON as a string, so that the output stays valid.
         if !is_valid_json(&json) {
             json = to_json(&Value::Text(json)).0;
         }
+
         // In valid JSON, line breaks are only whitespace. An event must stay on one line.
         out.extend(json.bytes().filter(|byte| !matches!(byte, b'\n' | b'\r')));
     }
@@ -162,9 +174,9 @@ fn to_text(array: &ArrayRef) -> Result<ArrayRef> {
         return to_json_text(array);
     }
     let texts = Value::from_array(array)?.into_iter();
-    Ok(Arc::new(StringArray::from_iter(
-        texts.map(|it| (it != Value::Null).then(|| it.to_string())),
-    )))
+    Ok(Arc::new(StringArray::from_iter(texts.map(|value| {
+        (value != Value::Null).then(|| value.to_string())
+    }))))
 }
 
 /// Converts each value to JSON text.
@@ -172,6 +184,7 @@ pub(crate) fn to_json_text(array: &ArrayRef) -> Result<ArrayRef> {
     let field = Arc::new(Field::new("", array.data_type().clone(), true));
     let options = json_options();
     let mut encoder = make_encoder(&field, array, &options)?;
+
     let mut texts = StringBuilder::new();
     let mut text = Vec::new();
     for row in 0..array.len() {
@@ -204,32 +217,26 @@ enum FormatWriter {
 
 impl ResultEncoder {
     pub(crate) fn new(format: QueryFormat, schema: &Schema) -> Result<Self> {
-        let fields = schema
-            .fields()
-            .iter()
-            .zip(describe_columns(schema))
-            .map(|(field, column)| {
-                let is_text = match (format, Type::of(field.data_type())) {
-                    (QueryFormat::Json, _) => false,
-                    (QueryFormat::Csv, family) => matches!(
-                        family,
-                        Type::Json | Type::Array | Type::Numeric | Type::Interval
-                    ),
-                    (QueryFormat::Parquet, family) => {
-                        family == Type::Interval || *field.data_type() == JSON
-                    }
-                };
-                Field::new(
-                    column.name,
-                    if is_text {
-                        DataType::Utf8
-                    } else {
-                        field.data_type().clone()
-                    },
-                    true,
-                )
-            });
-        let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
+        let mut fields = Vec::new();
+        for (field, column) in schema.fields().iter().zip(describe_columns(schema)) {
+            let family = Type::of(field.data_type());
+            let is_text = match format {
+                QueryFormat::Json => false,
+                QueryFormat::Csv => matches!(
+                    family,
+                    Type::Json | Type::Array | Type::Numeric | Type::Interval
+                ),
+                QueryFormat::Parquet => family == Type::Interval || *field.data_type() == JSON,
+            };
+            let data_type = if is_text {
+                DataType::Utf8
+            } else {
+                field.data_type().clone()
+            };
+            fields.push(Field::new(column.name, data_type, true));
+        }
+        let schema = Arc::new(Schema::new(fields));
+
         let writer = match format {
             QueryFormat::Json => FormatWriter::Json,
             QueryFormat::Csv => FormatWriter::Csv { needs_header: true },
@@ -249,6 +256,7 @@ impl ResultEncoder {
 
     /// Returns the next bytes of the output. There may be none yet.
     pub(crate) fn encode(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
+        // Convert the batch to the encoder's schema.
         let convert = |(column, field): (&ArrayRef, &FieldRef)| match field.data_type() {
             DataType::Utf8 if *column.data_type() != DataType::Utf8 => to_text(column),
             other => Ok(datafusion::arrow::compute::cast(column, other)?),
@@ -261,6 +269,7 @@ impl ResultEncoder {
             .collect::<Result<_>>()?;
         let options = RecordBatchOptions::new().with_row_count(Some(batch.num_rows()));
         let batch = RecordBatch::try_new_with_options(Arc::clone(&self.schema), columns, &options)?;
+
         match &mut self.writer {
             FormatWriter::Json => json_rows(&batch),
             FormatWriter::Csv { needs_header } => {
@@ -285,34 +294,39 @@ impl ResultEncoder {
         let FormatWriter::Parquet(writer) = &self.writer else {
             return 0;
         };
-        writer.memory_size()
-            + writer
-                .flushed_row_groups()
-                .iter()
-                .map(|group| group.num_columns() * COLUMN_CHUNK_BYTES)
-                .sum::<usize>()
+        let column_chunks: usize = writer
+            .flushed_row_groups()
+            .iter()
+            .map(|group| group.num_columns())
+            .sum();
+        writer.memory_size() + column_chunks * COLUMN_CHUNK_BYTES
     }
 
     /// Returns the last bytes of the output.
     pub(crate) fn finish(mut self) -> Result<Vec<u8>> {
         match self.writer {
             FormatWriter::Parquet(writer) => Ok(writer.into_inner()?),
+            // An empty batch writes the CSV header if the result has no rows.
             _ => self.encode(&RecordBatch::new_empty(Arc::clone(&self.schema))),
         }
     }
 }
 
+/// Encodes each row as a JSON array, with commas between the rows.
 fn json_rows(batch: &RecordBatch) -> Result<Vec<u8>> {
     let options = json_options();
     let columns = batch.schema_ref().fields().iter().zip(batch.columns());
     let mut encoders = columns
         .map(|(field, column)| make_encoder(field, column, &options))
         .collect::<Result<Vec<_>, _>>()?;
+
     let mut text = Vec::new();
     for row in 0..batch.num_rows() {
         text.extend_from_slice(if row == 0 { b"[" } else { b",[" });
         for (index, encoder) in encoders.iter_mut().enumerate() {
-            text.extend((index > 0).then_some(b','));
+            if index > 0 {
+                text.push(b',');
+            }
             if encoder.is_null(row) {
                 text.extend_from_slice(b"null")
             } else {

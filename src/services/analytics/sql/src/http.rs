@@ -1,4 +1,9 @@
 //! The HTTP API: `/v1/query` and `/v1/tables`.
+//!
+//! The worker process encodes the response body ([`write_result`]), and the service forwards the
+//! bytes (`run_query`). A body has one of two forms. With *events*, it is a sequence of JSON lines,
+//! of which the last reports success or failure. Without events, it is a single JSON, CSV or
+//! Parquet document, and a failure after the status line can only abort the response.
 
 use std::io;
 use std::sync::Arc;
@@ -72,6 +77,7 @@ pub(crate) async fn write_description(name: String, query: &Arc<QueryContext>) -
     })
 }
 
+/// Handles `POST /v1/query`.
 async fn run_query(
     State(engine): State<Arc<QueryEngine>>,
     Extension(caller): Extension<Caller>,
@@ -84,14 +90,16 @@ async fn run_query(
     if request.follow && (!has_events || request.format == QueryFormat::Parquet) {
         return Err(ErrorKind::Protocol
             .error("a followed query needs \"events\": true, and a format other than Parquet"));
-    } else if !request.follow
+    }
+
+    // The service itself executes the statements that create and drop views.
+    if !request.follow
         && let Some(statement) = ViewStatement::parse(&request.sql)?
     {
-        return Ok(command_response(
-            statement.execute(&engine.config.jobs, &caller).await?,
-            has_events,
-        ));
+        let tag = statement.execute(&engine.config.jobs, &caller).await?;
+        return Ok(command_response(tag, has_events));
     }
+
     let content_type = match request.format {
         _ if has_events => "application/x-ndjson",
         QueryFormat::Json => "application/json",
@@ -105,9 +113,11 @@ async fn run_query(
     };
     let mut running = engine.start(caller, options, Task::Query(request)).await?;
 
+    // Hold back the start of the body, so that an early error still gets an error status. Events can report an error later, so they wait only for the first one.
+    let hold_bytes = if has_events { 1 } else { HOLD_BYTES };
     let mut held = Vec::new();
     let deadline = Instant::now() + HOLD_TIME;
-    while held.len() < if has_events { 1 } else { HOLD_BYTES }
+    while held.len() < hold_bytes
         && let Ok(next) = timeout_at(deadline, running.next()).await
     {
         match next? {
@@ -115,6 +125,9 @@ async fn run_query(
             None => return Ok((headers, held).into_response()),
         }
     }
+
+    // Stream the rest. Only chunked encoding or events let the client notice a failure from here
+    // on.
     if version < Version::HTTP_11 && !has_events {
         let reason = "with HTTP/1.0, a large result that fails would look complete: use HTTP/1.1, or \"events\": true";
         return Err(ErrorKind::Protocol.error(reason));
@@ -128,13 +141,11 @@ async fn run_query(
     let rest = stream::try_unfold(body, async |mut body| {
         Ok::<_, io::Error>(body.next().await?.map(|bytes| (bytes, body)))
     });
-    Ok((
-        headers,
-        Body::from_stream(stream::iter([Ok(held)]).chain(rest)),
-    )
-        .into_response())
+    let body = Body::from_stream(stream::iter([Ok(held)]).chain(rest));
+    Ok((headers, body).into_response())
 }
 
+/// Returns the response to a statement that has no rows, with its command tag.
 fn command_response(tag: &str, has_events: bool) -> Response {
     let events = [
         QueryEvent::Command(tag.to_owned()),
@@ -172,13 +183,15 @@ fn event_line(event: &QueryEvent) -> Vec<u8> {
     line
 }
 
-/// Runs the query in a worker, and outputs the response body except for the events `Done` and `Error`, and later `Progress`.
+/// Runs the query in a worker and outputs the response body. The service adds the events `Done` and
+/// `Error`, and every `Progress` event but the first.
 pub(crate) async fn write_result(
     request: &QueryRequest,
     query: &Arc<QueryContext>,
 ) -> QueryResult<()> {
     let output = |bytes: Vec<u8>| query.service.output(ByteBuf::from(bytes));
-    // With its first event, the response gets its status, and progress is reported.
+    // Send an event while rows are held back, so that the service sends the status and starts to
+    // report progress.
     let on_hold = || {
         if request.events {
             output(event_line(&QueryEvent::Progress(
@@ -188,6 +201,7 @@ pub(crate) async fn write_result(
             Ok(())
         }
     };
+
     let mut rows = ResultRows::start(query, &request.sql, &[], request.max_rows, on_hold).await?;
     let mut writer = ResultWriter::new(request, query, rows.schema())?;
     while let Some(batch) = rows.next().await? {
@@ -203,11 +217,12 @@ pub(crate) struct ResultWriter<'a> {
     framing: Framing<'a>,
 }
 
-/// The writer of what surrounds encoded rows.
+/// The writer that wraps encoded rows in events or in a JSON document.
 struct Framing<'a> {
     query: &'a QueryContext,
     has_events: bool,
     is_json: bool,
+    /// What precedes the next rows of a JSON document. It is empty before the first rows.
     separator: &'static str,
 }
 
@@ -216,24 +231,31 @@ impl Framing<'_> {
         self.query.service.output(ByteBuf::from(bytes))
     }
 
+    /// Outputs encoded rows.
     fn send(&mut self, bytes: Vec<u8>) -> QueryResult<()> {
-        match (self.has_events, self.is_json) {
-            _ if bytes.is_empty() => Ok(()),
-            (false, false) => self.output(bytes),
-            (false, true) => {
-                let separator = std::mem::replace(&mut self.separator, ",\n");
-                self.output([separator.as_bytes(), &bytes].concat())
+        if bytes.is_empty() {
+            return Ok(());
+        }
+
+        if self.has_events && self.is_json {
+            self.output([b"{\"rows\":[", &bytes[..], b"]}\n"].concat())
+        } else if self.has_events {
+            // CSV and Parquet travel as Base64 in events of limited size.
+            for part in bytes.chunks(DATA_EVENT_BYTES) {
+                self.output(event_line(&QueryEvent::Data(BASE64_STANDARD.encode(part))))?;
             }
-            (true, true) => self.output([b"{\"rows\":[", &bytes[..], b"]}\n"].concat()),
-            (true, false) => bytes.chunks(DATA_EVENT_BYTES).try_for_each(|part| {
-                self.output(event_line(&QueryEvent::Data(BASE64_STANDARD.encode(part))))
-            }),
+            Ok(())
+        } else if self.is_json {
+            let separator = std::mem::replace(&mut self.separator, ",\n");
+            self.output([separator.as_bytes(), &bytes].concat())
+        } else {
+            self.output(bytes)
         }
     }
 }
 
 impl<'a> ResultWriter<'a> {
-    /// Outputs the columns.
+    /// Creates the writer, and outputs the description of the columns if the body has one.
     pub(crate) fn new(
         request: &QueryRequest,
         query: &'a QueryContext,
@@ -247,11 +269,13 @@ impl<'a> ResultWriter<'a> {
             is_json: request.format == QueryFormat::Json,
             separator: "",
         };
+
         if framing.has_events {
             framing.output(event_line(&QueryEvent::Columns(columns)))?;
         } else if framing.is_json {
             framing.output(format!("{{\"columns\":{},\n\"rows\":[", json!(columns)).into())?;
         }
+
         Ok(Self {
             encoder,
             memory: query.reservation("output"),
@@ -268,13 +292,8 @@ impl<'a> ResultWriter<'a> {
         let mut framing = self.framing;
         framing.send(self.encoder.finish()?)?;
         if framing.is_json && !framing.has_events {
-            framing.output(
-                format!(
-                    "],\n\"statistics\":{}}}\n",
-                    json!(framing.query.current_statistics())
-                )
-                .into(),
-            )?;
+            let statistics = json!(framing.query.current_statistics());
+            framing.output(format!("],\n\"statistics\":{statistics}}}\n").into())?;
         }
         Ok(())
     }
@@ -290,14 +309,19 @@ struct ResponseBody {
 }
 
 impl ResponseBody {
+    /// Returns the next bytes of the body. An error aborts the response.
     async fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
         let Some(running) = &mut self.running else {
             if self.has_events {
                 return Ok(None);
             }
+
+            // Without events, only an aborted response tells the client that the query failed.
             sleep(ABORT_DELAY).await;
             return Err(io::Error::other("the query failed"));
         };
+
+        // Wait for output or for the end of the query, and report progress meanwhile.
         let last = loop {
             if Instant::now() >= self.next_progress {
                 self.next_progress = Instant::now() + PROGRESS_INTERVAL;
@@ -308,6 +332,7 @@ impl ResponseBody {
                     ))));
                 }
             }
+
             let Ok(next) = timeout_at(self.next_progress, running.next()).await else {
                 continue;
             };
@@ -319,6 +344,7 @@ impl ResponseBody {
                 Err(error) => break QueryEvent::Error(error.into_failure()),
             }
         };
+
         self.running = None;
         Ok(Some(event_line(&last)))
     }

@@ -1,8 +1,13 @@
 //! SQL over topics, through HTTP and the PostgreSQL protocol (docs/sql.md).
 //!
-//! `http` and `postgres` hand each query to the `engine`, which gives it one of its `slots` and a `worker` process. There,
-//! `parser` and `planner` turn it into a DataFusion plan with PostgreSQL's `dialect` over the caller's `catalog`, `tables`
-//! reads the topics with the caller's credentials, and `result` starts again if their columns turn out too narrow.
+//! A query passes through these modules:
+//!
+//! 1. `http` or `postgres` receives the query and hands it to the `engine`.
+//! 2. The engine waits for one of its `slots`, and sends the query to a `worker` process.
+//! 3. In the worker, `parser` and `planner` turn the SQL into a DataFusion plan. `dialect` gives it PostgreSQL's semantics.
+//! 4. `tables` reads the topics of the caller's `catalog`, with the caller's credentials.
+//! 5. `result` returns the rows, and restarts the query if a record does not fit the inferred column types.
+//!
 //! `streaming` adds windows and as-of joins, and `views` runs a plan continuously.
 //!
 //! ```no_run
@@ -68,7 +73,7 @@ pub struct SqlConfig {
     pub worker: WorkerCommand,
     /// The indexes behind the table function `search`.
     pub search: Option<Arc<dyn TopicSearch>>,
-    /// The jobs of all instances, among which are the views.
+    /// The jobs of all service instances. Each materialized view is a job.
     pub jobs: JobDirectory,
     /// The other instances.
     pub peers: Arc<Peers>,
@@ -96,6 +101,7 @@ impl SqlService {
                 "--analytics-query-memory and --analytics-query-timeout must be greater than 0",
             ));
         }
+
         let engine = Arc::new(QueryEngine::new(config, context));
         Ok(Arc::new(Self {
             views: Arc::new(Views::new(Arc::clone(&engine))),

@@ -20,9 +20,11 @@ pub(crate) fn tokenize(sql: &str) -> QueryResult<Vec<TokenWithSpan>> {
             "the SQL text exceeds {SQL_BYTES_MAX} bytes or {TOKENS_MAX} tokens"
         ))
     };
+
     if sql.len() > SQL_BYTES_MAX {
         return Err(too_long());
     }
+
     let tokens = Tokenizer::new(&PostgreSqlDialect {}, sql).tokenize_with_location();
     let tokens =
         tokens.map_err(|error| ErrorKind::Syntax.error(error.message).at(error.location))?;
@@ -56,7 +58,10 @@ pub(crate) fn parse_generated<T>(
     sql: &str,
     parse: impl FnOnce(&mut Parser<'_>) -> Result<T, ParserError>,
 ) -> QueryResult<T> {
-    let tokens = tokenize(sql)?.into_iter().map(|it| it.token).collect();
+    let tokens = tokenize(sql)?
+        .into_iter()
+        .map(|located| located.token)
+        .collect();
     parse(&mut Parser::new(&QueryDialect).with_tokens(tokens))
         .map_err(|error| syntax_error(error, Location::empty()))
 }
@@ -65,12 +70,14 @@ pub(crate) fn parse_generated<T>(
 fn split_sign(token: TokenWithSpan) -> Vec<TokenWithSpan> {
     if let Token::CustomBinaryOperator(text) = &token.token
         && let Some(operator) = text.strip_suffix(['+', '-'])
-        && operator.chars().all(|it| "+-*/<>=".contains(it))
+        && operator
+            .chars()
+            .all(|character| "+-*/<>=".contains(character))
         && let Ok(parts) = tokenize(&format!("{operator} {}", &text[operator.len()..]))
     {
         return parts
             .into_iter()
-            .map(|it| TokenWithSpan::new(it.token, token.span))
+            .map(|part| TokenWithSpan::new(part.token, token.span))
             .collect();
     }
     vec![token]
@@ -79,10 +86,13 @@ fn split_sign(token: TokenWithSpan) -> Vec<TokenWithSpan> {
 /// Parses exactly one statement, which must be a query.
 pub(crate) fn parse(sql: &str) -> QueryResult<Statement> {
     let tokens = Vec::from_iter(tokenize(sql)?.into_iter().flat_map(split_sign));
+
+    // An error at the end of the input is reported after the last token.
     let end = tokens
         .iter()
         .rfind(|token| !is_whitespace(token))
         .map_or(Location::new(1, 1), |token| token.span.end);
+
     let mut parser = Parser::new(&QueryDialect).with_tokens_with_locations(tokens);
     let statement = parser
         .parse_statement()
@@ -91,6 +101,7 @@ pub(crate) fn parse(sql: &str) -> QueryResult<Statement> {
         return Err(ErrorKind::ReadOnly
             .error("SQL is read-only: use SELECT, EXPLAIN, DESCRIBE, SHOW TABLES, or CREATE or DROP MATERIALIZED VIEW"));
     }
+
     while parser.consume_token(&Token::SemiColon) {}
     match parser.peek_token() {
         TokenWithSpan {
@@ -117,7 +128,8 @@ fn is_read_only(statement: &Statement) -> bool {
     }
 }
 
-/// Converts a parser error, which has its position only in its text, and none at the `end` of the input.
+/// Converts a parser error. The parser reports a position only within the message, as in `... at
+/// Line: 1, Column: 8`. A message without a position refers to the `end` of the input.
 pub(crate) fn syntax_error(error: ParserError, end: Location) -> QueryError {
     let (ParserError::ParserError(text) | ParserError::TokenizerError(text)) = error else {
         return ErrorKind::TooComplex.error("the query is nested too deeply");
@@ -139,6 +151,7 @@ pub(crate) fn syntax_error(error: ParserError, end: Location) -> QueryError {
 #[derive(Debug)]
 struct QueryDialect;
 
+/// Implements the listed methods of [`Dialect`] by delegating to [`PostgreSqlDialect`].
 macro_rules! as_in_postgres {
     ($($method:ident($($argument:ident: $type:ty),*) -> $result:ty;)*) => {
         $(fn $method(&self, $($argument: $type),*) -> $result {
@@ -163,11 +176,8 @@ impl Dialect for QueryDialect {
         } else {
             return None;
         };
-        Some(
-            parser
-                .parse_subexpr(precedence)
-                .map(|right| test(left.clone().into(), right.into())),
-        )
+        let right = parser.parse_subexpr(precedence);
+        Some(right.map(|right| test(left.clone().into(), right.into())))
     }
 
     fn supports_select_wildcard_exclude(&self) -> bool {

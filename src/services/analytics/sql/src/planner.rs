@@ -1,4 +1,9 @@
 //! Planning and execution of a statement with DataFusion.
+//!
+//! [`QueryPlanner::new`] parses the statement, and creates a DataFusion session that has only the
+//! tables that the statement names. [`QueryPlanner::execute`] then rewrites the syntax tree for the
+//! `dialect`, lets DataFusion plan it, applies the `corrections` to the plan, and starts it. Each
+//! session is a copy of one template, which has the functions and settings.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -50,13 +55,15 @@ use crate::{corrections, dialect, formats, parser, position, streaming};
 static TEMPLATE: LazyLock<SessionState> =
     LazyLock::new(|| template().expect("the session has the catalog that it is given"));
 
-fn template() -> Result<SessionState> {
+/// Builds a session with the functions and settings of all queries, and without tables.
+pub(crate) fn template() -> Result<SessionState> {
     let mut config = SessionConfig::new()
         .with_default_catalog_and_schema(DATABASE, SCHEMA)
         .with_batch_size(BATCH_ROWS)
         // Scans are parallel already, and small ones stay in offset order this way.
         .with_round_robin_repartition(false)
         .with_sort_spill_reservation_bytes(0);
+
     let options = config.options_mut();
     options.execution.time_zone = Some("+00:00".to_owned());
     options.sql_parser.collect_spans = true;
@@ -64,10 +71,12 @@ fn template() -> Result<SessionState> {
     options.sql_parser.map_string_types_to_utf8view = false;
     // As in PostgreSQL, a LIMIT on a sorted subquery returns its first rows.
     options.sql_parser.enable_subquery_sort_elimination = false;
-    // It allocates for the whole LIMIT up front.
+    // Top-k aggregation allocates memory for the whole LIMIT up front.
     options.optimizer.enable_topk_aggregation = false;
-    // It moves the access to a field of an element before `unnest`.
+    // This pushdown would move the access to an element's field before the `unnest` that produces
+    // the element.
     options.optimizer.enable_leaf_expression_pushdown = false;
+
     let context = SessionContext::new_with_config(config);
     setup_pg_catalog(&context, DATABASE, EmptyContextProvider).map_err(|error| *error)?;
     let version = format!(
@@ -80,6 +89,7 @@ fn template() -> Result<SessionState> {
     Ok(dialect::install(context.state()))
 }
 
+/// Returns a function without arguments that always returns `value`.
 fn constant_function(name: &str, value: ScalarValue) -> ScalarUDF {
     create_udf(
         name,
@@ -126,27 +136,29 @@ impl QueryPlanner {
         let Ok(plan) = self.plan(parameters).await else {
             return Ok(false);
         };
+
+        // First, examine the tables in which a new field would hide an outer column or change a
+        // natural join.
         let remedy =
             "name the table of each outer column in a subquery, and use USING in place of NATURAL";
         let mut is_wider = catalog
             .examine_completely(references.shadowing_tables(&plan)?, remedy)
             .await?;
+
+        // Second, examine each table in which a fraction would stop a division from rounding. To
+        // find these tables, plan the statement as if the table's integers were doubles, and see
+        // whether the number of integer divisions changes.
         let divisions = sample_dependence::count_integer_divisions(&plan)?;
         if divisions == 0 {
             return Ok(is_wider);
         }
         let optimized = self.context.state().optimize(&plan).ok();
         for table in sample_dependence::partly_read_tables(&plan, optimized.as_ref())? {
-            let other = Self::with_known_columns(
-                &Arc::new(catalog.with_fractions(&table)),
-                sql,
-                parameters,
-            )
-            .await?;
-            let remaining = other
-                .plan(parameters)
-                .await
-                .and_then(|it| Ok(sample_dependence::count_integer_divisions(&it)?));
+            let with_fractions = Arc::new(catalog.with_fractions(&table));
+            let other = Self::with_known_columns(&with_fractions, sql, parameters).await?;
+            let other_plan = other.plan(parameters).await;
+            let remaining =
+                other_plan.and_then(|plan| Ok(sample_dependence::count_integer_divisions(&plan)?));
             if remaining.ok() != Some(divisions) {
                 let remedy = "say whether a division rounds, as in trunc(n / 2.0) or n / 2.0";
                 is_wider |= catalog.examine_completely(vec![table], remedy).await?;
@@ -172,16 +184,19 @@ impl QueryPlanner {
         let sql = pg_catalog::substitute(sql);
         let mut statement = parser::parse(sql)?;
         corrections::check_clauses(&statement)?;
-        // These rewrites can change results, for example by replacing a subquery with NULL, so other queries skip them.
+        // Apply the compatibility rewrites of `datafusion_pg_catalog` only to queries of the system
+        // catalogs. They can change results, for example by replacing a subquery with NULL.
         if pg_catalog::is_catalog_query(&statement) {
             let rewritten = PostgresCompatibilityParser::new()
                 .parse(sql)
                 .map_err(|error| parser::syntax_error(error, Location::empty()))?;
             statement = rewritten.into_iter().next().unwrap_or(statement);
         }
+
         pg_catalog::rewrite(&mut statement);
         *lock(&catalog.references) = Arc::new(FieldReferences::of(&statement));
         streaming::rewrite(&mut statement, catalog)?;
+
         let planner = Self {
             context: new_session(&catalog.query, catalog)?,
             system: PgCatalog::default(),
@@ -220,23 +235,12 @@ impl QueryPlanner {
                     .limit(0, Some(rows.min(i64::MAX as u64) as usize))?
                     .build()?;
             }
-            self.execute_plan(&plan).await
+            execute_plan(&self.context, &plan).await
         };
         self.locate(started.await, parameters).await
     }
 
-    async fn execute_plan(&self, plan: &LogicalPlan) -> QueryResult<SendableRecordBatchStream> {
-        let state = self.context.state();
-        let plan = corrections::guard_filters(state.optimize(plan)?)?;
-        Ok(execute_stream(
-            state
-                .query_planner()
-                .create_physical_plan(&plan, &state)
-                .await?,
-            state.task_ctx(),
-        )?)
-    }
-
+    /// Plans a statement and checks its types, without optimizing it.
     async fn analyze(
         &self,
         statement: Statement,
@@ -249,7 +253,8 @@ impl QueryPlanner {
             .execute_and_check(plan, state.config_options(), |_, _| {})?)
     }
 
-    /// Gives a position to the error of an invalid statement.
+    /// Adds a position to an error of an invalid statement that has none. See [`position`] for the
+    /// method.
     async fn locate<T>(
         &self,
         result: QueryResult<T>,
@@ -258,7 +263,8 @@ impl QueryPlanner {
         let is_valid =
             async |statement| Box::pin(self.analyze(statement, parameters)).await.is_ok();
         if let Err(error) = &result
-            && (error.kind, error.position) == (ErrorKind::InvalidQuery, None)
+            && error.kind == ErrorKind::InvalidQuery
+            && error.position.is_none()
             && !is_valid(self.statement.clone()).await
         {
             for (statement, location) in position::without_each_operation(&self.statement) {
@@ -270,6 +276,7 @@ impl QueryPlanner {
         result
     }
 
+    /// Turns a statement into an unoptimized plan with PostgreSQL's semantics.
     async fn plan_statement(
         &self,
         mut statement: Statement,
@@ -277,24 +284,7 @@ impl QueryPlanner {
     ) -> QueryResult<LogicalPlan> {
         dialect::rewrite_statement(&mut statement)?;
         self.bind(&mut statement, parameters)?;
-        let plan = self
-            .context
-            .state()
-            .statement_to_plan(DataFusionStatement::Statement(Box::new(statement)))
-            .await?;
-        let read_only = SQLOptions::new()
-            .with_allow_ddl(false)
-            .with_allow_dml(false)
-            .with_allow_statements(false);
-        read_only.verify_plan(&plan).map_err(|error| {
-            ErrorKind::ReadOnly.error(format!("SQL is read-only: {}", error.message()))
-        })?;
-        Ok(match plan {
-            LogicalPlan::DescribeTable(table) => describe(&table.schema)?,
-            plan => corrections::correct_plan(streaming::as_of::replace_marked(
-                dialect::rewrite_plan(plan)?,
-            )?)?,
-        })
+        plan_rewritten(&self.context, statement).await
     }
 
     /// Replaces parameters with calls of constant functions. Unlike DataFusion's placeholders, these have their type
@@ -313,20 +303,24 @@ impl QueryPlanner {
             }
             ControlFlow::<()>::Continue(())
         });
+
+        // Check that the copies of the values fit into the query's memory. The reservation ends at
+        // once.
         Ok(self.query.reservation("parameters").try_grow(bytes)?)
     }
 
+    /// Adds the topics and system tables that the statement names to the session.
     async fn register_tables(&self, parameters: &[ScalarValue]) -> QueryResult<()> {
         let statement = DataFusionStatement::Statement(Box::new(self.statement.clone()));
         let references = self.context.state().resolve_table_references(&statement)?;
         let mut locations = TableLocations::default();
         let _ = self.statement.visit(&mut locations);
-        for reference in references
-            .iter()
-            .filter(|reference| reference.schema().is_none_or(|schema| schema == SCHEMA))
-        {
+
+        // Load the topics.
+        for reference in &references {
             let name = TableReference::bare(reference.table());
-            if let Some(location) = locations.tables.get(reference)
+            if reference.schema().is_none_or(|schema| schema == SCHEMA)
+                && let Some(location) = locations.tables.get(reference)
                 && !self.context.table_exist(name.clone())?
             {
                 let table = self
@@ -337,10 +331,12 @@ impl QueryPlanner {
                 self.context.register_table(name, Arc::new(table))?;
             }
         }
-        if !references
+
+        // Build the system tables, if the statement reads any.
+        let reads_system_tables = references
             .iter()
-            .any(|reference| matches!(reference.schema(), Some(PG_CATALOG | INFORMATION_SCHEMA)))
-        {
+            .any(|reference| matches!(reference.schema(), Some(PG_CATALOG | INFORMATION_SCHEMA)));
+        if !reads_system_tables {
             return Ok(());
         }
         if self.catalog.is_fixed {
@@ -379,27 +375,28 @@ impl QueryPlanner {
             .into_iter()
             .map(|name| (name, Arc::new(Schema::empty())))
             .collect();
+
         let conditions = pg_catalog::described_tables(&self.statement);
         if conditions.is_empty() {
             return Ok(listing);
         }
+
+        // Finding a topic's columns means sampling it. To sample only the described topics, first
+        // run the statement's own conditions against a `pg_class` without columns.
         self.register_system_table("pg_class", &listing).await?;
         let lookup = parser::parse(&format!(
             "SELECT relname FROM pg_catalog.pg_class WHERE {}",
             conditions.join(" OR ")
         ))?;
-        let mut described = self
-            .execute_plan(&self.plan_statement(lookup, parameters).await?)
-            .await?;
+        let lookup_plan = self.plan_statement(lookup, parameters).await?;
+        let mut described = execute_plan(&self.context, &lookup_plan).await?;
         self.context.deregister_table("pg_catalog.pg_class")?;
+
         while let Some(batch) = described.try_next().await? {
-            for name in batch
-                .column(0)
-                .as_string_opt::<i32>()
-                .into_iter()
-                .flatten()
-                .flatten()
-            {
+            let Some(names) = batch.column(0).as_string_opt::<i32>() else {
+                continue;
+            };
+            for name in names.iter().flatten() {
                 match self.catalog.table(name).await {
                     Ok(table) => listing.insert(name.to_owned(), Arc::clone(table.columns.arrow())),
                     Err(error)
@@ -413,6 +410,47 @@ impl QueryPlanner {
         }
         Ok(listing)
     }
+}
+
+/// Plans a statement that the dialect has rewritten, checks that it is read-only, and corrects the
+/// plan.
+pub(crate) async fn plan_rewritten(
+    context: &SessionContext,
+    statement: Statement,
+) -> QueryResult<LogicalPlan> {
+    let plan = context
+        .state()
+        .statement_to_plan(DataFusionStatement::Statement(Box::new(statement)))
+        .await?;
+
+    let read_only = SQLOptions::new()
+        .with_allow_ddl(false)
+        .with_allow_dml(false)
+        .with_allow_statements(false);
+    read_only.verify_plan(&plan).map_err(|error| {
+        ErrorKind::ReadOnly.error(format!("SQL is read-only: {}", error.message()))
+    })?;
+
+    if let LogicalPlan::DescribeTable(table) = &plan {
+        return Ok(describe(&table.schema)?);
+    }
+    let plan = dialect::rewrite_plan(plan)?;
+    let plan = streaming::as_of::replace_marked(plan)?;
+    Ok(corrections::correct_plan(plan)?)
+}
+
+/// Optimizes a logical plan and starts it.
+pub(crate) async fn execute_plan(
+    context: &SessionContext,
+    plan: &LogicalPlan,
+) -> QueryResult<SendableRecordBatchStream> {
+    let state = context.state();
+    let plan = corrections::guard_filters(state.optimize(plan)?)?;
+    let physical_plan = state
+        .query_planner()
+        .create_physical_plan(&plan, &state)
+        .await?;
+    Ok(execute_stream(physical_plan, state.task_ctx())?)
 }
 
 /// Returns the result of `DESCRIBE`.
@@ -449,17 +487,20 @@ fn new_session(query: &Arc<QueryContext>, topics: &Arc<TopicCatalog>) -> Result<
         )
         .build_arc()?;
     runtime.deregister_object_store(ObjectStoreUrl::local_filesystem().as_ref())?;
+
     let databases = MemoryCatalogProviderList::new();
     let database = MemoryCatalogProvider::new();
     for schema in [SCHEMA, PG_CATALOG, INFORMATION_SCHEMA] {
         database.register_schema(schema, Arc::new(MemorySchemaProvider::new()))?;
     }
     databases.register_catalog(DATABASE.to_owned(), Arc::new(database));
+
     let mut state = SessionStateBuilder::new_from_existing(TEMPLATE.clone())
         .with_runtime_env(runtime)
         .with_catalog_list(Arc::new(databases))
         .build();
     state.config_mut().options_mut().execution.target_partitions = query.threads;
+
     let context = SessionContext::new_with_state(state);
     context.register_udf(
         constant_function("session_user", query.user.as_str().into())
@@ -474,6 +515,7 @@ fn new_session(query: &Arc<QueryContext>, topics: &Arc<TopicCatalog>) -> Result<
 #[derive(Default)]
 struct TableLocations {
     tables: BTreeMap<TableReference, Location>,
+    /// Whether the table factor being visited is a call of a table function.
     is_in_call: bool,
 }
 

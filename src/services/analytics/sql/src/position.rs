@@ -9,7 +9,7 @@ use datafusion::sql::sqlparser::ast::{
 };
 use datafusion::sql::sqlparser::tokenizer::Location;
 
-/// Each candidate is planned once.
+/// The most operations that are tried. Each one costs a run of the planner.
 const CANDIDATES_MAX: usize = 64;
 
 /// Returns copies of `statement` that each lack one operation, innermost first, with the position of that operation.
@@ -20,19 +20,20 @@ pub(crate) fn without_each_operation(
         let mut copy = statement.clone();
         let mut seen = 0;
         let replaced = visit_expressions_mut(&mut copy, |expr| {
-            seen += usize::from(!matches!(
+            // Names and literals are not operations.
+            if matches!(
                 expr,
                 Expr::Identifier(_) | Expr::CompoundIdentifier(_) | Expr::Value(_)
-            ));
-            if seen > index {
-                ControlFlow::Break(
-                    std::mem::replace(expr, Expr::value(Value::Null))
-                        .span()
-                        .start,
-                )
-            } else {
-                ControlFlow::Continue(())
+            ) {
+                return ControlFlow::Continue(());
             }
+            if seen < index {
+                seen += 1;
+                return ControlFlow::Continue(());
+            }
+
+            let operation = std::mem::replace(expr, Expr::value(Value::Null));
+            ControlFlow::Break(operation.span().start)
         });
         Some((copy, replaced.break_value()?))
     })

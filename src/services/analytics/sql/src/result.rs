@@ -1,4 +1,8 @@
-//! The rows of a result, and the new start of a query that meets a record which its columns cannot hold.
+//! The rows of a result, in batches of limited size.
+//!
+//! A query that meets a record which its columns cannot hold restarts with wider types (see
+//! `catalog`). That is possible only until the first row has been sent, so [`ResultRows::start`]
+//! holds the first rows back for a while.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,7 +27,8 @@ use crate::size;
 /// The size at which a batch of the result is split, which bounds the encoded data that waits for the client.
 const SLICE_BYTES: usize = 1 << 20;
 const ROW_BYTES_MAX: usize = 32 << 20;
-/// Rows from topics are held back up to this size and time, because a query can start again only until one has been sent.
+/// Rows from topics are held back up to this size and time, because a query can restart only until
+/// it has sent a row.
 const HOLD_BYTES: usize = 16 << 20;
 const HOLD_TIME: Duration = Duration::from_secs(3);
 
@@ -35,13 +40,14 @@ pub(crate) struct ResultRows {
     batches: Option<SendableRecordBatchStream>,
     /// The rows of the latest batch that have not been sliced.
     rest: RecordBatch,
+    /// The slices that were read during the hold and have not been returned.
     held: VecDeque<RecordBatch>,
     rows_left: usize,
 }
 
 impl ResultRows {
-    /// Runs a statement until its first rows can be sent. It calls `on_hold` when the statement has turned out to be valid
-    /// and that can take long.
+    /// Runs a statement until its first rows can be sent. Calls `on_hold` when the statement has
+    /// proved valid and the wait for its first rows begins, which can be long.
     pub(crate) async fn start(
         query: &Arc<QueryContext>,
         sql: &str,
@@ -51,12 +57,14 @@ impl ResultRows {
     ) -> QueryResult<Self> {
         let catalog = Arc::new(TopicCatalog::new(Arc::clone(query)));
         let attempt = async || {
+            // Forget what an earlier attempt has counted.
             query.readers.store(0, Ordering::Relaxed);
             *lock(&query.statistics) = QueryStatistics::default();
+
             let planner = QueryPlanner::new(&catalog, sql, parameters).await?;
             // The additional row shows whether the result is truncated.
             let batches = planner
-                .execute(parameters, rows_max.map(|it| it.saturating_add(1)))
+                .execute(parameters, rows_max.map(|rows| rows.saturating_add(1)))
                 .await?;
             let mut rows = Self {
                 catalog: Arc::clone(&catalog),
@@ -64,8 +72,10 @@ impl ResultRows {
                 rest: RecordBatch::new_empty(batches.schema()),
                 batches: Some(batches),
                 held: VecDeque::new(),
-                rows_left: rows_max.map_or(usize::MAX, |it| it as usize),
+                rows_left: rows_max.map_or(usize::MAX, |rows| rows as usize),
             };
+
+            // A query that reads no topic never restarts, so it need not hold rows back.
             if !catalog.is_empty() {
                 on_hold()?;
                 rows.hold().await?;
@@ -75,6 +85,8 @@ impl ResultRows {
         catalog.retry_with_wider_types(attempt).await
     }
 
+    /// Reads slices into `held` until the result ends or a limit is reached. The wait for the first
+    /// slice has no limit.
     async fn hold(&mut self) -> QueryResult<()> {
         let deadline = Instant::now() + HOLD_TIME;
         let mut bytes = 0;
@@ -107,8 +119,10 @@ impl ResultRows {
                 }
             },
         };
-        lock(&self.catalog.query.statistics).rows +=
-            slice.as_ref().map_or(0, |it| it.num_rows() as u64);
+
+        if let Some(slice) = &slice {
+            lock(&self.catalog.query.statistics).rows += slice.num_rows() as u64;
+        }
         Ok(slice)
     }
 
@@ -123,22 +137,27 @@ impl ResultRows {
                 None => self.batches = None,
             }
         }
+
         if self.rows_left == 0 {
             lock(&self.catalog.query.statistics).is_truncated = true;
             return Ok(None);
         }
+
+        // Take rows until the slice is full. The last row may overshoot `SLICE_BYTES`.
+        let rows_max = self.rest.num_rows().min(BATCH_ROWS).min(self.rows_left);
         let mut rows = 0;
         let mut bytes = 0;
-        while rows < self.rest.num_rows().min(BATCH_ROWS).min(self.rows_left) && bytes < SLICE_BYTES
-        {
+        while rows < rows_max && bytes < SLICE_BYTES {
             bytes += size::row_bytes(self.rest.columns(), rows).max(1);
             rows += 1;
         }
+
         if bytes > ROW_BYTES_MAX + SLICE_BYTES {
             return Err(ErrorKind::MemoryLimit.error(format!(
                 "a row of the result exceeds the limit of {ROW_BYTES_MAX} bytes"
             )));
         }
+
         let slice = self.rest.slice(0, rows);
         self.rest = self.rest.slice(rows, self.rest.num_rows() - rows);
         self.rows_left -= rows;

@@ -1,9 +1,14 @@
 //! The ways in which a record outside a topic's sample can change what a valid statement means.
 //!
-//! - A new field adds a column to `*`, makes a bare name in a join ambiguous, and takes precedence over an alias in `GROUP BY`.
-//!   That changes values only if the query reads the record, so scans look for such fields.
-//! - A new field hides an outer column of its name in a subquery, and adds a condition to a natural join. A fraction makes `/`
-//!   stop rounding. These affect all rows, so the whole topic is examined first.
+//! A table's columns are inferred from a sample, so another record may have a new field, or a
+//! fraction in an integer column. There are two cases:
+//!
+//! - A new field adds a column to `*`, makes a bare name in a join ambiguous, or takes precedence
+//!   over an alias in `GROUP BY`. The result changes only if the query reads that record, so the
+//!   scans look for such fields.
+//! - A new field hides an outer column of the same name in a subquery, or adds a condition to a
+//!   natural join. A fraction makes `/` stop rounding. These changes affect all rows, so the
+//!   planner examines the whole topic first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -27,11 +32,13 @@ pub(crate) struct FieldReferences {
     pub(crate) has_wildcard: bool,
     /// How often each name occurs without a table, where it could mean a field.
     bare_names: BTreeMap<String, usize>,
+    /// The bare names that occur in subqueries.
     names_in_subqueries: BTreeSet<String>,
     /// The last part of each name, in lower case.
     last_names: BTreeSet<String>,
     has_natural_join: bool,
     has_division: bool,
+    /// The number of queries that enclose the node being visited.
     depth: usize,
 }
 
@@ -45,19 +52,21 @@ impl Visitor for FieldReferences {
 
     fn post_visit_query(&mut self, query: &Query) -> ControlFlow<()> {
         self.depth -= 1;
-        // As a whole item of ORDER BY, an alias takes precedence.
+
+        // An alias takes precedence over a field if it is a whole item of ORDER BY, so do not count that use of the name.
         if let Some(select) = query.body.as_select()
-            && let Some(OrderByKind::Expressions(keys)) = query.order_by.as_ref().map(|it| &it.kind)
+            && let Some(order_by) = &query.order_by
+            && let OrderByKind::Expressions(keys) = &order_by.kind
         {
             for key in keys {
-                if let Expr::Identifier(name) = &key.expr
-                    && select.projection.iter().any(
-                        |it| matches!(it, SelectItem::ExprWithAlias { alias, .. } if alias == name),
-                    )
-                {
-                    self.bare_names
-                        .entry(normalized(name))
-                        .and_modify(|count| *count -= 1);
+                let Expr::Identifier(name) = &key.expr else {
+                    continue;
+                };
+                let is_alias = select.projection.iter().any(
+                    |item| matches!(item, SelectItem::ExprWithAlias { alias, .. } if alias == name),
+                );
+                if is_alias && let Some(count) = self.bare_names.get_mut(&normalized(name)) {
+                    *count -= 1;
                 }
             }
         }
@@ -66,9 +75,9 @@ impl Visitor for FieldReferences {
 
     fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<()> {
         let mut items = select.projection.iter();
-        self.has_wildcard |= items.any(|it| {
+        self.has_wildcard |= items.any(|item| {
             matches!(
-                it,
+                item,
                 SelectItem::Wildcard(_) | SelectItem::QualifiedWildcard(..)
             )
         });
@@ -79,12 +88,13 @@ impl Visitor for FieldReferences {
         match expr {
             Expr::CompoundIdentifier(parts) => self
                 .last_names
-                .extend(parts.last().map(|it| it.value.to_lowercase())),
+                .extend(parts.last().map(|last| last.value.to_lowercase())),
             Expr::Identifier(name) => {
                 self.last_names.insert(name.value.to_lowercase());
                 *self.bare_names.entry(normalized(name)).or_default() += 1;
-                self.names_in_subqueries
-                    .extend((self.depth > 1).then(|| normalized(name)));
+                if self.depth > 1 {
+                    self.names_in_subqueries.insert(normalized(name));
+                }
             }
             Expr::BinaryOp { op, .. } => self.has_division |= *op == BinaryOperator::Divide,
             _ => {}
@@ -94,8 +104,10 @@ impl Visitor for FieldReferences {
 }
 
 impl FieldReferences {
+    /// Collects the references of a statement.
     pub(crate) fn of(statement: &Statement) -> Self {
-        // The same word in a literal only costs time.
+        // The search also finds the word inside a literal, which only causes a needless
+        // examination.
         let mut found = Self {
             has_natural_join: statement.to_string().contains(" NATURAL "),
             ..Self::default()
@@ -109,12 +121,14 @@ impl FieldReferences {
         self.has_natural_join || self.has_division || !self.names_in_subqueries.is_empty()
     }
 
-    /// Returns why `latest()` cannot answer the statement, if that may read one of the `unchanged` fields of an update.
+    /// Returns an error message if the statement may read one of the `unchanged` fields, for which
+    /// a change event has only a placeholder.
     pub(crate) fn omitted_value(&self, unchanged: &[String]) -> Option<String> {
         let is_named = |name: &str| self.last_names.contains(&name.to_lowercase());
-        let field = unchanged.iter().find(|it| {
-            self.has_wildcard || [it.as_str(), "after", "payload"].into_iter().any(is_named)
-        })?;
+        let reads_whole_row = self.has_wildcard || is_named("after") || is_named("payload");
+        let field = unchanged
+            .iter()
+            .find(|field| reads_whole_row || is_named(field))?;
         Some(format!(
             "an update has a placeholder for the unchanged value of {field:.100}, which latest() cannot replace; select only other fields, or set REPLICA IDENTITY FULL on the source table and take a new snapshot"
         ))
@@ -134,6 +148,9 @@ impl FieldReferences {
         if self.has_natural_join {
             return tables_of(plan);
         }
+
+        // Find the tables in subqueries that lack a column which the subquery takes from the outer
+        // query.
         let mut affected = Vec::new();
         plan.apply_with_subqueries(|node| {
             let LogicalPlan::Subquery(subquery) = node else {
@@ -170,13 +187,12 @@ pub(crate) fn count_integer_divisions(plan: &LogicalPlan) -> Result<usize> {
                     logical_expr::Expr::BinaryExpr(binary) => binary.op == Operator::Divide,
                     _ => false,
                 };
-                count += usize::from(
-                    is_division
-                        && expr
-                            .get_type(&merge_schema(&node.inputs()))
-                            .ok()
-                            .is_none_or(|it| it.is_integer()),
-                );
+                if is_division {
+                    let result_type = expr.get_type(&merge_schema(&node.inputs())).ok();
+                    if result_type.is_none_or(|data_type| data_type.is_integer()) {
+                        count += 1;
+                    }
+                }
                 Ok(TreeNodeRecursion::Continue)
             })
         })
@@ -190,24 +206,28 @@ pub(crate) fn partly_read_tables(
     optimized: Option<&LogicalPlan>,
 ) -> Result<Vec<TopicTable>> {
     let mut drained = Vec::new();
-    optimized
-        .map(|it| find_drained_scans(it, false, &mut drained))
-        .transpose()?;
+    if let Some(optimized) = optimized {
+        find_drained_scans(optimized, false, &mut drained)?;
+    }
+
+    // The list has one entry for each scan. Remove one entry for each drained scan, so that a table remains if any of its scans may stop early.
     let mut tables = tables_of(plan)?;
     for scan in drained {
         if let Some(index) = tables
             .iter()
-            .position(|it| it.topic.name == scan.topic.name)
+            .position(|table| table.topic.name == scan.topic.name)
         {
             tables.remove(index);
         }
     }
+
     tables.sort_by(|a, b| a.topic.name.cmp(&b.topic.name));
     tables.dedup_by(|a, b| a.topic.name == b.topic.name);
     Ok(tables)
 }
 
-/// Finds the scans of whole topics below a sort or an aggregate, which consume all their input.
+/// Finds the *drained* scans: the scans of whole topics below a sort or an aggregate, which
+/// consumes all its input before it returns a row.
 fn find_drained_scans(
     node: &LogicalPlan,
     is_drained: bool,
@@ -218,7 +238,7 @@ fn find_drained_scans(
             found.extend(
                 tables_of(node)?
                     .into_iter()
-                    .filter(|it| matches!(it.selection, RecordSelection::All)),
+                    .filter(|table| matches!(table.selection, RecordSelection::All)),
             );
             return Ok(());
         }
@@ -232,6 +252,7 @@ fn find_drained_scans(
         .try_for_each(|input| find_drained_scans(input, is_drained, found))
 }
 
+/// Returns the table of each scan of a topic, including the scans in subqueries.
 fn tables_of(plan: &LogicalPlan) -> Result<Vec<TopicTable>> {
     let mut tables = Vec::new();
     plan.apply_with_subqueries(|node| {

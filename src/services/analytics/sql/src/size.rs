@@ -18,12 +18,14 @@ pub(crate) fn row_bytes(columns: &[ArrayRef], row: usize) -> usize {
 
 /// Returns the size of the values in `rows`.
 fn value_bytes(array: &dyn Array, rows: Range<usize>) -> usize {
+    // The low 32 bits of a view are the length of its value.
     let viewed = |views: &[u128]| {
         views[rows.clone()]
             .iter()
             .map(|view| *view as u32 as usize)
             .sum()
     };
+
     let content = match array.data_type() {
         DataType::Utf8 => span(array.as_string::<i32>().offsets(), &rows).len(),
         DataType::LargeUtf8 => span(array.as_string::<i64>().offsets(), &rows).len(),
@@ -39,7 +41,8 @@ fn value_bytes(array: &dyn Array, rows: Range<usize>) -> usize {
             array.as_map().entries(),
             span(array.as_map().offsets(), &rows),
         ),
-        // JSON repeats the names in each row. They count at an eighth, which is about what escaping can do to text.
+        // JSON repeats the field names in each row. Count an eighth of their length, because
+        // escaping can expand text by about that factor.
         DataType::Struct(fields) => fields
             .iter()
             .zip(array.as_struct().columns())
@@ -53,6 +56,7 @@ fn value_bytes(array: &dyn Array, rows: Range<usize>) -> usize {
     content + SLOT_BYTES * rows.len()
 }
 
+/// Returns the range of bytes or child values that `rows` cover.
 fn span<O: OffsetSizeTrait>(offsets: &[O], rows: &Range<usize>) -> Range<usize> {
     offsets[rows.start].as_usize()..offsets[rows.end].as_usize()
 }

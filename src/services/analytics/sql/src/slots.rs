@@ -1,4 +1,8 @@
-//! The limits on running queries, and on those that wait for their clients to read.
+//! The limits on running queries, and on queries that wait for their clients to read.
+//!
+//! A query needs a *slot* to run ([`QuerySlots::admit`]). If its client stops reading, the query
+//! gives up the slot and is *paused* ([`QuerySlots::pause`]). A paused query keeps its process, so
+//! paused queries have their own limit.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -18,15 +22,22 @@ const RUNNING_PER_USER_MAX: usize = 8;
 const FOREGROUND_PER_USER_MAX: usize = 2;
 const PAUSED_MAX: usize = 64;
 const PAUSED_PER_USER_MAX: usize = 32;
-/// How long a query waits for a slot. The connection limits bound the number of those that wait.
+/// How long a query waits for a slot. The connection limits bound the number of waiting queries.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct QuerySlots {
     permits: Quota<String>,
     freed: Notify,
     pub(crate) running: Gauge,
-    /// The principals of the paused queries, oldest first. Dropping a sender ends its query.
-    paused: Mutex<Vec<(String, oneshot::Sender<()>)>>,
+    /// The paused queries, oldest first.
+    paused: Mutex<Vec<PausedQuery>>,
+}
+
+/// A query that has given up its slot because its client is not reading.
+struct PausedQuery {
+    principal: String,
+    /// Dropping this sender ends the query.
+    keep_alive: oneshot::Sender<()>,
 }
 
 /// A query's place among the running ones.
@@ -38,7 +49,7 @@ pub(crate) struct QuerySlot<'a> {
 impl QuerySlot<'_> {
     pub(crate) fn is_background(&self) -> bool {
         let permit = self.permit.as_ref();
-        permit.is_some_and(|it| it.units_of_key() > FOREGROUND_PER_USER_MAX)
+        permit.is_some_and(|permit| permit.units_of_key() > FOREGROUND_PER_USER_MAX)
     }
 }
 
@@ -71,10 +82,11 @@ impl QuerySlots {
 
     async fn acquire(&self, principal: &str) -> QuerySlot<'_> {
         loop {
+            // Subscribe before trying, so that a slot freed in between is not missed.
             let freed = self.freed.notified();
             let permit = self.permits.try_acquire(principal.to_owned());
-            let permit =
-                permit.filter(|it| it.units_of_key() == 1 || self.running.get() < SHARED_MAX);
+            let permit = permit
+                .filter(|permit| permit.units_of_key() == 1 || self.running.get() < SHARED_MAX);
             if permit.is_some() {
                 self.running.inc();
                 return QuerySlot {
@@ -105,14 +117,25 @@ impl QuerySlots {
         }
     }
 
+    /// Registers a paused query. If that exceeds a limit, ends the oldest query of the principal
+    /// that has the most.
     fn add_paused(&self, principal: &str, sender: oneshot::Sender<()>) {
         let mut paused = lock(&self.paused);
-        paused.retain(|(_, sender)| !sender.is_closed());
-        paused.push((principal.to_owned(), sender));
-        let counts = paused
-            .iter()
-            .map(|(owner, _)| paused.iter().filter(|it| it.0 == *owner).count());
-        // Of equal elements, `max_by_key` returns the last.
+        paused.retain(|query| !query.keep_alive.is_closed());
+        paused.push(PausedQuery {
+            principal: principal.to_owned(),
+            keep_alive: sender,
+        });
+
+        // For each query, count the paused queries of its principal.
+        let counts = paused.iter().map(|query| {
+            paused
+                .iter()
+                .filter(|other| other.principal == query.principal)
+                .count()
+        });
+
+        // `max_by_key` returns the last of equal elements, so search backwards to get the oldest.
         let victim = counts.enumerate().rev().max_by_key(|(_, count)| *count);
         if let Some((index, count)) = victim
             && (count > PAUSED_PER_USER_MAX || paused.len() > PAUSED_MAX)

@@ -1,4 +1,5 @@
-//! The types that queries have found beyond the samples of topics, which spare the next query a second start.
+//! A cache of the types that queries have found beyond the samples of topics. It saves the next
+//! query a restart.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -17,14 +18,17 @@ const LIFETIME: Duration = Duration::from_secs(3600);
 /// A topic's types, each with the offsets that it covers, as CBOR that only workers decode. An empty buffer stands for none.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct EncodedTypes {
-    /// From schemas. These are kept for one principal, because another may not be allowed to see them.
+    /// The types from registered schemas. They are cached for each principal, because another
+    /// principal may not be allowed to see the schemas.
     pub(crate) declared: ByteBuf,
-    /// From the values, which all readers of the topic can see.
+    /// The types from the records' values. They are shared, because all readers of the topic can
+    /// see the values.
     pub(crate) inferred: ByteBuf,
 }
 
 struct Entry {
     topic: String,
+    /// The owner of declared types, or `None` for inferred types.
     principal: Option<String>,
     stored: Instant,
     types: ByteBuf,
@@ -38,10 +42,12 @@ impl TypeCache {
     pub(crate) fn get(&self, topic: &str, principal: &str) -> EncodedTypes {
         let mut entries = lock(&self.0);
         entries.retain(|entry| entry.stored.elapsed() < LIFETIME);
+
         let find = |principal| {
             let mut all = entries.iter();
-            let found = all.find(|it| it.topic == topic && it.principal.as_deref() == principal);
-            found.map(|it| it.types.clone()).unwrap_or_default()
+            let found =
+                all.find(|entry| entry.topic == topic && entry.principal.as_deref() == principal);
+            found.map(|entry| entry.types.clone()).unwrap_or_default()
         };
         EncodedTypes {
             declared: find(Some(principal)),
@@ -55,7 +61,7 @@ impl TypeCache {
             (Some(principal.to_owned()), types.declared),
             (None, types.inferred),
         ] {
-            entries.retain(|it| it.topic != topic || it.principal != principal);
+            entries.retain(|entry| entry.topic != topic || entry.principal != principal);
             entries.push_back(Entry {
                 topic: topic.to_owned(),
                 principal,
@@ -63,7 +69,9 @@ impl TypeCache {
                 types,
             });
         }
-        let mut bytes: usize = entries.iter().map(|it| it.types.len()).sum();
+
+        // Evict the oldest entries until the cache is within its limits.
+        let mut bytes: usize = entries.iter().map(|entry| entry.types.len()).sum();
         while (bytes > BYTES_MAX || entries.len() > ENTRIES_MAX)
             && let Some(oldest) = entries.pop_front()
         {

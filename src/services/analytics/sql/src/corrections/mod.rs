@@ -1,4 +1,8 @@
 //! Workarounds for queries to which DataFusion 54 returns wrong results.
+//!
+//! The planner calls this module at three stages. [`check_clauses`] rejects syntax that has no
+//! workaround. [`correct_plan`] rewrites the unoptimized plan into a form that the optimizer
+//! handles correctly. [`guard_filters`] fixes the order of evaluation in the optimized plan.
 
 mod nodes;
 
@@ -22,6 +26,7 @@ use datafusion::sql::sqlparser::ast::{
 
 use crate::error::{ErrorKind, QueryResult};
 
+/// The name that the column of an `IN`, `ANY` or `ALL` subquery gets. No outer column has it.
 const COMPARED: &str = "#compared";
 
 /// Rejects the clauses that DataFusion accepts but ignores or evaluates incorrectly.
@@ -34,13 +39,15 @@ pub(crate) fn check_clauses(statement: &Statement) -> QueryResult<()> {
     }
 }
 
+/// A visitor that stops at the first unsupported clause, with its description.
 struct UnsupportedClauses;
 
 impl Visitor for UnsupportedClauses {
     type Break = String;
 
     fn pre_visit_query(&mut self, query: &Query) -> ControlFlow<String> {
-        for cte in query.with.iter().flat_map(|it| &it.cte_tables) {
+        // Reject a random CTE that is used twice, because each use would get different values.
+        for cte in query.with.iter().flat_map(|with| &with.cte_tables) {
             if is_random(&cte.query) && count_references(query, &cte.alias.name) > 1 {
                 return ControlFlow::Break(format!(
                     "several uses of {}, which has random values",
@@ -48,6 +55,8 @@ impl Visitor for UnsupportedClauses {
                 ));
             }
         }
+
+        // Reject `INTERSECT ALL` and `EXCEPT ALL`.
         let mut pending = vec![&query.body];
         while let Some(body) = pending.pop() {
             if let SetExpr::SetOperation {
@@ -67,9 +76,9 @@ impl Visitor for UnsupportedClauses {
     }
 
     fn pre_visit_expr(&mut self, expr: &ast::Expr) -> ControlFlow<String> {
-        let is_row = |it: &_| {
+        let is_row = |argument: &_| {
             matches!(
-                it,
+                argument,
                 ast::FunctionArg::Unnamed(ast::FunctionArgExpr::QualifiedWildcard(_))
             )
         };
@@ -80,8 +89,8 @@ impl Visitor for UnsupportedClauses {
             }) if list.args.iter().any(is_row) => {
                 ControlFlow::Break(format!("{expr}; name a column"))
             }
-            ast::Expr::Interval(it)
-                if it.leading_field.is_some() && it.value.to_string().contains('.') =>
+            ast::Expr::Interval(interval)
+                if interval.leading_field.is_some() && interval.value.to_string().contains('.') =>
             {
                 ControlFlow::Break(format!("{expr}; put the unit inside the quotes"))
             }
@@ -97,6 +106,7 @@ impl Visitor for UnsupportedClauses {
             .projection
             .iter()
             .any(|item| matches!(item, SelectItem::Wildcard(_)));
+
         let mut pending: Vec<_> = select.from.iter().collect();
         while let Some(from) = pending.pop() {
             for join in &from.joins {
@@ -109,12 +119,10 @@ impl Visitor for UnsupportedClauses {
                     return ControlFlow::Break(format!("{clause} with USING or NATURAL; use ON"));
                 }
             }
-            for table in from
-                .joins
-                .iter()
-                .map(|join| &join.relation)
-                .chain([&from.relation])
-            {
+
+            // Also check the joins in parentheses.
+            let joined = from.joins.iter().map(|join| &join.relation);
+            for table in joined.chain([&from.relation]) {
                 if let TableFactor::NestedJoin {
                     table_with_joins, ..
                 } = table
@@ -144,10 +152,11 @@ impl Visitor for UnsupportedClauses {
     }
 }
 
+/// Returns whether a query calls `random` or `uuid`.
 fn is_random(query: &Query) -> bool {
     let found = ast::visit_expressions(query, |expr| match expr {
-        ast::Expr::Function(it)
-            if ["random", "uuid"].contains(&&*it.name.to_string().to_lowercase()) =>
+        ast::Expr::Function(function)
+            if ["random", "uuid"].contains(&&*function.name.to_string().to_lowercase()) =>
         {
             ControlFlow::Break(())
         }
@@ -156,14 +165,17 @@ fn is_random(query: &Query) -> bool {
     found.is_break()
 }
 
+/// Counts how often `query` reads `table`.
 fn count_references(query: &Query, table: &ast::Ident) -> usize {
     let mut count = 0;
     let _ = ast::visit_relations(query, |name| {
-        count += usize::from(
-            name.to_string()
-                .trim_matches('"')
-                .eq_ignore_ascii_case(&table.value),
-        );
+        if name
+            .to_string()
+            .trim_matches('"')
+            .eq_ignore_ascii_case(&table.value)
+        {
+            count += 1;
+        }
         ControlFlow::<()>::Continue(())
     });
     count
@@ -172,7 +184,9 @@ fn count_references(query: &Query, table: &ast::Ident) -> usize {
 /// Makes the filters of an optimized plan evaluate a function only for the rows that need it, as in `n > 0 AND 1 / n < 1`.
 pub(crate) fn guard_filters(plan: LogicalPlan) -> Result<LogicalPlan> {
     let guarded = plan.transform_up_with_subqueries(|node| match node {
-        LogicalPlan::Filter(_) => node.map_expressions(|it| guard(it).map(Transformed::yes)),
+        LogicalPlan::Filter(_) => {
+            node.map_expressions(|filter| guard(filter).map(Transformed::yes))
+        }
         LogicalPlan::Join(mut join) => {
             join.filter = join.filter.map(guard).transpose()?;
             Ok(Transformed::yes(LogicalPlan::Join(join)))
@@ -182,9 +196,17 @@ pub(crate) fn guard_filters(plan: LogicalPlan) -> Result<LogicalPlan> {
     Ok(guarded.data)
 }
 
+/// Rewrites a filter's `AND` or `OR` as a `CASE`, which evaluates its branches lazily:
+///
+/// ```text
+///   a AND f(x)  =>  CASE WHEN a IS NOT TRUE THEN false WHEN f(x) IS NOT TRUE THEN false ELSE true END
+///   a OR f(x)   =>  CASE WHEN a THEN true WHEN f(x) THEN true ELSE false END
+/// ```
+///
+/// A null result becomes false, which is the same to a filter.
 pub(crate) fn guard(filter: Expr) -> Result<Expr> {
-    let can_fail = |it: &Expr| {
-        it.exists(|it| Ok(matches!(it, Expr::ScalarFunction(_))))
+    let can_fail = |test: &Expr| {
+        test.exists(|node| Ok(matches!(node, Expr::ScalarFunction(_))))
             .unwrap_or(true)
     };
     let op = match filter {
@@ -194,8 +216,11 @@ pub(crate) fn guard(filter: Expr) -> Result<Expr> {
         }) if can_fail(&filter) => op,
         other => return Ok(other),
     };
+
+    // Put the tests that cannot fail first. The sort is stable.
     let mut tests = split_binary_owned(filter, op);
     tests.sort_by_cached_key(can_fail);
+
     let branch = |test| {
         Ok(match op {
             Operator::And => (guard(test)?.is_not_true().into(), lit(false).into()),
@@ -227,6 +252,7 @@ pub(crate) fn correct_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
                 ));
             }
         }
+
         let node = nodes::correct(node)?;
         let names = NamePreserver::new(&node);
         let is_filter = matches!(node, LogicalPlan::Filter(_));
@@ -239,7 +265,7 @@ pub(crate) fn correct_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
             };
             Ok(corrected?.update_data(|expr| name.restore(expr)))
         })
-        .map(|it| Transformed::yes(it.data))
+        .map(|corrected| Transformed::yes(corrected.data))
     })?;
     Ok(corrected.data)
 }
@@ -271,7 +297,8 @@ fn correct_expr(expr: Expr, null_is_false: bool) -> Result<Transformed<Expr>> {
     let expr = expr.map_children(|child| correct_expr(child, null_is_false && is_and_or))?;
     expr.transform_data(|expr| {
         Ok(Transformed::yes(match expr {
-            // The left operand moves into the subquery, where a column of the same table would capture it.
+            // DataFusion moves the left operand into the subquery, where a column of the same name
+            // would capture it.
             Expr::SetComparison(mut comparison) => {
                 check_correlation(&comparison.subquery)?;
                 rename_column(&mut comparison.subquery)?;
@@ -298,15 +325,21 @@ fn correct_expr(expr: Expr, null_is_false: bool) -> Result<Transformed<Expr>> {
 
 /// Spells out the cases in which `IN (list)` is null. The optimizer merges lists as if there were no nulls.
 fn null_aware_list(mut test: InList) -> Result<Expr> {
-    let count = test.list.len();
     let is_negated = test.negated;
     let is_known = test.expr.clone().is_not_null();
+    let has_null = test.list.iter().any(is_null);
     test.list.retain(|item| !is_null(item));
-    let result = match test.list.len() {
-        0 => return Ok(unknown()),
-        rest if rest == count => Expr::InList(test),
-        _ if is_negated => Expr::InList(test).and(unknown()),
-        _ => Expr::InList(test).or(unknown()),
+    if test.list.is_empty() {
+        return Ok(unknown());
+    }
+
+    // With a null in the list, the result is null unless another item matches.
+    let result = if !has_null {
+        Expr::InList(test)
+    } else if is_negated {
+        Expr::InList(test).and(unknown())
+    } else {
+        Expr::InList(test).or(unknown())
     };
     when(is_known, result).otherwise(unknown())
 }
@@ -320,6 +353,7 @@ fn null_aware_in(mut test: InSubquery) -> Result<Expr> {
     let is_negated = std::mem::take(&mut test.negated);
     check_correlation(&test.subquery)?;
     rename_column(&mut test.subquery)?;
+
     let subquery = &test.subquery;
     let exists = |rows: LogicalPlanBuilder| -> Result<Expr> {
         // Without a correlation this becomes a nested loop join, for which one row is enough.
@@ -334,10 +368,14 @@ fn null_aware_in(mut test: InSubquery) -> Result<Expr> {
         };
         Ok(Expr::Exists(Exists::new(subquery, false)))
     };
+
+    // Without a match, the result is null if the subquery has a null, or if the operand is null and
+    // the subquery has any row.
     let rows = LogicalPlanBuilder::from(Arc::clone(&subquery.subquery));
     let value = ident(COMPARED);
     let has_null = exists(rows.clone().filter(value.is_null())?)?;
     let is_unknown = has_null.or(test.expr.clone().is_null().and(exists(rows)?));
+
     // Without IS TRUE, the optimizer would turn the negation back into NOT IN.
     let result = Expr::InSubquery(test)
         .is_true()
@@ -375,6 +413,7 @@ fn rename_column(subquery: &mut Subquery) -> Result<()> {
     Ok(())
 }
 
+/// Returns the boolean null.
 fn unknown() -> Expr {
     lit(ScalarValue::Boolean(None))
 }

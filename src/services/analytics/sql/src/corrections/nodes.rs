@@ -1,4 +1,7 @@
-//! Changes to single nodes of a plan that keep the optimizer from false conclusions, and the nodes that cannot be saved.
+//! Corrections of single nodes of a plan.
+//!
+//! Each correction keeps DataFusion's optimizer from drawing a false conclusion, often by wrapping
+//! an expression in [`opaque`]. A node that has no correction is rejected.
 
 use std::sync::Arc;
 
@@ -16,7 +19,8 @@ use crate::dialect::opaque;
 pub(super) fn correct(mut node: LogicalPlan) -> Result<LogicalPlan> {
     check(&node)?;
     match &mut node {
-        // It would be dropped if its columns were unique before a join.
+        // Plan DISTINCT as an aggregate. The optimizer would drop a DISTINCT whose columns were
+        // unique before a join.
         LogicalPlan::Distinct(Distinct::All(input)) => {
             let keys = input
                 .schema()
@@ -27,39 +31,52 @@ pub(super) fn correct(mut node: LogicalPlan) -> Result<LogicalPlan> {
             return Aggregate::try_new(Arc::clone(input), keys, Vec::new())
                 .map(LogicalPlan::Aggregate);
         }
-        // Without a subquery in it, the columns that only the recursion needs would be pruned.
-        LogicalPlan::RecursiveQuery(it) => {
-            let subquery = LogicalPlanBuilder::from(Arc::clone(&it.static_term)).alias("#first")?;
+        // Wrap the first term in a subquery. Otherwise the optimizer would prune the columns that
+        // only the recursion needs.
+        LogicalPlan::RecursiveQuery(recursive) => {
+            let subquery =
+                LogicalPlanBuilder::from(Arc::clone(&recursive.static_term)).alias("#first")?;
             let columns = std::iter::zip(
                 subquery.schema().columns(),
-                it.static_term.schema().columns(),
+                recursive.static_term.schema().columns(),
             );
             let columns =
                 columns.map(|(new, old)| Expr::Column(new).alias_qualified(old.relation, old.name));
-            it.static_term = Arc::new(subquery.project(columns)?.build()?);
+            recursive.static_term = Arc::new(subquery.project(columns)?.build()?);
         }
-        LogicalPlan::Unnest(it) => it.input = Arc::new(without_unique_keys(&it.input)?),
+        LogicalPlan::Unnest(unnest) => unnest.input = Arc::new(without_unique_keys(&unnest.input)?),
         _ => {}
     }
+
     let names = NamePreserver::new(&node);
     let corrected = node.map_expressions(|expr| {
         let name = names.save(&expr);
-        let corrected = expr.transform_up(|it| correct_operands(it).map(Transformed::yes))?;
+        let corrected =
+            expr.transform_up(|operand| correct_operands(operand).map(Transformed::yes))?;
         Ok(corrected.update_data(|expr| name.restore(expr)))
     })?;
     corrected.data.recompute_schema()
 }
 
+/// Rejects the nodes that DataFusion evaluates incorrectly and that have no workaround.
 fn check(node: &LogicalPlan) -> Result<()> {
-    let rounds_double = |expr: &Expr| matches!(expr, Expr::Cast(it) if it.field.data_type().is_decimal() && it.expr.get_type(&DFSchema::empty()).is_ok_and(|it| it.is_floating()));
+    let rounds_double = |expr: &Expr| {
+        let Expr::Cast(cast) = expr else { return false };
+        cast.field.data_type().is_decimal()
+            && cast
+                .expr
+                .get_type(&DFSchema::empty())
+                .is_ok_and(|from| from.is_floating())
+    };
+
     match node {
-        LogicalPlan::Join(it) if it.filter.as_ref().is_some_and(Expr::contains_outer) => {
+        LogicalPlan::Join(join) if join.filter.as_ref().is_some_and(Expr::contains_outer) => {
             not_impl_err!("an outer query's column in JOIN ... ON; move the condition to WHERE")
         }
-        LogicalPlan::Window(it) if is_correlated(&it.input) => {
+        LogicalPlan::Window(window) if is_correlated(&window.input) => {
             not_impl_err!("a window function in a correlated subquery; use PARTITION BY and a join")
         }
-        LogicalPlan::Values(it) if it.values.iter().flatten().any(rounds_double) => {
+        LogicalPlan::Values(rows) if rows.values.iter().flatten().any(rounds_double) => {
             not_impl_err!("doubles and numerics in one column of VALUES; cast them to one type")
         }
         _ => Ok(()),
@@ -82,7 +99,7 @@ fn without_unique_keys(plan: &Arc<LogicalPlan>) -> Result<LogicalPlan> {
         .into_iter()
         .enumerate()
         .map(|(index, column)| {
-            if keys.iter().any(|it| it.source_indices.contains(&index)) {
+            if keys.iter().any(|key| key.source_indices.contains(&index)) {
                 opaque(vec![column.clone().into()]).alias_qualified(column.relation, column.name)
             } else {
                 column.into()
@@ -91,66 +108,84 @@ fn without_unique_keys(plan: &Arc<LogicalPlan>) -> Result<LogicalPlan> {
     rows.project(columns)?.build()
 }
 
-/// Returns whether a frame can be empty between two that are not. Aggregates then keep the rows of the first.
+/// Returns whether a window frame can be empty for a row between two rows whose frames are not.
+/// DataFusion's aggregates then keep the values of the earlier frame.
 fn can_have_gaps(frame: &WindowFrame) -> bool {
     use WindowFrameBound::{Following, Preceding};
-    frame.units == WindowFrameUnits::Range
-        && matches!((&frame.start_bound, &frame.end_bound), (Preceding(a), Preceding(b)) | (Following(a), Following(b)) if !a.is_null() && !b.is_null())
+    // A null offset stands for UNBOUNDED.
+    let excludes_current_row = match (&frame.start_bound, &frame.end_bound) {
+        (Preceding(start), Preceding(end)) | (Following(start), Following(end)) => {
+            !start.is_null() && !end.is_null()
+        }
+        _ => false,
+    };
+    frame.units == WindowFrameUnits::Range && excludes_current_row
 }
 
+/// Returns whether a plan is an aggregate without `GROUP BY`, which has exactly one row.
 fn has_one_row(plan: &LogicalPlan) -> bool {
     match plan {
-        LogicalPlan::Projection(it) => has_one_row(&it.input),
-        other => matches!(other, LogicalPlan::Aggregate(it) if it.group_expr.is_empty()),
+        LogicalPlan::Projection(projection) => has_one_row(&projection.input),
+        LogicalPlan::Aggregate(aggregate) => aggregate.group_expr.is_empty(),
+        _ => false,
     }
 }
 
+/// Corrects one expression whose operands have been corrected.
 fn correct_operands(mut expr: Expr) -> Result<Expr> {
-    let varies = |it: &Expr| it.any_column_refs() || it.contains_outer();
+    let varies = |operand: &Expr| operand.any_column_refs() || operand.contains_outer();
     match &mut expr {
-        // As a key of one join, it would make nulls equal in the neighbouring joins too.
-        Expr::BinaryExpr(it)
+        // Keep IS DISTINCT FROM from becoming a join key, which would make nulls equal in the
+        // neighbouring joins too.
+        Expr::BinaryExpr(binary)
             if matches!(
-                it.op,
+                binary.op,
                 Operator::IsDistinctFrom | Operator::IsNotDistinctFrom
-            ) && varies(&it.left)
-                && varies(&it.right) =>
+            ) && varies(&binary.left)
+                && varies(&binary.right) =>
         {
             return Ok(opaque(vec![expr]));
         }
-        // A CASE in the list would be taken for a constant.
-        Expr::InList(it) if it.list.iter().any(varies) => {
-            let tests = it
+        // Expand the list into comparisons. DataFusion would take a CASE in the list for a
+        // constant.
+        Expr::InList(in_list) if in_list.list.iter().any(varies) => {
+            let tests = in_list
                 .list
                 .drain(..)
-                .map(|item| Expr::eq(*it.expr.clone(), item));
+                .map(|item| Expr::eq(*in_list.expr.clone(), item));
             let test = tests.fold(lit(false), Expr::or);
-            return Ok(if it.negated { !test } else { test });
+            return Ok(if in_list.negated { !test } else { test });
         }
-        // As a join, it would lose the row that an aggregate of no rows has.
-        Expr::InSubquery(it) if !it.negated && has_one_row(&it.subquery.subquery) => {
+        // Compare with the subquery's only value. A join would lose the row that an aggregate of no
+        // rows has.
+        Expr::InSubquery(test) if !test.negated && has_one_row(&test.subquery.subquery) => {
             return Ok(Expr::eq(
-                *it.expr.clone(),
-                Expr::ScalarSubquery(it.subquery.clone()),
+                *test.expr.clone(),
+                Expr::ScalarSubquery(test.subquery.clone()),
             ));
         }
-        // Other conditions on the operand would be copied to the subquery, and remove its nulls.
-        Expr::InSubquery(it) if it.negated => *it.expr = opaque(vec![std::mem::take(&mut it.expr)]),
-        Expr::WindowFunction(it) if can_have_gaps(&it.params.window_frame) => {
+        // Hide the operand of NOT IN. The optimizer would copy other conditions on it to the
+        // subquery, and so remove the subquery's nulls.
+        Expr::InSubquery(test) if test.negated => {
+            *test.expr = opaque(vec![std::mem::take(&mut test.expr)])
+        }
+        Expr::WindowFunction(call) if can_have_gaps(&call.params.window_frame) => {
             return not_impl_err!(
                 "a bounded RANGE frame without the current row; use ROWS or GROUPS"
             );
         }
-        // Rows in the opposite order would be aggregated backwards.
-        Expr::WindowFunction(it) => {
-            for key in &mut it.params.order_by {
+        // Hide the sort keys. If the input is sorted in the opposite order, DataFusion would
+        // aggregate it backwards.
+        Expr::WindowFunction(call) => {
+            for key in &mut call.params.order_by {
                 key.expr = opaque(vec![std::mem::take(&mut key.expr), lit(key.asc)]);
             }
         }
-        // The operand would be evaluated, and could fail, for the rows that FILTER excludes.
-        Expr::AggregateFunction(it) => {
+        // Guard the operand with the FILTER. It would otherwise be evaluated, and could fail, for
+        // the excluded rows.
+        Expr::AggregateFunction(call) => {
             if let (Some(filter), [operand @ Expr::ScalarFunction(_), ..]) =
-                (&it.params.filter, &mut it.params.args[..])
+                (&call.params.filter, &mut call.params.args[..])
             {
                 *operand = when(*filter.clone(), std::mem::take(operand)).end()?;
             }

@@ -23,26 +23,30 @@ fn is_equal(left: &Value, right: &Value) -> Result<bool> {
 
 /// Returns how many of `items` are in `array`.
 fn count_contained(items: &[Value], array: &[Value]) -> Result<usize> {
-    let is_contained = |item| -> Result<bool> {
-        array
-            .iter()
-            .try_fold(false, |found, it| Ok(found || is_equal(item, it)?))
-    };
-    items
-        .iter()
-        .map(|item| is_contained(item).map(usize::from))
-        .sum()
+    let mut count = 0;
+    for item in items {
+        for element in array {
+            if is_equal(item, element)? {
+                count += 1;
+                break;
+            }
+        }
+    }
+    Ok(count)
 }
 
+/// Implements `array_remove`, to which a null equals a null.
 fn remove(arguments: &[Value]) -> Result<Option<Array>> {
     let (items, removed) = match arguments {
         [Value::Null, _] => return Ok(None),
         [Value::Array(items), removed] => (items, removed),
         _ => return exec_err!("array_remove takes an array of scalars and an element"),
     };
+
     let mut kept = Vec::new();
     for item in items.iter() {
-        if !is_equal(item, removed)? && (item, removed) != (&Value::Null, &Value::Null) {
+        let are_both_null = *item == Value::Null && *removed == Value::Null;
+        if !is_equal(item, removed)? && !are_both_null {
             kept.push(item.clone());
         }
     }
@@ -54,25 +58,25 @@ fn percentile(values: Rc<[Value]>, fraction: f64) -> Result<Option<f64>> {
     if !(0.0..=1.0).contains(&fraction) {
         return exec_err!("percentile value {fraction} is not between 0 and 1");
     }
-    let mut values = Vec::from_iter(values.iter().filter_map(|it| {
-        if let Value::Float(value) = it {
-            Some(*value)
-        } else {
-            None
-        }
+
+    let mut values = Vec::from_iter(values.iter().filter_map(|value| match value {
+        Value::Float(number) => Some(*number),
+        _ => None,
     }));
+    if values.is_empty() {
+        return Ok(None);
+    }
     values.sort_unstable_by(f64::total_cmp);
-    let position = fraction * values.len().saturating_sub(1) as f64;
-    let bounds = values
-        .get(position as usize)
-        .zip(values.get(position.ceil() as usize));
-    Ok(bounds.map(|(low, high)| {
-        if low == high {
-            *low
-        } else {
-            low + position.fract() * (high - low)
-        }
-    }))
+
+    let position = fraction * (values.len() - 1) as f64;
+    let low = values[position as usize];
+    let high = values[position.ceil() as usize];
+
+    // The difference of two equal infinities would be NaN.
+    if low == high {
+        return Ok(Some(low));
+    }
+    Ok(Some(low + position.fract() * (high - low)))
 }
 
 pub(super) fn define(functions: &mut Functions) {
@@ -86,6 +90,8 @@ pub(super) fn define(functions: &mut Functions) {
     functions.add("&&", |a: Array, b: Array| {
         count_contained(&a, &b).map(|count| count > 0)
     });
+
+    // `items[first:last]`, whose bounds count from 1 and are inclusive.
     functions.add("#slice", |items: Array, first: i64, last: i64| {
         let items = items
             .iter()

@@ -1,5 +1,10 @@
 //! Casts between types, with PostgreSQL's input formats, rounding and range checks.
+//!
+//! [`cast`] has two steps. [`convert`] changes the value's family of types, for example from text
+//! to an integer. `fit` then rounds the value for the exact type, such as `smallint` or `numeric(5,
+//! 2)`, and checks its range.
 
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use bigdecimal::{BigDecimal, RoundingMode, ToPrimitive as _, Zero as _};
@@ -16,6 +21,8 @@ use crate::formats::type_name;
 const NUMBER_DIGITS_MAX: usize = 1000;
 /// The fewest significant digits to which a `numeric` without a scale may be rounded.
 const SIGNIFICANT_DIGITS_MIN: u64 = 8;
+/// The years that a date or a timestamp can have.
+const YEARS: RangeInclusive<i32> = 1..=9999;
 
 fn invalid(value: &Value, to: &DataType) -> DataFusionError {
     exec_datafusion_err!(
@@ -29,14 +36,20 @@ fn invalid(value: &Value, to: &DataType) -> DataFusionError {
 pub(crate) fn cast(value: Value, to: &DataType) -> Result<Value> {
     let converted = match (value, Type::of(to), to) {
         (Value::Array(items), _, DataType::List(item)) => {
-            let items = items.iter().map(|it| cast(it.clone(), item.data_type()));
+            let items = items
+                .iter()
+                .map(|element| cast(element.clone(), item.data_type()));
             return Ok(Value::Array(items.collect::<Result<_>>()?));
         }
         (Value::Json(Json(text)), Type::Array, DataType::List(item))
             if json::items(&text).is_some() =>
         {
-            let content =
-                |it: &str| convert(Value::Json(Json(it.into())), Type::of(item.data_type()));
+            let content = |element: &str| {
+                convert(
+                    Value::Json(Json(element.into())),
+                    Type::of(item.data_type()),
+                )
+            };
             let items = json::items(&text).into_iter().flatten().map(content);
             return cast(Value::Array(items.collect::<Result<_>>()?), to);
         }
@@ -47,7 +60,9 @@ pub(crate) fn cast(value: Value, to: &DataType) -> Result<Value> {
         (Value::Text(text), Type::Json, _) if !json::is_valid(&text) => {
             return Err(invalid(&Value::Text(text), to));
         }
+        // A cast keeps the quotes of a JSON string, unlike `convert`.
         (Value::Json(Json(text)), Type::Text, _) => Value::Text(text),
+        // Check the text as a double, but parse it directly, so that it is rounded only once.
         (Value::Text(text), _, DataType::Float32) => {
             convert(Value::Text(Rc::clone(&text)), Type::Float)?;
             Value::Real(
@@ -64,18 +79,24 @@ pub(crate) fn cast(value: Value, to: &DataType) -> Result<Value> {
 /// Rounds a value of the right family for a type, and checks its range.
 fn fit(value: Value, to: &DataType) -> Result<Value> {
     let is_in_range = match (&value, to) {
-        (&Value::Int(it), DataType::Int16) => i16::try_from(it).is_ok(),
-        (&Value::Int(it), DataType::Int32) => i32::try_from(it).is_ok(),
-        (&Value::Float(it), DataType::Float32) => {
-            let narrow = it as f32;
-            let is_kept = narrow.is_finite() == it.is_finite() && (narrow == 0.0) == (it == 0.0);
-            return is_kept
-                .then_some(Value::Real(narrow))
-                .ok_or_else(|| out_of_range("real"));
+        (&Value::Int(number), DataType::Int16) => i16::try_from(number).is_ok(),
+        (&Value::Int(number), DataType::Int32) => i32::try_from(number).is_ok(),
+        (&Value::Float(number), DataType::Float32) => {
+            let narrow = number as f32;
+            let overflows = narrow.is_finite() != number.is_finite();
+            let underflows = narrow == 0.0 && number != 0.0;
+            if overflows || underflows {
+                return Err(out_of_range("real"));
+            }
+            return Ok(Value::Real(narrow));
         }
-        // Arrow would order these values apart from their equals.
-        (&Value::Float(it), _) => {
-            return Ok(Value::Float(if it.is_nan() { f64::NAN } else { it + 0.0 }));
+        // Use a single NaN, and turn -0 into 0 by adding 0. Arrow would order these values apart from their equals.
+        (&Value::Float(number), _) => {
+            return Ok(Value::Float(if number.is_nan() {
+                f64::NAN
+            } else {
+                number + 0.0
+            }));
         }
         (
             Value::Numeric(number),
@@ -90,19 +111,22 @@ fn fit(value: Value, to: &DataType) -> Result<Value> {
                     "a numeric has {FREE_SCALE} decimal places, which is too few for this value; use double precision"
                 );
             }
-            let fits = rounded.is_zero() || rounded.digits() <= precision.into();
-            return fits
-                .then_some(Value::Numeric(rounded))
-                .ok_or_else(|| out_of_range(&type_name(to)));
+
+            if !rounded.is_zero() && rounded.digits() > precision.into() {
+                return Err(out_of_range(&type_name(to)));
+            }
+            return Ok(Value::Numeric(rounded));
         }
-        (Value::Date(date), _) => (1..=9999).contains(&date.year()),
-        (Value::Timestamp(time), _) => (1..=9999).contains(&time.year()),
-        (Value::Timestamptz(time), _) => (1..=9999).contains(&time.year()),
+        (Value::Date(date), _) => YEARS.contains(&date.year()),
+        (Value::Timestamp(time), _) => YEARS.contains(&time.year()),
+        (Value::Timestamptz(time), _) => YEARS.contains(&time.year()),
         _ => true,
     };
-    is_in_range
-        .then_some(value)
-        .ok_or_else(|| out_of_range(&type_name(to)))
+
+    if !is_in_range {
+        return Err(out_of_range(&type_name(to)));
+    }
+    Ok(value)
 }
 
 /// Converts a value to a family of types, as for an argument. JSON becomes its content, which must suit the family.
@@ -124,6 +148,8 @@ pub(super) fn convert(value: Value, to: Type) -> Result<Value> {
         | (V::Timestamptz(_), Type::Timestamptz)
         | (V::Interval(_), Type::Interval)
         | (V::Array(_), Type::Array) => return Ok(value),
+        // A JSON string is parsed like any text. A JSON number or boolean does not become text, and
+        // an object or array has no content.
         (V::Json(json), _) => {
             return match (json::scalar(json), to) {
                 (Some(content @ (V::Null | V::Text(_))), _)
@@ -138,28 +164,28 @@ pub(super) fn convert(value: Value, to: Type) -> Result<Value> {
             };
         }
         (V::Text(text), _) => parse(text, to),
-        (V::Bool(it), Type::Text) => Some(V::Text(it.to_string().into())),
+        (V::Bool(flag), Type::Text) => Some(V::Text(flag.to_string().into())),
         (_, Type::Text) => Some(V::Text(value.to_string().into())),
         (V::Array(_), Type::Json) => Some(V::Json(json::from_value(&value))),
-        (&V::Bool(it), Type::Int) => Some(V::Int(it.into())),
-        (&V::Int(it), Type::Bool) => Some(V::Bool(it != 0)),
-        (&V::Int(it), Type::Numeric) => Some(V::Numeric(it.into())),
-        (&V::Int(it), Type::Float) => Some(V::Float(it as f64)),
-        (V::Numeric(it), Type::Int) => it
+        (&V::Bool(flag), Type::Int) => Some(V::Int(flag.into())),
+        (&V::Int(number), Type::Bool) => Some(V::Bool(number != 0)),
+        (&V::Int(number), Type::Numeric) => Some(V::Numeric(number.into())),
+        (&V::Int(number), Type::Float) => Some(V::Float(number as f64)),
+        (V::Numeric(number), Type::Int) => number
             .with_scale_round(0, RoundingMode::HalfUp)
             .to_i64()
             .map(V::Int),
         // Parsing rounds correctly, which the library's own conversion does not promise.
         (V::Numeric(_), Type::Float) => parse(&value.to_string().into(), to),
-        // Only these digits are certain.
-        (&V::Real(it), Type::Numeric) => {
-            parse_numeric(&format!("{it:.5e}")).map(|it| V::Numeric(it.normalized()))
+        // Keep only the significant digits that are certain: 6 of a real, and 15 of a double.
+        (&V::Real(number), Type::Numeric) => {
+            parse_numeric(&format!("{number:.5e}")).map(|parsed| V::Numeric(parsed.normalized()))
         }
-        (&V::Float(it), Type::Numeric) => {
-            parse_numeric(&format!("{it:.14e}")).map(|it| V::Numeric(it.normalized()))
+        (&V::Float(number), Type::Numeric) => {
+            parse_numeric(&format!("{number:.14e}")).map(|parsed| V::Numeric(parsed.normalized()))
         }
-        (&V::Real(it), Type::Int | Type::Float) => return convert(V::Float(it.into()), to),
-        (&V::Float(it), Type::Int) => it.round_ties_even().to_i64().map(V::Int),
+        (&V::Real(number), Type::Int | Type::Float) => return convert(V::Float(number.into()), to),
+        (&V::Float(number), Type::Int) => number.round_ties_even().to_i64().map(V::Int),
         (V::Date(date), Type::Timestamp | Type::Timestamptz) => {
             return convert(V::Timestamp(date.and_time(NaiveTime::MIN)), to);
         }
@@ -174,12 +200,18 @@ pub(super) fn convert(value: Value, to: Type) -> Result<Value> {
     converted.ok_or_else(|| invalid(&value, &to.data_type()))
 }
 
+/// Parses a decimal number whose length and exponent are within [`NUMBER_DIGITS_MAX`].
 pub(super) fn parse_numeric(text: &str) -> Option<BigDecimal> {
-    let is_plain = text.len() <= NUMBER_DIGITS_MAX && !text.contains('_');
-    let number: BigDecimal = is_plain.then(|| text.parse().ok())??;
-    (number.fractional_digit_count().unsigned_abs() <= NUMBER_DIGITS_MAX as u64).then_some(number)
+    if text.len() > NUMBER_DIGITS_MAX || text.contains('_') {
+        return None;
+    }
+
+    let number: BigDecimal = text.parse().ok()?;
+    let exponent = number.fractional_digit_count().unsigned_abs();
+    (exponent <= NUMBER_DIGITS_MAX as u64).then_some(number)
 }
 
+/// Parses PostgreSQL's input format of a family of types.
 fn parse(original: &Rc<str>, to: Type) -> Option<Value> {
     let text = original.trim_ascii();
     Some(match to {
@@ -190,38 +222,44 @@ fn parse(original: &Rc<str>, to: Type) -> Option<Value> {
         }),
         Type::Int => Value::Int(text.parse().ok()?),
         Type::Numeric => Value::Numeric(parse_numeric(text)?),
-        Type::Float => {
-            let number: f64 = text.parse().ok()?;
-            let mantissa = text.split(['e', 'E']).next()?;
-            let is_lost = (number == 0.0 || number.is_infinite())
-                && mantissa.contains(|c| matches!(c, '1'..='9'));
-            Value::Float((!is_lost).then_some(number)?)
-        }
+        Type::Float => Value::Float(parse_float(text)?),
         Type::Json => Value::Json(Json(Rc::clone(original))),
-        Type::Bytes => Value::Bytes(match original.strip_prefix("\\x") {
-            Some(digits) => {
-                let byte = |pair: &[u8]| {
-                    u8::from_str_radix(str::from_utf8(pair).ok()?, 16)
-                        .ok()
-                        .filter(|_| pair.len() == 2)
-                };
-                digits
-                    .as_bytes()
-                    .chunks(2)
-                    .map(byte)
-                    .collect::<Option<_>>()?
-            }
-            None => (!original.contains('\\')).then(|| original.as_bytes().to_vec())?,
-        }),
-        Type::Date => Value::Date(times::parse_timestamp(text)?.0.date()),
+        Type::Bytes => Value::Bytes(parse_bytes(original)?),
+        Type::Date => Value::Date(times::parse_timestamp(text)?.local.date()),
         Type::Time => Value::Time(times::parse_time(text)?),
         // As in PostgreSQL, a zone in the text is ignored.
-        Type::Timestamp => Value::Timestamp(times::parse_timestamp(text)?.0),
-        Type::Timestamptz => Value::Timestamptz(times::parse_timestamp(text)?.1),
+        Type::Timestamp => Value::Timestamp(times::parse_timestamp(text)?.local),
+        Type::Timestamptz => Value::Timestamptz(times::parse_timestamp(text)?.instant),
         Type::Interval => Value::Interval(Interval::parse(text)?),
         Type::Array => Value::Array(parse_array(text)?),
         Type::Null | Type::Text | Type::Any => return None,
     })
+}
+
+/// Parses a double, and rejects a number that would overflow to infinity or underflow to zero.
+fn parse_float(text: &str) -> Option<f64> {
+    let number: f64 = text.parse().ok()?;
+    let mantissa = text.split(['e', 'E']).next()?;
+    let has_nonzero_digit = mantissa.contains(|c| matches!(c, '1'..='9'));
+    if has_nonzero_digit && (number == 0.0 || number.is_infinite()) {
+        return None;
+    }
+    Some(number)
+}
+
+/// Parses a `bytea`: hexadecimal digits after `\x`, or text without backslashes.
+fn parse_bytes(text: &str) -> Option<Vec<u8>> {
+    let Some(digits) = text.strip_prefix("\\x") else {
+        return (!text.contains('\\')).then(|| text.as_bytes().to_vec());
+    };
+
+    let (pairs, []) = digits.as_bytes().as_chunks::<2>() else {
+        return None;
+    };
+    pairs
+        .iter()
+        .map(|pair| u8::from_str_radix(str::from_utf8(pair).ok()?, 16).ok())
+        .collect()
 }
 
 /// Parses a one-dimensional array, such as `{a,"b c",NULL}`.
@@ -233,33 +271,44 @@ fn parse_array(text: &str) -> Option<Rc<[Value]>> {
         .trim_ascii();
     let mut items = Vec::new();
     while !rest.is_empty() {
-        let (item, after) = match rest.strip_prefix('"') {
-            Some(quoted) => {
-                let mut item = String::new();
-                let mut characters = quoted.chars();
-                loop {
-                    match characters.next()? {
-                        '"' => break,
-                        '\\' => item.push(characters.next()?),
-                        other => item.push(other),
-                    }
-                }
-                (Value::Text(item.into()), characters.as_str())
-            }
-            None => {
-                let (item, after) = rest.split_at(rest.find(',').unwrap_or(rest.len()));
-                match item.trim_ascii() {
-                    item if item.is_empty() || item.contains(['{', '}', '"', '\\']) => return None,
-                    item if item.eq_ignore_ascii_case("null") => (Value::Null, after),
-                    item => (Value::Text(item.into()), after),
-                }
-            }
-        };
+        let (item, after) = parse_array_item(rest)?;
         items.push(item);
-        rest = match after.trim_ascii() {
-            "" => "",
-            after => Some(after.strip_prefix(',')?.trim_ascii()).filter(|it| !it.is_empty())?,
-        };
+
+        // Unless the item is the last, a comma and another item must follow.
+        let after = after.trim_ascii();
+        if after.is_empty() {
+            break;
+        }
+        rest = after.strip_prefix(',')?.trim_ascii();
+        if rest.is_empty() {
+            return None;
+        }
     }
     Some(items.into())
+}
+
+/// Parses the array item at the start of `text`. Returns the item and the text after it.
+fn parse_array_item(text: &str) -> Option<(Value, &str)> {
+    if let Some(quoted) = text.strip_prefix('"') {
+        let mut item = String::new();
+        let mut characters = quoted.chars();
+        loop {
+            match characters.next()? {
+                '"' => return Some((Value::Text(item.into()), characters.as_str())),
+                '\\' => item.push(characters.next()?),
+                other => item.push(other),
+            }
+        }
+    }
+
+    // An item without quotes ends at the next comma.
+    let (item, after) = text.split_at(text.find(',').unwrap_or(text.len()));
+    let item = item.trim_ascii();
+    if item.is_empty() || item.contains(['{', '}', '"', '\\']) {
+        None
+    } else if item.eq_ignore_ascii_case("null") {
+        Some((Value::Null, after))
+    } else {
+        Some((Value::Text(item.into()), after))
+    }
 }

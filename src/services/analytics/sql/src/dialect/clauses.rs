@@ -1,4 +1,9 @@
-//! Rewrites of the clauses that DataFusion lacks or misreads: `FETCH`, `WINDOW`, `WITH RECURSIVE` and functions in `FROM`.
+//! Rewrites of the clauses that DataFusion lacks or misreads: `FETCH`, `WINDOW`, `WITH RECURSIVE`
+//! and functions in `FROM`.
+//!
+//! [`rewrite`] visits the statement once. It turns `FETCH` into `LIMIT`, copies each named window
+//! into the calls that use it, turns set-returning functions into `unnest` of an array, and lets
+//! `names` name each query's columns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -21,20 +26,23 @@ pub(super) fn rewrite(statement: &mut Statement) -> Result<()> {
         unnamed_tables: 0,
         mentions_value,
     };
-    statement
-        .visit(&mut rewriter)
-        .break_value()
-        .map_or(Ok(()), Err)
+    match statement.visit(&mut rewriter) {
+        ControlFlow::Continue(()) => Ok(()),
+        ControlFlow::Break(error) => Err(error),
+    }
 }
 
 struct ClauseRewriter {
     /// The named windows of each enclosing query's latest `SELECT`.
     windows: Vec<BTreeMap<String, WindowSpec>>,
+    /// The number of subqueries in `FROM` that have been given an alias.
     unnamed_tables: usize,
-    /// Whether the statement has the name `value`, which then is that of a function's column instead of its alias.
+    /// Whether the statement uses the name `value`. If so, a set-returning function's column gets
+    /// that name instead of the function's alias.
     mentions_value: bool,
 }
 
+/// Stops a visitor at an error.
 fn flow(result: Result<()>) -> ControlFlow<DataFusionError> {
     result.map_or_else(ControlFlow::Break, ControlFlow::Continue)
 }
@@ -44,11 +52,17 @@ impl VisitorMut for ClauseRewriter {
 
     fn pre_visit_query(&mut self, query: &mut Query) -> ControlFlow<Self::Break> {
         replace_fetch(query);
-        if let Some(with) = query.with.as_mut().filter(|it| it.recursive) {
-            with.cte_tables.iter_mut().for_each(name_first_term);
+        if let Some(with) = &mut query.with
+            && with.recursive
+        {
+            for cte in &mut with.cte_tables {
+                name_first_term(cte);
+            }
         }
+
         self.windows.push(BTreeMap::new());
-        flow(names::resolve(query, self.windows.len() == 1))
+        let is_outermost = self.windows.len() == 1;
+        flow(names::resolve(query, is_outermost))
     }
 
     fn post_visit_query(&mut self, _: &mut Query) -> ControlFlow<Self::Break> {
@@ -57,20 +71,7 @@ impl VisitorMut for ClauseRewriter {
     }
 
     fn pre_visit_select(&mut self, select: &mut Select) -> ControlFlow<Self::Break> {
-        flow(
-            select
-                .named_window
-                .drain(..)
-                .try_for_each(|NamedWindowDefinition(name, window)| {
-                    let window = match window {
-                        NamedWindowExpr::NamedWindow(name) => self.window_named(&name)?,
-                        NamedWindowExpr::WindowSpec(window) => self.complete(window)?,
-                    };
-                    let windows = self.windows.last_mut().expect("a SELECT is in a query");
-                    windows.insert(normalized(&name), window);
-                    Ok(())
-                }),
-        )
+        flow(self.collect_windows(select))
     }
 
     fn post_visit_select(&mut self, select: &mut Select) -> ControlFlow<Self::Break> {
@@ -79,7 +80,8 @@ impl VisitorMut for ClauseRewriter {
     }
 
     fn pre_visit_table_factor(&mut self, table: &mut TableFactor) -> ControlFlow<Self::Break> {
-        // In HAVING, DataFusion would prefer an alias to a column that has no table.
+        // Give every subquery an alias. In HAVING, DataFusion would prefer a select item's alias to
+        // a column that has no table.
         if let TableFactor::Derived {
             alias: alias @ None,
             ..
@@ -88,6 +90,7 @@ impl VisitorMut for ClauseRewriter {
             self.unnamed_tables += 1;
             *alias = Some(table_alias(&format!("subquery{}", self.unnamed_tables)));
         }
+
         if let Some(unnest) = self.rewrite_function(table) {
             *table = unnest;
         }
@@ -95,24 +98,41 @@ impl VisitorMut for ClauseRewriter {
     }
 
     fn pre_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<Self::Break> {
-        let Expr::Function(function) = expr else {
-            return ControlFlow::Continue(());
-        };
-        let window = function.over.take().map(|window| match window {
-            WindowType::NamedWindow(name) => self.window_named(&name),
-            WindowType::WindowSpec(window) => self.complete(window),
-        });
-        flow(
-            window
-                .transpose()
-                .map(|it| function.over = it.map(WindowType::WindowSpec)),
-        )
+        if let Expr::Function(function) = expr
+            && let Some(window) = function.over.take()
+        {
+            let inlined = match window {
+                WindowType::NamedWindow(name) => self.window_named(&name),
+                WindowType::WindowSpec(window) => self.complete(window),
+            };
+            match inlined {
+                Ok(window) => function.over = Some(WindowType::WindowSpec(window)),
+                Err(error) => return ControlFlow::Break(error),
+            }
+        }
+        ControlFlow::Continue(())
     }
 }
 
 impl ClauseRewriter {
+    /// Removes the `WINDOW` clause of a `SELECT`, and remembers its definitions.
+    fn collect_windows(&mut self, select: &mut Select) -> Result<()> {
+        for NamedWindowDefinition(name, window) in select.named_window.drain(..) {
+            let window = match window {
+                NamedWindowExpr::NamedWindow(name) => self.window_named(&name)?,
+                NamedWindowExpr::WindowSpec(window) => self.complete(window)?,
+            };
+            let windows = self.windows.last_mut().expect("a SELECT is in a query");
+            windows.insert(normalized(&name), window);
+        }
+        Ok(())
+    }
+
     fn window_named(&self, name: &Ident) -> Result<WindowSpec> {
-        let found = self.windows.last().and_then(|it| it.get(&normalized(name)));
+        let found = self
+            .windows
+            .last()
+            .and_then(|windows| windows.get(&normalized(name)));
         found
             .cloned()
             .ok_or_else(|| plan_datafusion_err!("window {name} does not exist"))
@@ -148,17 +168,21 @@ impl ClauseRewriter {
         else {
             return None;
         };
+
         let name = normalized(name.0.last()?.as_ident()?);
         let operands = operands(args);
         let array = match (name.as_str(), &operands[..]) {
             ("unnest", [array]) => Expr::clone(array),
             _ => rows_as_array(&name, &operands)?,
         };
+
+        // Name the column, unless the alias does. `prepare_unnests` names the remaining columns of `unnest`.
         let named = alias.get_or_insert_with(|| table_alias(&name));
         let is_series = name == "generate_series";
         let may_be_value = name.contains("array_elements") || is_series && named.name.value == name;
-        if named.columns.is_empty() && (is_series || may_be_value && self.mentions_value) {
-            let name = if may_be_value && self.mentions_value {
+        let is_value = may_be_value && self.mentions_value;
+        if named.columns.is_empty() && (is_series || is_value) {
+            let name = if is_value {
                 Ident::new("value")
             } else {
                 named.name.clone()
@@ -168,11 +192,16 @@ impl ClauseRewriter {
                 data_type: None,
             });
         }
-        // DataFusion generates a constant series of integers without holding it in memory.
+
+        // Leave a constant series of integers to DataFusion, which generates it without holding it in memory.
         let is_streamed = is_series
-            && !operands.last().is_some_and(|it| is_interval(it))
+            && !operands.last().is_some_and(|step| is_interval(step))
             && names::mentioned(&array).is_empty();
-        (!is_streamed).then(|| TableFactor::UNNEST {
+        if is_streamed {
+            return None;
+        }
+
+        Some(TableFactor::UNNEST {
             alias: alias.take(),
             array_exprs: vec![array],
             with_offset: false,
@@ -193,14 +222,14 @@ fn table_alias(name: &str) -> TableAlias {
 
 /// Turns `FETCH FIRST n ROWS ONLY` into `LIMIT`.
 fn replace_fetch(query: &mut Query) {
-    let Some(fetch) = query
-        .fetch
-        .as_mut()
-        .filter(|it| !it.with_ties && !it.percent)
-    else {
+    let Some(fetch) = &mut query.fetch else {
         return;
     };
-    let none = LimitClause::LimitOffset {
+    if fetch.with_ties || fetch.percent {
+        return;
+    }
+
+    let no_limit = LimitClause::LimitOffset {
         limit: None,
         offset: None,
         limit_by: Vec::new(),
@@ -208,14 +237,15 @@ fn replace_fetch(query: &mut Query) {
     if let LimitClause::LimitOffset {
         limit: limit @ None,
         ..
-    } = query.limit_clause.get_or_insert(none)
+    } = query.limit_clause.get_or_insert(no_limit)
     {
         *limit = Some(fetch.quantity.take().unwrap_or_else(|| number(1)));
         query.fetch = None;
     }
 }
 
-/// Gives the first term of `r(a, b) AS (... UNION ...)` these names, by which the recursive term knows the columns.
+/// Renames the columns of the first term of `r(a, b) AS (... UNION ...)` to `a` and `b`, because
+/// the recursive term takes the names from there.
 fn name_first_term(cte: &mut Cte) {
     if let SetExpr::SetOperation { left, .. } = &mut *cte.query.body
         && let SetExpr::Select(select) = &mut **left
@@ -235,12 +265,11 @@ fn name_first_term(cte: &mut Cte) {
 
 /// Names the column of each `unnest` in `FROM` after its alias, and lets its argument be a nested field.
 fn prepare_unnests(select: &mut Select) {
+    // The tables seen so far, which tell `table.column` from `column.field`.
     let mut tables = BTreeSet::new();
     for from in &mut select.from {
-        for table in [&mut from.relation]
-            .into_iter()
-            .chain(from.joins.iter_mut().map(|it| &mut it.relation))
-        {
+        let joined = from.joins.iter_mut().map(|join| &mut join.relation);
+        for table in std::iter::once(&mut from.relation).chain(joined) {
             match table {
                 TableFactor::Table {
                     alias: Some(alias), ..
@@ -250,9 +279,12 @@ fn prepare_unnests(select: &mut Select) {
                 } => {
                     tables.insert(normalized(&alias.name));
                 }
-                TableFactor::Table { name, .. } => {
-                    tables.extend(name.0.last().and_then(|it| it.as_ident()).map(normalized))
-                }
+                TableFactor::Table { name, .. } => tables.extend(
+                    name.0
+                        .last()
+                        .and_then(|part| part.as_ident())
+                        .map(normalized),
+                ),
                 TableFactor::UNNEST {
                     alias, array_exprs, ..
                 } if array_exprs.len() == 1 => {
@@ -265,6 +297,7 @@ fn prepare_unnests(select: &mut Select) {
                     } else {
                         tables.insert(normalized(&alias.name));
                     }
+
                     let _ = visit_expressions_mut(array_exprs, |expr| {
                         split_nested_field(expr, &tables);
                         ControlFlow::<()>::Continue(())
@@ -281,18 +314,21 @@ fn split_nested_field(expr: &mut Expr, tables: &BTreeSet<String>) {
     let Expr::CompoundIdentifier(names) = expr else {
         return;
     };
-    let fields = names.split_off(if tables.contains(&normalized(&names[0])) {
+
+    // The column is `table.column` or `column`. The remaining names are its fields.
+    let column_parts = if tables.contains(&normalized(&names[0])) {
         2
     } else {
         1
-    });
+    };
+    let fields = names.split_off(column_parts);
     let root = match &names[..] {
         [column] => Expr::Identifier(column.clone()),
         _ => take(expr),
     };
     let access_chain = fields
         .iter()
-        .map(|it| AccessExpr::Dot(string(normalized(it))))
+        .map(|field| AccessExpr::Dot(string(normalized(field))))
         .collect();
     *expr = Expr::CompoundFieldAccess {
         root: root.into(),

@@ -1,7 +1,14 @@
-//! Converts the operands of comparisons, and the alternatives of `CASE` and `UNION`, to PostgreSQL's common type.
+//! Converts the operands of comparisons, and the alternatives of `CASE` and `UNION`, to
+//! PostgreSQL's common type.
 //!
-//! DataFusion's own coercion runs afterwards. Left to itself, it would turn doubles into decimals with 15 places and numbers
-//! into text, compare intervals field by field, and compare JSON as text.
+//! DataFusion's own coercion runs afterwards. Left to itself, it would turn doubles into decimals
+//! with 15 places and numbers into text, compare intervals field by field, and compare JSON as
+//! text.
+//!
+//! [`coerce`] visits each node of the plan from the leaves up. `target_type` chooses the common
+//! type, and each operand of another type is wrapped in a call of [`COERCE`]. Before they are
+//! compared, intervals are replaced with their length (`#span`) and JSON values with a canonical
+//! text (`#normalized`).
 
 use std::sync::Arc;
 
@@ -24,106 +31,129 @@ use super::function::{Function, find, invoke};
 use super::value::Type;
 use super::{interval_keys, sliding};
 
-/// DataFusion's functions whose arguments are alternatives, and whether it compares them.
-const CHOICES: [(&str, bool); 6] = [
-    ("coalesce", false),
-    ("nvl", false),
-    ("make_array", false),
-    ("greatest", true),
-    ("least", true),
-    ("nullif", true),
-];
-/// Those that pass JSON on unchanged. All others get its content.
+/// DataFusion's functions whose arguments are alternatives, and so need a common type.
+const CHOICES: [&str; 3] = ["coalesce", "nvl", "make_array"];
+/// Like [`CHOICES`], but these functions also compare their arguments.
+const COMPARING_CHOICES: [&str; 3] = ["greatest", "least", "nullif"];
+/// DataFusion's functions that pass JSON on unchanged. Its other functions get the content of a JSON string.
 const PASS_JSON: [&str; 4] = ["named_struct", "struct", "arrow_typeof", "get_field"];
 /// The functions that would sort JSON as text.
 const SORTING: [&str; 3] = ["array_max", "array_min", "array_sort"];
 
+/// Coerces all nodes of a plan, including its subqueries.
 pub(super) fn coerce(plan: LogicalPlan) -> Result<LogicalPlan> {
-    let coerced = plan.transform_up_with_subqueries(|node| {
-        let scope = Scope(merge_schema(&node.inputs()));
-        let names = NamePreserver::new(&node);
-        let mut node = node
-            .clone()
-            .map_expressions(|expr| {
-                let name = names.save(&expr);
-                let coerced = expr.transform_up(|expr| {
-                    let mut expr = scope.mark_explicit_json(expr, &node)?;
-                    scope.coerce(&mut expr).map(|()| Transformed::yes(expr))
-                })?;
-                Ok(coerced.update_data(|expr| name.restore(expr)))
-            })?
-            .data;
-        match &mut node {
-            LogicalPlan::Sort(sort) => scope.order(&mut sort.expr)?,
-            LogicalPlan::Limit(limit) => {
-                for count in [&mut limit.skip, &mut limit.fetch].into_iter().flatten() {
-                    scope.convert(count, &DataType::Int64)?;
-                }
-            }
-            LogicalPlan::Aggregate(it) => it.group_expr.iter_mut().for_each(|key| scope.group(key)),
-            LogicalPlan::Distinct(Distinct::All(input))
-                if input.schema().iter().any(|it| *it.1.data_type() == JSON) =>
-            {
-                let mut keys =
-                    Vec::from_iter(input.schema().columns().into_iter().map(Expr::Column));
-                keys.iter_mut().for_each(|key| scope.group(key));
-                *input = Arc::new(
-                    LogicalPlanBuilder::from(Arc::clone(input))
-                        .project(keys)?
-                        .build()?,
-                );
-            }
-            LogicalPlan::Join(join) => {
-                let [of_left, of_right] =
-                    [&join.left, &join.right].map(|it| Scope(DFSchema::clone(it.schema())));
-                for (left, right) in &mut join.on {
-                    of_left.normalize(left);
-                    of_right.normalize(right);
-                }
-            }
-            LogicalPlan::RecursiveQuery(it) => check_recursive_term(&it.recursive_term)?,
-            LogicalPlan::Union(union) => return coerce_union(union).map(Transformed::yes),
-            _ => {}
-        }
-        interval_keys::group_by_length(node.recompute_schema()?).map(Transformed::yes)
-    })?;
+    let coerced =
+        plan.transform_up_with_subqueries(|node| coerce_node(&node).map(Transformed::yes))?;
     Ok(coerced.data)
 }
 
+/// Coerces a node whose inputs have been coerced.
+fn coerce_node(original: &LogicalPlan) -> Result<LogicalPlan> {
+    // Coerce the operands within each expression. Keep the expression's name, by which parent nodes refer to it.
+    let scope = Scope(merge_schema(&original.inputs()));
+    let names = NamePreserver::new(original);
+    let coerce_operands = |expr: Expr| {
+        let name = names.save(&expr);
+        let coerced = expr.transform_up(|expr| {
+            let mut expr = scope.mark_explicit_json(expr, original)?;
+            scope.coerce(&mut expr)?;
+            Ok(Transformed::yes(expr))
+        })?;
+        Ok(coerced.update_data(|expr| name.restore(expr)))
+    };
+    let mut node = original.clone().map_expressions(coerce_operands)?.data;
+
+    // Then prepare the values that the node itself compares or combines.
+    match &mut node {
+        LogicalPlan::Sort(sort) => scope.order(&mut sort.expr)?,
+        LogicalPlan::Limit(limit) => {
+            if let Some(skip) = &mut limit.skip {
+                scope.convert(skip, &DataType::Int64)?;
+            }
+            if let Some(fetch) = &mut limit.fetch {
+                scope.convert(fetch, &DataType::Int64)?;
+            }
+        }
+        LogicalPlan::Aggregate(aggregate) => {
+            for key in &mut aggregate.group_expr {
+                scope.group(key);
+            }
+        }
+        LogicalPlan::Distinct(Distinct::All(input))
+            if input
+                .schema()
+                .iter()
+                .any(|(_, field)| *field.data_type() == JSON) =>
+        {
+            let mut keys = Vec::from_iter(input.schema().columns().into_iter().map(Expr::Column));
+            for key in &mut keys {
+                scope.group(key);
+            }
+            *input = project(input, keys)?;
+        }
+        LogicalPlan::Join(join) => {
+            let left_scope = Scope(DFSchema::clone(join.left.schema()));
+            let right_scope = Scope(DFSchema::clone(join.right.schema()));
+            for (left, right) in &mut join.on {
+                left_scope.normalize(left);
+                right_scope.normalize(right);
+            }
+        }
+        LogicalPlan::RecursiveQuery(recursive) => check_recursive_term(&recursive.recursive_term)?,
+        LogicalPlan::Union(union) => return coerce_union(union),
+        _ => {}
+    }
+
+    interval_keys::group_by_length(node.recompute_schema()?)
+}
+
+/// Returns a projection of `input` to `columns`.
+fn project(input: &Arc<LogicalPlan>, columns: Vec<Expr>) -> Result<Arc<LogicalPlan>> {
+    let builder = LogicalPlanBuilder::from(Arc::clone(input));
+    Ok(Arc::new(builder.project(columns)?.build()?))
+}
+
 /// Returns the type to which operands must be converted, or `None` if DataFusion's choice is right.
+/// `has_text_column` is whether an operand is text from the data, whose form cannot be known in
+/// advance.
 fn target_type(types: &[DataType], has_text_column: bool) -> Option<DataType> {
-    let mut families = Vec::from_iter(types.iter().map(Type::of).filter(|it| *it != Type::Null));
-    families.sort();
-    families.dedup();
+    // Leave operands of a single type, and structs, maps and nested lists, to DataFusion.
+    let mut known = types.iter().filter(|data_type| !data_type.is_null());
+    let first = known.next()?;
+    let is_uniform = known.all(|data_type| data_type == first);
     let is_nested = types
         .iter()
-        .any(|it| it.is_nested() && Type::of(it) == Type::Json);
-    let common = families
-        .iter()
-        .try_fold(Type::Null, |common, it| common_type(common, *it))
-        .filter(|_| !is_nested)?;
-    let scales = types.iter().filter_map(|it| match *it {
+        .any(|data_type| data_type.is_nested() && Type::of(data_type) == Type::Json);
+    if is_uniform || is_nested {
+        return None;
+    }
+
+    let mut families = Vec::from_iter(types.iter().map(Type::of));
+    families.retain(|family| *family != Type::Null);
+    families.sort();
+    families.dedup();
+    let common = families.iter().copied().try_fold(Type::Null, common_type)?;
+
+    let scales = types.iter().filter_map(|data_type| match *data_type {
         DataType::Decimal128(_, scale) => Some(scale),
         _ => None,
     });
-    let is_uniform = types
-        .iter()
-        .filter(|it| !it.is_null())
-        .all(|it| Some(it) == types.iter().find(|it| !it.is_null()));
     Some(match common {
         Type::Null | Type::Any => return None,
-        _ if is_uniform => return None,
+        Type::Array if families.len() == 1 => return None,
+        // Text beside an array is parsed as an array of that type.
         Type::Array => types
             .iter()
-            .find(|it| it.is_nested())
-            .filter(|_| families.len() > 1)?
+            .find(|data_type| data_type.is_nested())?
             .clone(),
         // DataFusion's lengths and ranks are unsigned. Beside a signed integer it would make them decimals, which divide differently.
         Type::Int if families.len() == 1 && types.contains(&DataType::UInt64) => DataType::Int64,
         Type::Int | Type::Text if families.len() == 1 => return None,
+        // The text may have a fraction.
         Type::Int if has_text_column => Type::Numeric.data_type(),
         // The text may have a time and a UTC offset.
         Type::Date | Type::Timestamp if has_text_column => Type::Timestamptz.data_type(),
+        // If all operands are integers or decimals, the largest scale holds them exactly.
         Type::Numeric if families[0] >= Type::Int => DataType::Decimal128(38, scales.max()?),
         other => other.data_type(),
     })
@@ -131,9 +161,9 @@ fn target_type(types: &[DataType], has_text_column: bool) -> Option<DataType> {
 
 /// Returns whether an expression depends on more than literals and parameters.
 fn reads_data(expr: &Expr) -> bool {
-    let is_data = |it: &Expr| {
+    let is_data = |node: &Expr| {
         Ok(matches!(
-            it,
+            node,
             Expr::Column(_) | Expr::OuterReferenceColumn(..) | Expr::ScalarSubquery(_)
         ))
     };
@@ -145,14 +175,10 @@ fn check_recursive_term(term: &LogicalPlan) -> Result<()> {
     let scope = Scope(merge_schema(&term.inputs()));
     let places = |data_type: &DataType| match data_type {
         DataType::Decimal128(_, scale) => *scale,
-        other => {
-            if other.is_integer() {
-                0
-            } else {
-                i8::MAX
-            }
-        }
+        other if other.is_integer() => 0,
+        _ => i8::MAX,
     };
+
     for expr in term.expressions() {
         if let Expr::Cast(cast) = expr.unalias()
             && let from = scope.type_of(&cast.expr)
@@ -167,18 +193,19 @@ fn check_recursive_term(term: &LogicalPlan) -> Result<()> {
     Ok(())
 }
 
+/// Converts each column of a union to the common type of that column in all inputs.
 fn coerce_union(union: &Union) -> Result<LogicalPlan> {
-    let column_types = |index| {
-        Vec::from_iter(
+    let mut targets = Vec::new();
+    for index in 0..union.schema.fields().len() {
+        let types = Vec::from_iter(
             union
                 .inputs
                 .iter()
-                .map(|it| it.schema().field(index).data_type().clone()),
-        )
-    };
-    let targets = Vec::from_iter(
-        (0..union.schema.fields().len()).map(|index| target_type(&column_types(index), false)),
-    );
+                .map(|input| input.schema().field(index).data_type().clone()),
+        );
+        targets.push(target_type(&types, false));
+    }
+
     let mut inputs = Vec::new();
     for input in &union.inputs {
         let scope = Scope(DFSchema::clone(input.schema()));
@@ -191,15 +218,12 @@ fn coerce_union(union: &Union) -> Result<LogicalPlan> {
             }
             columns.push(expr);
         }
-        inputs.push(if targets.iter().any(Option::is_some) {
-            Arc::new(
-                LogicalPlanBuilder::from(Arc::clone(input))
-                    .project(columns)?
-                    .build()?,
-            )
+
+        if targets.iter().any(Option::is_some) {
+            inputs.push(project(input, columns)?);
         } else {
-            Arc::clone(input)
-        });
+            inputs.push(Arc::clone(input));
+        }
     }
     Ok(LogicalPlan::Union(Union::try_new_with_loose_types(inputs)?))
 }
@@ -208,11 +232,14 @@ fn coerce_union(union: &Union) -> Result<LogicalPlan> {
 struct Scope(DFSchema);
 
 impl Scope {
-    /// Returns the type of an expression. That of an invalid one is null, and DataFusion reports it later.
+    /// Returns the type of an expression. An invalid expression gets the null type, and DataFusion
+    /// reports the error later.
     fn type_of(&self, expr: &Expr) -> DataType {
         expr.get_type(&self.0).unwrap_or(DataType::Null)
     }
 
+    /// Wraps an expression in a conversion, unless it has the type already or is a parameter
+    /// without a value.
     fn convert(&self, expr: &mut Expr, to: &DataType) -> Result<()> {
         if self.type_of(expr) != *to && !matches!(expr, Expr::Placeholder(_)) {
             *expr = invoke(
@@ -223,25 +250,24 @@ impl Scope {
         Ok(())
     }
 
-    /// Converts operands to their common type, and returns its family.
+    /// Converts operands to their common type. Returns that type, or the first operand type that is
+    /// not null if no conversion is needed.
     fn unify(&self, operands: &mut [&mut Expr]) -> Result<Option<DataType>> {
-        let types = Vec::from_iter(operands.iter().map(|it| self.type_of(it)));
-        let has_text_column = operands
+        let types = Vec::from_iter(operands.iter().map(|operand| self.type_of(operand)));
+        let typed = || operands.iter().zip(&types);
+        let has_text_column =
+            typed().any(|(operand, data_type)| data_type.is_string() && reads_data(operand));
+
+        // Beside JSON that the query has asked for, a text literal is JSON too.
+        let has_plain_text = typed().any(|(operand, data_type)| {
+            Type::of(data_type) == Type::Text && operand.any_column_refs()
+        });
+        let are_all_strings = types
             .iter()
-            .zip(&types)
-            .any(|(it, of)| of.is_string() && reads_data(it));
-        // Beside JSON that the query has asked for, a literal is JSON too.
-        let has_plain_text = operands
-            .iter()
-            .zip(&types)
-            .any(|(it, of)| Type::of(of) == Type::Text && it.any_column_refs());
-        if !has_plain_text
-            && types.iter().all(|it| it.is_string() || it.is_null())
-            && operands
-                .iter()
-                .zip(&types)
-                .any(|(it, of)| *of == JSON && is_explicit_json(it))
-        {
+            .all(|data_type| data_type.is_string() || data_type.is_null());
+        let has_explicit_json =
+            typed().any(|(operand, data_type)| *data_type == JSON && is_explicit_json(operand));
+        if has_explicit_json && are_all_strings && !has_plain_text {
             for operand in operands {
                 **operand = invoke(
                     CAST,
@@ -250,25 +276,28 @@ impl Scope {
             }
             return Ok(Some(JSON));
         }
-        let target = target_type(&types, has_text_column);
-        if let Some(target) = &target {
-            operands
-                .iter_mut()
-                .try_for_each(|operand| self.convert(operand, target))?;
+
+        let Some(target) = target_type(&types, has_text_column) else {
+            return Ok(types.into_iter().find(|data_type| !data_type.is_null()));
+        };
+        for operand in operands {
+            self.convert(operand, &target)?;
         }
-        Ok(target.or_else(|| types.into_iter().find(|it| !it.is_null())))
+        Ok(Some(target))
     }
 
-    /// Treats the JSON that a subquery of `node` has asked for as if `expr` had.
+    /// Marks the JSON operands of `expr` as explicit if an input of `node` has computed them as
+    /// explicit JSON. See `explicit_json`.
     fn mark_explicit_json(&self, expr: Expr, node: &LogicalPlan) -> Result<Expr> {
         if matches!(expr, Expr::Alias(_)) {
             return Ok(expr);
         }
-        let mark = |it: Expr| {
-            if self.type_of(&it) == JSON {
-                mark_operand(it, &node.inputs()).map(Transformed::yes)
+
+        let mark = |operand: Expr| {
+            if self.type_of(&operand) == JSON {
+                mark_operand(operand, &node.inputs()).map(Transformed::yes)
             } else {
-                Ok(Transformed::no(it))
+                Ok(Transformed::no(operand))
             }
         };
         let mut expr = expr.map_children(mark)?.data;
@@ -297,25 +326,31 @@ impl Scope {
     /// Makes operands comparable for equality.
     fn equate<'a>(&self, operands: impl IntoIterator<Item = &'a mut Expr>) -> Result<()> {
         let operands = Vec::from_iter(operands);
-        let (json, others): (Vec<_>, Vec<_>) =
-            operands.iter().partition(|it| self.type_of(it) == JSON);
-        let is_explicit = json.iter().any(|it| is_explicit_json(it));
-        let is_json_text = |it: &Expr| {
-            let is_quoted = it
+        let (json, others): (Vec<_>, Vec<_>) = operands
+            .iter()
+            .partition(|operand| self.type_of(operand) == JSON);
+
+        // Compare as JSON only if every other operand is a constant that is meant as JSON text.
+        let is_explicit = json.iter().any(|operand| is_explicit_json(operand));
+        let is_json_text = |operand: &Expr| {
+            let is_quoted = operand
                 .as_literal()
-                .is_some_and(|it| it.to_string().starts_with('"'));
-            (is_explicit || is_quoted) && self.type_of(it).is_string() && !it.any_column_refs()
+                .is_some_and(|literal| literal.to_string().starts_with('"'));
+            (is_explicit || is_quoted)
+                && self.type_of(operand).is_string()
+                && !operand.any_column_refs()
         };
-        if json.is_empty() || !others.iter().all(|it| is_json_text(it)) {
+        if json.is_empty() || !others.iter().all(|operand| is_json_text(operand)) {
             return self.compare(operands);
         }
+
         for operand in operands {
             *operand = invoke("#normalized", vec![std::mem::take(operand)]);
         }
         Ok(())
     }
 
-    /// Makes operands comparable.
+    /// Makes operands comparable by order. Fails for JSON, which has no order.
     fn compare<'a>(&self, operands: impl IntoIterator<Item = &'a mut Expr>) -> Result<()> {
         let mut operands = Vec::from_iter(operands);
         match self.unify(&mut operands)? {
@@ -330,6 +365,7 @@ impl Scope {
         Ok(())
     }
 
+    /// Makes sort keys comparable.
     fn order(&self, keys: &mut [Sort]) -> Result<()> {
         keys.iter_mut()
             .try_for_each(|key| self.compare([&mut key.expr]))
@@ -337,31 +373,38 @@ impl Scope {
 
     /// Replaces JSON operands with the strings that they hold.
     fn use_content<'a>(&self, operands: impl IntoIterator<Item = &'a mut Expr>) -> Result<()> {
-        let mut documents = operands.into_iter().filter(|it| self.type_of(it) == JSON);
-        documents.try_for_each(|it| self.convert(it, &DataType::Utf8))
+        for operand in operands {
+            if self.type_of(operand) == JSON {
+                self.convert(operand, &DataType::Utf8)?;
+            }
+        }
+        Ok(())
     }
 
+    /// Coerces the direct operands of one expression.
     fn coerce(&self, expr: &mut Expr) -> Result<()> {
         use Operator::{Eq, Gt, GtEq, IsDistinctFrom, IsNotDistinctFrom, Lt, LtEq, NotEq};
         match expr {
-            Expr::BinaryExpr(it)
-                if matches!(it.op, Eq | NotEq | IsDistinctFrom | IsNotDistinctFrom) =>
+            Expr::BinaryExpr(binary)
+                if matches!(binary.op, Eq | NotEq | IsDistinctFrom | IsNotDistinctFrom) =>
             {
-                self.equate([&mut *it.left, &mut *it.right])
+                self.equate([&mut *binary.left, &mut *binary.right])
             }
-            Expr::BinaryExpr(it) if matches!(it.op, Lt | LtEq | Gt | GtEq) => {
-                self.compare([&mut *it.left, &mut *it.right])
+            Expr::BinaryExpr(binary) if matches!(binary.op, Lt | LtEq | Gt | GtEq) => {
+                self.compare([&mut *binary.left, &mut *binary.right])
             }
-            Expr::BinaryExpr(it) => self.use_content([&mut *it.left, &mut *it.right]),
-            Expr::Between(it) => self.compare([&mut *it.expr, &mut *it.low, &mut *it.high]),
-            Expr::InList(it) => self.equate(it.list.iter_mut().chain([&mut *it.expr])),
-            Expr::InSubquery(it) => {
-                self.compare_with_subquery(&mut it.expr, &mut it.subquery.subquery)
+            Expr::BinaryExpr(binary) => self.use_content([&mut *binary.left, &mut *binary.right]),
+            Expr::Between(between) => {
+                self.compare([&mut *between.expr, &mut *between.low, &mut *between.high])
             }
-            Expr::SetComparison(it) => {
-                self.compare_with_subquery(&mut it.expr, &mut it.subquery.subquery)
+            Expr::InList(test) => self.equate(test.list.iter_mut().chain([&mut *test.expr])),
+            Expr::InSubquery(test) => {
+                self.compare_with_subquery(&mut test.expr, &mut test.subquery.subquery)
             }
-            Expr::Like(it) => self.use_content([&mut *it.expr, &mut *it.pattern]),
+            Expr::SetComparison(test) => {
+                self.compare_with_subquery(&mut test.expr, &mut test.subquery.subquery)
+            }
+            Expr::Like(like) => self.use_content([&mut *like.expr, &mut *like.pattern]),
             Expr::Case(case) => {
                 let (conditions, mut results): (Vec<_>, Vec<_>) = case
                     .when_then_expr
@@ -371,11 +414,18 @@ impl Scope {
                 if let Some(operand) = &mut case.expr {
                     self.equate(conditions.into_iter().chain([&mut **operand]))?;
                 }
+
                 results.extend(case.else_expr.as_deref_mut());
-                let calls = |it: &Expr| it.exists(|it| Ok(matches!(it, Expr::ScalarFunction(_))));
-                // The optimizer turns a boolean CASE into AND and OR, which evaluate every branch.
-                if self.unify(&mut results)? == Some(DataType::Boolean)
-                    && results.iter().any(|it| calls(it).unwrap_or(true))
+                let result_type = self.unify(&mut results)?;
+
+                // The optimizer turns a boolean CASE into AND and OR, which evaluate every branch. If a branch calls a function, which may fail, compute the result as an integer instead.
+                let calls_function = |result: &Expr| {
+                    result
+                        .exists(|node| Ok(matches!(node, Expr::ScalarFunction(_))))
+                        .unwrap_or(true)
+                };
+                if result_type == Some(DataType::Boolean)
+                    && results.iter().any(|result| calls_function(result))
                 {
                     for result in results {
                         *result = cast(std::mem::take(result), DataType::Int8);
@@ -385,53 +435,51 @@ impl Scope {
                 Ok(())
             }
             Expr::ScalarFunction(call) => self.coerce_arguments(call),
-            Expr::AggregateFunction(it) => self.coerce_aggregate(it),
-            Expr::GroupingSet(sets)
-                if sets
-                    .distinct_expr()
-                    .iter()
-                    .any(|it| self.type_of(it) == JSON) =>
-            {
-                unordered_json()
+            Expr::AggregateFunction(call) => self.coerce_aggregate(call),
+            Expr::GroupingSet(sets) => {
+                let keys = sets.distinct_expr();
+                if keys.iter().any(|key| self.type_of(key) == JSON) {
+                    unordered_json()
+                } else if keys.iter().any(|key| self.is_interval(key)) {
+                    not_impl_err!("intervals in grouping sets")
+                } else {
+                    Ok(())
+                }
             }
-            Expr::GroupingSet(sets)
-                if sets
-                    .distinct_expr()
-                    .into_iter()
-                    .any(|it| self.is_interval(it)) =>
-            {
-                not_impl_err!("intervals in grouping sets")
-            }
-            Expr::WindowFunction(it) => self.coerce_window(it),
+            Expr::WindowFunction(call) => self.coerce_window(call),
             _ => Ok(()),
         }
     }
 
     fn coerce_aggregate(&self, call: &mut AggregateFunction) -> Result<()> {
-        if call.func.name() == "count" && call.params.distinct {
-            call.params
-                .args
-                .iter_mut()
-                .for_each(|it| self.normalize(it));
-        } else if call.params.distinct && call.params.args.iter().any(|it| self.is_interval(it)) {
-            return not_impl_err!(
-                "{}(DISTINCT) of intervals; use a subquery",
-                call.func.name()
-            );
-        }
-        if call.func.name() == "array_agg"
-            && call
-                .params
+        let name = call.func.name();
+        let params = &mut call.params;
+
+        // `count` does not return its arguments, so only it can use their normalized form for DISTINCT.
+        if name == "count" && params.distinct {
+            for argument in &mut params.args {
+                self.normalize(argument);
+            }
+        } else if params.distinct
+            && params
                 .args
                 .iter()
-                .any(|it| Type::of(&self.type_of(it)) == Type::Array)
+                .any(|argument| self.is_interval(argument))
         {
+            return not_impl_err!("{name}(DISTINCT) of intervals; use a subquery");
+        }
+
+        if name == "array_agg" && params.args.iter().any(|argument| self.is_array(argument)) {
             return not_impl_err!("multidimensional arrays; use json_agg");
         }
-        if call.func.name() == "string_agg" {
-            self.use_content(&mut call.params.args)?;
+        if name == "string_agg" {
+            self.use_content(&mut params.args)?;
         }
-        self.order(&mut call.params.order_by)
+        self.order(&mut params.order_by)
+    }
+
+    fn is_array(&self, expr: &Expr) -> bool {
+        Type::of(&self.type_of(expr)) == Type::Array
     }
 
     fn is_interval(&self, expr: &Expr) -> bool {
@@ -442,6 +490,7 @@ impl Scope {
         let params = &mut call.params;
         match (call.fun.name(), &mut params.args[..]) {
             ("lag" | "lead", [value, _, default]) => drop(self.unify(&mut [value, default])?),
+            // The start of the frame moves, so values leave the aggregate. See `sliding`.
             (name, [operand])
                 if !params.window_frame.start_bound.is_unbounded() && !params.distinct =>
             {
@@ -452,13 +501,14 @@ impl Scope {
             }
             _ => {}
         }
-        params
-            .partition_by
-            .iter_mut()
-            .for_each(|key| self.normalize(key));
+
+        for key in &mut params.partition_by {
+            self.normalize(key);
+        }
         self.order(&mut params.order_by)
     }
 
+    /// Makes `value` comparable with the single column of a subquery.
     fn compare_with_subquery(
         &self,
         value: &mut Expr,
@@ -467,40 +517,43 @@ impl Scope {
         let [column] = &subquery.schema().columns()[..] else {
             return Ok(());
         };
-        // An outer reference has a type in any scope.
+
+        // Let an outer reference stand in for the subquery's column, because it has a type in any scope.
         let placeholder =
             Expr::OuterReferenceColumn(Arc::clone(subquery.schema().field(0)), column.clone());
         let mut converted = placeholder.clone();
         self.compare([value, &mut converted])?;
+
+        // If the stand-in was converted, apply the same conversion inside the subquery.
         if converted != placeholder {
-            let resolved = converted.transform_up(|it| {
-                Ok(Transformed::yes(if it == placeholder {
+            let resolved = converted.transform_up(|node| {
+                Ok(Transformed::yes(if node == placeholder {
                     column.clone().into()
                 } else {
-                    it
+                    node
                 }))
             })?;
-            *subquery = Arc::new(
-                LogicalPlanBuilder::from(Arc::clone(subquery))
-                    .project([resolved.data])?
-                    .build()?,
-            );
+            *subquery = project(subquery, vec![resolved.data])?;
         }
         Ok(())
     }
 
-    /// Keeps the UTC offset of stored text that meets a time without a zone.
+    /// Honours the UTC offset in text from the data when a call combines that text with a date or a
+    /// timestamp without a zone. A direct conversion would ignore the offset, so the conversion
+    /// goes through `timestamptz`.
     fn keep_offsets(&self, call: &mut ScalarFunction) -> Result<()> {
-        let types = Vec::from_iter(call.args.iter().map(|it| self.type_of(it)));
-        let is_local = |it: Type| matches!(it, Type::Date | Type::Timestamp);
+        let types = Vec::from_iter(call.args.iter().map(|argument| self.type_of(argument)));
+        let is_local = |family: Type| matches!(family, Type::Date | Type::Timestamp);
         let with_zone = Type::Timestamptz.data_type();
+
         if let (ANY | ALL, [value, DataType::List(item), _]) = (call.func.name(), &types[..]) {
-            let sides = [value, item.data_type()];
-            if (0..2).any(|at| {
-                sides[at].is_string()
-                    && reads_data(&call.args[at])
-                    && is_local(Type::of(sides[1 - at]))
-            }) {
+            // The text can be the value or the elements. Converting the value makes `timestamptz` their common type.
+            let item = item.data_type();
+            let value_is_text =
+                value.is_string() && reads_data(&call.args[0]) && is_local(Type::of(item));
+            let items_are_text =
+                item.is_string() && reads_data(&call.args[1]) && is_local(Type::of(value));
+            if value_is_text || items_are_text {
                 self.convert(&mut call.args[0], &with_zone)?;
             }
         } else if let Some(function) = call.func.inner().downcast_ref::<Function>()
@@ -509,9 +562,8 @@ impl Scope {
             for (index, argument) in call.args.iter_mut().enumerate() {
                 if types[index].is_string()
                     && reads_data(argument)
-                    && let Some(to) = function
-                        .parameter_type(&types, index)
-                        .filter(|it| is_local(*it))
+                    && let Some(to) = function.parameter_type(&types, index)
+                    && is_local(to)
                 {
                     self.convert(argument, &with_zone)?;
                     self.convert(argument, &to.data_type())?;
@@ -521,20 +573,25 @@ impl Scope {
         Ok(())
     }
 
+    /// Coerces the arguments of a scalar function.
     fn coerce_arguments(&self, call: &mut ScalarFunction) -> Result<()> {
         self.keep_offsets(call)?;
+
         let name = call.func.name();
-        if SORTING.contains(&name) && call.args.iter().any(|it| holds_json(&self.type_of(it))) {
-            return unordered_json();
-        }
-        if name == "make_array"
+        if SORTING.contains(&name)
             && call
                 .args
                 .iter()
-                .any(|it| Type::of(&self.type_of(it)) == Type::Array)
+                .any(|argument| holds_json(&self.type_of(argument)))
         {
+            return unordered_json();
+        }
+        if name == "make_array" && call.args.iter().any(|argument| self.is_array(argument)) {
             return not_impl_err!("multidimensional arrays; use json_build_array");
         }
+
+        // If a field of mixed types is turned into text, it is unclear whether its strings should
+        // keep their quotes. `#no_string` fails on a string, and tells the user how to choose.
         let makes_text = match (name, &call.args[..]) {
             (CAST | TRY_CAST, [_, to]) => Type::of(&self.type_of(to)) == Type::Text,
             _ => matches!(name, "concat" | "concat_ws" | "format"),
@@ -544,16 +601,19 @@ impl Scope {
                 *operand = invoke("#no_string", vec![std::mem::take(operand)]);
             }
         }
-        let Some((_, compares)) = CHOICES.iter().find(|it| it.0 == name) else {
-            return if find(name).is_some() || PASS_JSON.contains(&name) {
-                Ok(())
-            } else {
-                self.use_content(&mut call.args)
-            };
-        };
+
+        let compares = COMPARING_CHOICES.contains(&name);
+        if !compares && !CHOICES.contains(&name) {
+            // This dialect's functions convert their arguments themselves.
+            if find(name).is_some() || PASS_JSON.contains(&name) {
+                return Ok(());
+            }
+            return self.use_content(&mut call.args);
+        }
+
         match self.unify(&mut Vec::from_iter(&mut call.args))? {
-            Some(JSON) if *compares => unordered_json(),
-            Some(DataType::Interval(_)) if *compares => {
+            Some(JSON) if compares => unordered_json(),
+            Some(DataType::Interval(_)) if compares => {
                 not_impl_err!("{name} of intervals; use CASE")
             }
             _ => Ok(()),

@@ -1,4 +1,13 @@
-//! The functions whose types depend on those of their arguments: casts, the operands of aggregates, `ANY` and `ALL`.
+//! The functions whose types depend on the types of their arguments: casts, the operands of
+//! aggregates, `ANY` and `ALL`.
+//!
+//! The rewrites in `syntax` generate their calls:
+//!
+//! ```text
+//!   x::integer      =>  #cast(x, NULL::integer)
+//!   sum(x)          =>  #aggregated(sum(#summand(x)))
+//!   x < ANY(array)  =>  #any(x, array, '<')
+//! ```
 
 use std::cmp::Ordering;
 
@@ -17,20 +26,25 @@ use super::value::{FREE_SCALE, Type, Value, checked_cast};
 
 /// Converts its first argument to the type of its second.
 pub(crate) const CAST: &str = "#cast";
+/// Like [`CAST`], but returns null if the conversion fails.
 pub(super) const TRY_CAST: &str = "#try_cast";
 /// Like [`CAST`], but JSON becomes its content.
 pub(crate) const COERCE: &str = "#coerce";
-/// Prepare the operands of `sum`, of `avg`, and of `min` and `max`.
+/// Widens the operand of `sum`, so that the sum cannot overflow.
 pub(super) const SUMMAND: &str = "#summand";
+/// Widens the operand of `avg`, so that the average has enough decimal places.
 pub(super) const AVERAGED: &str = "#averaged";
+/// Prepares the operand of `min` and `max`.
 pub(super) const ORDERED: &str = "#ordered";
-/// Converts the results of these aggregates back.
+/// Converts the result of `sum`, `avg`, `min` or `max` back from the operand's widened type.
 pub(super) const AGGREGATED: &str = "#aggregated";
 /// Passes on the array of a scalar subquery's values, and fails if it has several.
 pub(super) const AT_MOST_ONE: &str = "#at_most_one";
+/// Returns its first argument. See [`opaque`].
 const OPAQUE: &str = "#opaque";
-/// Compare a value with the elements of an array. The third argument is the operator.
+/// Compares a value with the elements of an array. The third argument is the operator.
 pub(super) const ANY: &str = "#any";
+/// Like [`ANY`], but the comparison must hold for every element.
 pub(super) const ALL: &str = "#all";
 
 /// The digits of the operands of sums. Arrow's sums wrap around, so they need room to spare.
@@ -54,7 +68,8 @@ pub(super) fn functions() -> impl Iterator<Item = (&'static str, ScalarUDF)> {
         .chain([ANY, ALL].map(|name| (name, Quantifier(name).into())))
 }
 
-/// Returns the first argument in a form that the optimizer cannot see through. Further ones tell such forms apart.
+/// Returns the first argument in a form that the optimizer cannot see through. Further arguments
+/// only make such expressions differ from each other.
 pub(crate) fn opaque(arguments: Vec<Expr>) -> Expr {
     invoke(OPAQUE, arguments)
 }
@@ -63,7 +78,7 @@ pub(crate) fn opaque(arguments: Vec<Expr>) -> Expr {
 pub(super) fn holds_json(data_type: &DataType) -> bool {
     match data_type {
         DataType::List(item) | DataType::Map(item, _) => holds_json(item.data_type()),
-        DataType::Struct(fields) => fields.iter().any(|it| holds_json(it.data_type())),
+        DataType::Struct(fields) => fields.iter().any(|field| holds_json(field.data_type())),
         other => *other == JSON,
     }
 }
@@ -75,6 +90,7 @@ pub(super) fn unordered_json<T>() -> Result<T> {
     )
 }
 
+/// The function with this name, which converts its first argument to its return type.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct Conversion(&'static str);
 
@@ -113,6 +129,7 @@ impl ScalarUDFImpl for Conversion {
         })
     }
 
+    /// Removes a conversion whose argument has the result type already.
     fn simplify(
         &self,
         mut arguments: Vec<Expr>,
@@ -120,29 +137,33 @@ impl ScalarUDFImpl for Conversion {
     ) -> Result<ExprSimplifyResult> {
         let types: Vec<_> = arguments
             .iter()
-            .map(|it| context.get_data_type(it))
+            .map(|argument| context.get_data_type(argument))
             .collect::<Result<_>>()?;
-        Ok(
-            if self.return_type(&types)? == types[0] && !matches!(self.0, AT_MOST_ONE | OPAQUE) {
-                ExprSimplifyResult::Simplified(arguments.swap_remove(0))
-            } else {
-                ExprSimplifyResult::Original(arguments)
-            },
-        )
+
+        // These two functions have a purpose other than changing the type.
+        let must_stay = matches!(self.0, AT_MOST_ONE | OPAQUE);
+        if self.return_type(&types)? == types[0] && !must_stay {
+            Ok(ExprSimplifyResult::Simplified(arguments.swap_remove(0)))
+        } else {
+            Ok(ExprSimplifyResult::Original(arguments))
+        }
     }
 
     fn invoke_with_args(&self, call: ScalarFunctionArgs) -> Result<ColumnarValue> {
         let from = call.args[0].data_type();
         let to = call.return_type();
+
         if self.0 == AT_MOST_ONE
             && let Some(lists) = call.args[0].to_array(1)?.as_list_opt::<i32>()
-            && lists.iter().flatten().any(|it| it.len() > 1)
+            && lists.iter().flatten().any(|values| values.len() > 1)
         {
             return exec_err!("more than one row returned by a subquery used as an expression");
         }
+
         if from == *to {
             return Ok(call.args[0].clone());
         }
+
         // Arrow is faster where nothing is rounded.
         let is_widening = matches!(self.0, SUMMAND | AVERAGED) && from.is_numeric();
         if let ColumnarValue::Array(array) = &call.args[0]
@@ -150,6 +171,7 @@ impl ScalarUDFImpl for Conversion {
         {
             return Ok(checked_cast(array, to)?.into());
         }
+
         map_rows(
             &call,
             |_, value| Ok(value),
@@ -162,13 +184,16 @@ impl ScalarUDFImpl for Conversion {
     }
 }
 
+/// The function [`ANY`] or [`ALL`].
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct Quantifier(&'static str);
 
 /// Returns the family in which values of two families are compared.
 pub(super) fn common_type(left: Type, right: Type) -> Option<Type> {
+    // The order of `Type` puts the family that gives way first.
     match (left.min(right), left.max(right)) {
         (same, other) if same == other => Some(same),
+        // A JSON number may have a fraction.
         (Type::Json, Type::Int) => Some(Type::Numeric),
         (Type::Null | Type::Json | Type::Text, wider)
         | (Type::Int | Type::Numeric, wider @ (Type::Numeric | Type::Float))
@@ -191,6 +216,7 @@ impl Quantifier {
             }
             _ => None,
         };
+
         match common {
             Some(Type::Json) => unordered_json(),
             Some(common) => Ok(common),
@@ -242,20 +268,24 @@ impl ScalarUDFImpl for Quantifier {
         let compared = Self::compared_type(&Vec::from_iter(
             call.args.iter().map(ColumnarValue::data_type),
         ))?;
+
+        // Convert the value and the elements to the type in which they are compared.
         let prepare = |index, value| match (index, value) {
             (0, value) => convert(value, compared),
             (1, array) => match convert(array, Type::Array)? {
                 Value::Array(items) => Ok(Value::Array(
                     items
                         .iter()
-                        .map(|it| convert(it.clone(), compared))
+                        .map(|item| convert(item.clone(), compared))
                         .collect::<Result<_>>()?,
                 )),
                 null => Ok(null),
             },
             (_, operator) => Ok(operator),
         };
-        // One element with this result decides.
+
+        // One true comparison decides ANY, and one false comparison decides ALL. If no element
+        // decides, a null makes the result null.
         let decisive = self.0 == ANY;
         map_rows(&call, prepare, |row| {
             let [value, Value::Array(items), Value::Text(operator)] = row else {
@@ -270,10 +300,12 @@ impl ScalarUDFImpl for Quantifier {
                 ">=" => Ordering::is_ge,
                 other => return exec_err!("{other} cannot be used with ANY or ALL"),
             };
+
             let mut result = Value::Bool(!decisive);
             for item in items.iter() {
                 // NaN is greater than every number.
-                let is_nan = |it: &Value| matches!(it, Value::Float(it) if it.is_nan());
+                let is_nan =
+                    |operand: &Value| matches!(operand, Value::Float(number) if number.is_nan());
                 let order = || {
                     value
                         .partial_cmp(item)

@@ -1,4 +1,13 @@
-//! Expressions that are defined by other SQL: comparisons of rows, set-returning functions and some aggregates.
+//! Expressions that are defined by other SQL: comparisons of rows, set-returning functions and some
+//! aggregates.
+//!
+//! [`rewrite`] replaces each such expression with its definition, for example:
+//!
+//! ```text
+//!   (a, b) < (c, d)         =>  a < c OR a = c AND b < d
+//!   string_to_table(s, ',') =>  unnest(string_to_array(s, ','))
+//!   json_agg(x)             =>  to_json(array_agg(to_json(x)))
+//! ```
 
 use std::ops::ControlFlow;
 
@@ -22,6 +31,7 @@ pub(super) fn rewrite(statement: &mut Statement) {
     });
 }
 
+/// Returns the definition of an expression, or `None` if the expression stays.
 fn expand(expr: &mut Expr) -> Option<Expr> {
     use BinaryOperator::{And, Eq, NotEq, Or};
     match expr {
@@ -35,14 +45,12 @@ fn expand(expr: &mut Expr) -> Option<Expr> {
             let fields = row(expr)?;
             let above = compare_rows(&fields, &BinaryOperator::GtEq, &row(low)?)?;
             let below = compare_rows(&fields, &BinaryOperator::LtEq, &row(high)?)?;
-            Some(template(
-                if *negated {
-                    "NOT ($1 AND $2)"
-                } else {
-                    "$1 AND $2"
-                },
-                [&above, &below],
-            ))
+            let sql = if *negated {
+                "NOT ($1 AND $2)"
+            } else {
+                "$1 AND $2"
+            };
+            Some(template(sql, [&above, &below]))
         }
         Expr::InList {
             expr,
@@ -53,12 +61,19 @@ fn expand(expr: &mut Expr) -> Option<Expr> {
             let (comparison, junction) = if *negated { (NotEq, And) } else { (Eq, Or) };
             let tests = list
                 .iter_mut()
-                .map(|it| compare_rows(&fields, &comparison, &row(it)?));
+                .map(|item| compare_rows(&fields, &comparison, &row(item)?));
             join(tests.collect::<Option<Vec<_>>>()?, &junction)
         }
-        Expr::IsNull(it) => join(row(it)?.into_iter().map(|it| Expr::IsNull(it.into())), &And),
-        Expr::IsNotNull(it) => join(
-            row(it)?.into_iter().map(|it| Expr::IsNotNull(it.into())),
+        Expr::IsNull(operand) => join(
+            row(operand)?
+                .into_iter()
+                .map(|field| Expr::IsNull(field.into())),
+            &And,
+        ),
+        Expr::IsNotNull(operand) => join(
+            row(operand)?
+                .into_iter()
+                .map(|field| Expr::IsNotNull(field.into())),
             &And,
         ),
         Expr::UnaryOp {
@@ -81,13 +96,15 @@ fn binary(left: Expr, op: &BinaryOperator, right: Expr) -> Expr {
     }
 }
 
+/// Combines tests with `AND` or `OR`. Returns `None` if there are no tests.
 fn join(tests: impl IntoIterator<Item = Expr>, junction: &BinaryOperator) -> Option<Expr> {
     tests
         .into_iter()
         .reduce(|all, test| binary(all, junction, test))
 }
 
-/// Moves a minus before `a ^ b` to `a`, to which it belongs in PostgreSQL.
+/// Turns `-(a ^ b)` into `(-a) ^ b`, because a unary minus binds more tightly than `^` in
+/// PostgreSQL.
 fn negate_base(power: &Expr) -> Option<Expr> {
     let Expr::BinaryOp {
         left,
@@ -110,7 +127,7 @@ fn row(expr: &mut Expr) -> Option<Vec<Expr>> {
             FunctionArguments::List(list) => Some(
                 operands(&mut list.args)
                     .into_iter()
-                    .map(|it| it.clone())
+                    .map(|field| field.clone())
                     .collect(),
             ),
             _ => None,
@@ -122,6 +139,8 @@ fn row(expr: &mut Expr) -> Option<Vec<Expr>> {
 /// Compares rows field by field. DataFusion would treat a null like any value.
 fn compare_rows(left: &[Expr], op: &BinaryOperator, right: &[Expr]) -> Option<Expr> {
     use BinaryOperator::{Eq, Gt, GtEq, Lt, LtEq, NotEq};
+
+    // `$1` and `$2` are the first fields, and `$3` is the comparison of the remaining fields.
     let sql = match op {
         Eq => "$1 = $2 AND $3",
         NotEq => "$1 <> $2 OR $3",
@@ -143,13 +162,14 @@ pub(super) fn is_interval(step: &Expr) -> bool {
 
 /// Returns an array of the rows of a call, if its function returns a set.
 pub(super) fn rows_as_array(name: &str, operands: &[&mut Expr]) -> Option<Expr> {
-    let all = || operands.iter().map(|it| Expr::clone(it));
+    let all = || operands.iter().map(|operand| Expr::clone(operand));
     let sql = match (name.replacen("jsonb_", "json_", 1).as_str(), operands) {
         ("json_array_elements", [_]) => r##"arrow_cast("#elements"($1::json), 'List(LargeUtf8)')"##,
         ("json_array_elements_text", [_]) => r##""#elements_text"($1::json)"##,
         ("json_object_keys", [_]) => r##""#object_keys"($1::json)"##,
         ("regexp_split_to_table", _) => return Some(call("regexp_split_to_array", all())),
         ("string_to_table", _) => return Some(call("string_to_array", all())),
+        // The series has a time zone unless its start is written as a timestamp without one.
         ("generate_series", [start, _, step]) if is_interval(step) => match start {
             Expr::Cast { data_type, .. } | Expr::TypedString(TypedString { data_type, .. })
                 if matches!(
@@ -164,7 +184,7 @@ pub(super) fn rows_as_array(name: &str, operands: &[&mut Expr]) -> Option<Expr> 
         ("generate_series", _) => return Some(call(SERIES, all())),
         _ => return None,
     };
-    Some(template(sql, operands.iter().map(|it| &**it)))
+    Some(template(sql, operands.iter().map(|operand| &**operand)))
 }
 
 /// Returns whether a select list calls a set-returning function.
@@ -182,15 +202,18 @@ pub(super) fn returns_set(items: &[SelectItem]) -> bool {
     found.is_break()
 }
 
+/// Returns whether an expression is the column `_value`, which holds a record's whole value.
 fn is_whole_value(expr: &Expr) -> bool {
     let name = match expr {
         Expr::Identifier(name) => Some(name),
         Expr::CompoundIdentifier(names) => names.last(),
         _ => None,
     };
-    name.is_some_and(|it| normalized(it) == "_value")
+    name.is_some_and(|name| normalized(name) == "_value")
 }
 
+/// Returns the definition of a function call. Some calls only get other arguments, which are
+/// changed in place.
 fn expand_call(function: &mut Function) -> Option<Expr> {
     let name = function_name(function)?;
     let FunctionArguments::List(list) = &mut function.args else {
@@ -200,19 +223,21 @@ fn expand_call(function: &mut Function) -> Option<Expr> {
     if let Some(array) = rows_as_array(&name, &operands) {
         return Some(call("unnest", [array]));
     }
-    // `_value` is text only because it need not be JSON. As a string, it would have no members.
-    if [
-        "to_json",
-        "json_agg",
-        "json_build_array",
-        "json_build_object",
-    ]
-    .contains(&&*name.replace("jsonb", "json"))
-    {
-        for operand in operands.iter_mut().filter(|it| is_whole_value(it)) {
+
+    // Read `_value` as JSON in the functions that build JSON. It has the type text only because it need not be JSON, and as a JSON string it would have no members.
+    let builds_json = matches!(
+        &*name.replace("jsonb", "json"),
+        "to_json" | "json_agg" | "json_build_array" | "json_build_object"
+    );
+    if builds_json {
+        for operand in operands
+            .iter_mut()
+            .filter(|operand| is_whole_value(operand))
+        {
             **operand = template("$1::json", [&**operand]);
         }
     }
+
     // PostgreSQL finds distinct values by sorting them, and queries rely on that order.
     if name.ends_with("_agg")
         && list.duplicate_treatment == Some(DuplicateTreatment::Distinct)
@@ -226,13 +251,17 @@ fn expand_call(function: &mut Function) -> Option<Expr> {
         list.clauses
             .push(FunctionArgumentClause::OrderBy(vec![key]));
     }
-    // An aggregate of arrays would have two dimensions.
+
+    // `json_agg` becomes `array_agg` below. Convert its operand first, because an aggregate of
+    // arrays would have two dimensions.
     if let ("json_agg" | "jsonb_agg", [operand], None) =
         (name.as_str(), &mut operands[..], list.duplicate_treatment)
     {
         **operand = call("to_json", [operand.clone()]);
     }
-    // DataFusion interpolates with only six digits.
+
+    // Compute `percentile_cont` from an array of the values, because DataFusion interpolates with
+    // only six digits.
     if let ("percentile_cont", [fraction], [key]) =
         (name.as_str(), &operands[..], &function.within_group[..])
     {
@@ -241,36 +270,27 @@ fn expand_call(function: &mut Function) -> Option<Expr> {
             over: function.over.clone(),
             ..super::syntax::function_call("array_agg", [template("$1::float8", [&key.expr])])
         };
-        return Some(call(
-            "#percentile",
-            [
-                Expr::Function(values),
-                template(
-                    if key.options.asc == Some(false) {
-                        "1 - $1"
-                    } else {
-                        "$1"
-                    },
-                    [&**fraction],
-                ),
-            ],
-        ));
+        let is_descending = key.options.asc == Some(false);
+        let fraction = template(if is_descending { "1 - $1" } else { "$1" }, [&**fraction]);
+        return Some(call("#percentile", [Expr::Function(values), fraction]));
     }
-    // The value itself breaks ties, so that the order of the records cannot.
-    if let ("crdt_register", [value, time, replica], None, None) = (
-        name.as_str(),
-        &operands[..],
-        &function.filter,
-        &function.over,
-    ) {
+
+    // A register has the value that was written last. The value itself breaks ties, so that the
+    // order of the records cannot.
+    if let ("crdt_register", [value, time, replica]) = (name.as_str(), &operands[..])
+        && function.filter.is_none()
+        && function.over.is_none()
+    {
         return Some(template(
             "last_value($1 ORDER BY $2 NULLS FIRST, $3 NULLS FIRST, $1::text NULLS FIRST)",
             [&**value, &**time, &**replica],
         ));
     }
+
     if let ("age", [time]) = (name.as_str(), &operands[..]) {
         return Some(template("age(current_date, $1)", [&**time]));
     }
+
     let renamed = |name| {
         Expr::Function(Function {
             name: vec![Ident::new(name)].into(),

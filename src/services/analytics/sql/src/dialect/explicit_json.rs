@@ -1,4 +1,10 @@
-//! Tells JSON that a query has asked for from a field whose type has varied, which stands for its content.
+//! The difference between explicit JSON and a field of mixed types.
+//!
+//! Both have the column type JSON. *Explicit* JSON is what a query has asked for, with `::json`,
+//! `->` or a JSON function, and it behaves as in PostgreSQL. A field whose values differ in type is
+//! JSON only because no other type holds them all, so it stands for its content: the string `"a"`
+//! equals the text `'a'`, and subscripts count from 1 as for an array. The types do not show the
+//! difference, so this module looks at where an expression comes from.
 
 use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::{Expr, LogicalPlan, TableType, lit};
@@ -14,26 +20,32 @@ pub(super) fn is_explicit_json(expr: &Expr) -> bool {
 
 /// Like [`is_explicit_json`], but also follows columns into `inputs`.
 fn is_explicit(expr: &Expr, inputs: &[&LogicalPlan]) -> bool {
+    let any_is_explicit = |arguments: &[Expr]| {
+        arguments
+            .iter()
+            .any(|argument| is_explicit(argument, inputs))
+    };
     match expr {
-        Expr::Alias(it) => is_explicit(&it.expr, inputs),
+        Expr::Alias(alias) => is_explicit(&alias.expr, inputs),
         Expr::Column(column) => inputs.iter().any(|input| {
             input
                 .schema()
                 .maybe_index_of_column(column)
                 .is_some_and(|index| is_explicit_column(input, index))
         }),
-        Expr::Case(it) => it
-            .when_then_expr
-            .iter()
-            .map(|it| &it.1)
-            .chain(&it.else_expr)
-            .any(|it| is_explicit(it, inputs)),
-        Expr::ScalarSubquery(it) => is_explicit_column(&it.subquery, 0),
-        Expr::AggregateFunction(it) => it.params.args.iter().any(|it| is_explicit(it, inputs)),
-        Expr::WindowFunction(it) => it.params.args.iter().any(|it| is_explicit(it, inputs)),
+        Expr::Case(case) => {
+            let results = case.when_then_expr.iter().map(|(_, then)| then);
+            results
+                .chain(&case.else_expr)
+                .any(|result| is_explicit(result, inputs))
+        }
+        Expr::ScalarSubquery(scalar) => is_explicit_column(&scalar.subquery, 0),
+        Expr::AggregateFunction(call) => any_is_explicit(&call.params.args),
+        Expr::WindowFunction(call) => any_is_explicit(&call.params.args),
         Expr::ScalarFunction(call) => match call.name() {
+            // These functions pass their arguments on.
             "coalesce" | "#normalized" | "arrow_cast" | "array_element" | "make_array" => {
-                call.args.iter().any(|it| is_explicit(it, inputs))
+                any_is_explicit(&call.args)
             }
             name => {
                 matches!(name, "->" | "#>" | "#present" | "#elements" | CAST)
@@ -44,42 +56,51 @@ fn is_explicit(expr: &Expr, inputs: &[&LogicalPlan]) -> bool {
     }
 }
 
+/// Returns whether the column at `index` of a plan's output is explicit JSON.
 fn is_explicit_column(plan: &LogicalPlan, index: usize) -> bool {
     let inputs = plan.inputs();
-    let is_defined_so =
-        |all: &[Expr], index: usize| all.get(index).is_some_and(|it| is_explicit(it, &inputs));
+    let is_explicit_at = |all: &[Expr], index: usize| {
+        all.get(index)
+            .is_some_and(|expr| is_explicit(expr, &inputs))
+    };
     match plan {
-        LogicalPlan::Projection(it) => is_defined_so(&it.expr, index),
-        LogicalPlan::Aggregate(it) => {
-            let first_aggregate = plan.schema().fields().len() - it.aggr_expr.len();
+        LogicalPlan::Projection(projection) => is_explicit_at(&projection.expr, index),
+        LogicalPlan::Aggregate(aggregate) => {
+            let first_aggregate = plan.schema().fields().len() - aggregate.aggr_expr.len();
             match index.checked_sub(first_aggregate) {
-                Some(index) => is_defined_so(&it.aggr_expr, index),
-                None => is_defined_so(&it.group_expr, index),
+                Some(index) => is_explicit_at(&aggregate.aggr_expr, index),
+                None => is_explicit_at(&aggregate.group_expr, index),
             }
         }
         // The rows of a recursive query's previous step.
-        LogicalPlan::TableScan(it) => it.source.table_type() == TableType::Temporary,
-        LogicalPlan::Values(it) => it.values.iter().any(|row| is_defined_so(row, index)),
-        LogicalPlan::Window(it) if index >= it.input.schema().fields().len() => {
-            is_defined_so(&it.window_expr, index - it.input.schema().fields().len())
+        LogicalPlan::TableScan(scan) => scan.source.table_type() == TableType::Temporary,
+        LogicalPlan::Values(rows) => rows.values.iter().any(|row| is_explicit_at(row, index)),
+        LogicalPlan::Window(window) if index >= window.input.schema().fields().len() => {
+            is_explicit_at(
+                &window.window_expr,
+                index - window.input.schema().fields().len(),
+            )
         }
-        LogicalPlan::Unnest(it) => is_explicit_column(&it.input, it.dependency_indices[index]),
+        LogicalPlan::Unnest(unnest) => {
+            is_explicit_column(&unnest.input, unnest.dependency_indices[index])
+        }
         LogicalPlan::SubqueryAlias(_) | LogicalPlan::Union(_) | LogicalPlan::RecursiveQuery(_) => {
-            inputs.iter().any(|it| is_explicit_column(it, index))
+            inputs.iter().any(|input| is_explicit_column(input, index))
         }
         _ => is_explicit(&plan.schema().qualified_field(index).into(), &inputs),
     }
 }
 
-/// Makes it evident in an operand of type JSON if a subquery has asked for that.
+/// Wraps a JSON operand in a cast if it refers to explicit JSON in `inputs`, so that
+/// [`is_explicit_json`] recognizes it without them.
 pub(super) fn mark_operand(operand: Expr, inputs: &[&LogicalPlan]) -> Result<Expr> {
-    Ok(
-        if !is_explicit_json(&operand) && is_explicit(&operand, inputs) {
-            invoke(CAST, vec![operand, lit(ScalarValue::try_from(JSON)?)])
-        } else {
-            operand
-        },
-    )
+    if !is_explicit_json(&operand) && is_explicit(&operand, inputs) {
+        return Ok(invoke(
+            CAST,
+            vec![operand, lit(ScalarValue::try_from(JSON)?)],
+        ));
+    }
+    Ok(operand)
 }
 
 /// Makes a subscript count from 0, as in PostgreSQL, if its operand has turned out to be explicit JSON.
@@ -89,7 +110,7 @@ pub(super) fn correct_subscript(expr: &mut Expr) {
         && is_explicit_json(parent)
     {
         let key = match key {
-            Expr::ScalarFunction(it) if it.name() == "#from_one" => &it.args[0],
+            Expr::ScalarFunction(shifted) if shifted.name() == "#from_one" => &shifted.args[0],
             other => other,
         };
         *expr = invoke("->", vec![parent.clone(), key.clone()]);

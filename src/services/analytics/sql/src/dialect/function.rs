@@ -1,4 +1,15 @@
 //! Scalar functions that are evaluated row by row, and the choice among their overloads.
+//!
+//! An overload is a Rust closure, whose parameter and result types give its SQL signature:
+//!
+//! ```text
+//!   functions.add("+", |a: i64, b: i64| ...);
+//!   functions.add("+", |a: NaiveDate, b: i64| ...);
+//! ```
+//!
+//! For a call, `Function::resolve` chooses the overload whose arguments are cheapest to convert.
+//! [`map_rows`] then turns the Arrow arrays into [`Value`]s, evaluates each row, and builds the
+//! result array.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -20,6 +31,7 @@ use super::{arrays, conversions, json, numbers, strings, times};
 use crate::formats::type_name;
 use crate::pg_catalog;
 
+/// All functions and operators of this dialect, by name.
 static FUNCTIONS: LazyLock<BTreeMap<&'static str, Arc<ScalarUDF>>> = LazyLock::new(|| {
     let mut functions = Functions::default();
     for define in [
@@ -32,6 +44,7 @@ static FUNCTIONS: LazyLock<BTreeMap<&'static str, Arc<ScalarUDF>>> = LazyLock::n
     ] {
         define(&mut functions);
     }
+
     let overloaded = functions
         .0
         .into_iter()
@@ -73,6 +86,8 @@ pub(crate) trait Output {
     fn into_value(self) -> Result<Value>;
 }
 
+/// Implements [`Argument`] and [`Output`] for the Rust type inside each listed variant of
+/// [`Value`].
 macro_rules! native_types {
     ($($variant:ident($native:ty)),*) => {$(
         impl Argument for $native {
@@ -150,11 +165,29 @@ pub(crate) struct Overload {
     evaluate: Evaluate,
 }
 
+impl Overload {
+    /// Returns the cost of converting arguments of these types, or `None` if the overload does not accept them.
+    fn cost(&self, types: &[DataType]) -> Option<u32> {
+        if self.is_variadic {
+            return (!types.is_empty()).then_some(0);
+        }
+        if self.parameters.len() != types.len() {
+            return None;
+        }
+
+        let pairs = types.iter().zip(&self.parameters);
+        pairs
+            .map(|(from, to)| conversion_cost(Type::of(from), *to))
+            .sum()
+    }
+}
+
 /// A closure whose parameter and result types make an [`Overload`]. The result is null if an argument is.
 pub(crate) trait Body<Arguments> {
     fn into_overload(self) -> Overload;
 }
 
+/// Implements [`Body`] for closures with each listed set of parameters.
 macro_rules! bodies {
     ($(($($name:ident $index:tt),*))*) => {$(
         impl<$($name: Argument,)* R: Output, F: Fn($($name),*) -> R + Send + Sync + 'static> Body<($($name,)*)> for F {
@@ -172,7 +205,8 @@ macro_rules! bodies {
 
 bodies!(() (A 0) (A 0, B 1) (A 0, B 1, C 2) (A 0, B 1, C 2, D 3));
 
-/// The overloads of each function or operator. Of those that fit equally well, the first one is used.
+/// The overloads of each function or operator. If several overloads fit equally well, the first is
+/// used.
 #[derive(Default)]
 pub(crate) struct Functions(BTreeMap<&'static str, Vec<Overload>>);
 
@@ -196,7 +230,9 @@ impl Functions {
     }
 }
 
-/// Returns how reluctantly an argument is converted, if it is at all. Unlike PostgreSQL, this treats all text like a literal.
+/// Returns the cost of converting an argument, or `None` if there is no implicit conversion. Only
+/// the order of the sums matters: exact matches come first, then widening, and parsing text comes
+/// last. Unlike PostgreSQL, this treats all text like an untyped literal.
 fn conversion_cost(from: Type, to: Type) -> Option<u32> {
     Some(match (from, to) {
         _ if from == to => 0,
@@ -223,29 +259,24 @@ pub(super) struct Function {
 }
 
 impl Function {
+    /// Returns the cheapest overload for arguments of these types.
     fn resolve(&self, types: &[DataType]) -> Result<&Overload> {
-        let cost = |overload: &Overload| match overload.is_variadic {
-            true => (!types.is_empty()).then_some(0),
-            false if overload.parameters.len() != types.len() => None,
-            false => types
-                .iter()
-                .zip(&overload.parameters)
-                .map(|(from, to)| conversion_cost(Type::of(from), *to))
-                .sum(),
-        };
-        let fitting = self.overloads.iter().filter_map(|it| Some((cost(it)?, it)));
-        let best = fitting
-            .min_by_key(|(cost, _)| *cost)
-            .map(|(_, overload)| overload);
-        best.ok_or_else(|| {
-            let name = self.name.trim_start_matches('#');
-            let types = Vec::from_iter(types.iter().map(type_name));
-            match (name.starts_with(char::is_alphabetic), &types[..]) {
-                (false, [left, right]) => {
-                    plan_datafusion_err!("operator does not exist: {left} {name} {right}")
-                }
-                _ => plan_datafusion_err!("function {name}({}) does not exist", types.join(", ")),
+        let fitting = self
+            .overloads
+            .iter()
+            .filter_map(|overload| Some((overload.cost(types)?, overload)));
+        if let Some((_, overload)) = fitting.min_by_key(|(cost, _)| *cost) {
+            return Ok(overload);
+        }
+
+        let name = self.name.trim_start_matches('#');
+        let is_operator = !name.starts_with(char::is_alphabetic);
+        let types = Vec::from_iter(types.iter().map(type_name));
+        Err(match &types[..] {
+            [left, right] if is_operator => {
+                plan_datafusion_err!("operator does not exist: {left} {name} {right}")
             }
+            _ => plan_datafusion_err!("function {name}({}) does not exist", types.join(", ")),
         })
     }
 
@@ -286,20 +317,17 @@ impl ScalarUDFImpl for Function {
 
     fn return_type(&self, types: &[DataType]) -> Result<DataType> {
         let overload = self.resolve(types)?;
-        let mut bound = types.iter().map(Type::of).zip(&overload.parameters);
+        let has_zoned_argument = || {
+            types.iter().zip(&overload.parameters).any(|(from, to)| {
+                *to == Type::Timestamp
+                    && matches!(Type::of(from), Type::Timestamptz | Type::Text | Type::Json)
+            })
+        };
+
         Ok(match overload.result {
             Type::Int | Type::Numeric => numbers::result_type(self.name, overload.result, types),
-            // The session's zone is UTC, so a function of timestamps serves both types.
-            Type::Timestamp
-                if bound.any(|pair| {
-                    matches!(
-                        pair,
-                        (Type::Timestamptz | Type::Text | Type::Json, Type::Timestamp)
-                    )
-                }) =>
-            {
-                Type::Timestamptz.data_type()
-            }
+            // The session's zone is UTC, so one overload serves timestamps with and without a zone. The result has a zone if an argument may have one.
+            Type::Timestamp if has_zoned_argument() => Type::Timestamptz.data_type(),
             Type::Array if Type::of(&types[0]) == Type::Array => types[0].clone(),
             other => other.data_type(),
         })
@@ -309,11 +337,13 @@ impl ScalarUDFImpl for Function {
         let types = Vec::from_iter(call.args.iter().map(ColumnarValue::data_type));
         let overload = self.resolve(&types)?;
         let result = call.return_type();
-        // The UTC offset in text counts, except where PostgreSQL ignores it: in a cast, and in a literal beside a time without a zone.
-        // `coercion` has converted other text there.
+
+        // Honour a UTC offset in text, except where PostgreSQL ignores it: in the cast `date(..)`,
+        // and in a literal beside a time without a zone. Other text beside such a time has already
+        // been converted by `coercion`.
         let has_local_time = types
             .iter()
-            .any(|it| matches!(Type::of(it), Type::Date | Type::Timestamp));
+            .any(|data_type| matches!(Type::of(data_type), Type::Date | Type::Timestamp));
         let has_offset =
             |index: usize| types[index].is_string() && self.name != "date" && !has_local_time;
         let prepare =
@@ -323,21 +353,23 @@ impl ScalarUDFImpl for Function {
                 }
                 to => convert(value, to),
             };
+
         map_rows(&call, prepare, |row| {
             if !overload.is_variadic && row.contains(&Value::Null) {
-                Ok(Value::Null)
-            } else {
-                match (overload.evaluate)(row)? {
-                    // Results are trusted to be valid, which saves parsing them.
-                    json @ Value::Json(_) => Ok(json),
-                    value => cast(value, result),
-                }
+                return Ok(Value::Null);
+            }
+            match (overload.evaluate)(row)? {
+                // A JSON result is trusted to be valid, which saves parsing it.
+                json @ Value::Json(_) => Ok(json),
+                // The cast rounds the result and checks its range.
+                value => cast(value, result),
             }
         })
     }
 }
 
-/// Evaluates a call for each row. `prepare` gets each argument with its position, and a constant one only once.
+/// Evaluates a call for each row. `prepare` converts an argument, given its position. It is called
+/// only once for a constant argument.
 pub(super) fn map_rows(
     call: &ScalarFunctionArgs,
     prepare: impl Fn(usize, Value) -> Result<Value>,
@@ -346,8 +378,9 @@ pub(super) fn map_rows(
     let is_constant = call
         .args
         .iter()
-        .all(|it| matches!(it, ColumnarValue::Scalar(_)));
+        .all(|argument| matches!(argument, ColumnarValue::Scalar(_)));
     let rows = if is_constant { 1 } else { call.number_rows };
+
     let mut columns = Vec::new();
     for argument in &call.args {
         let array = match argument {
@@ -356,6 +389,8 @@ pub(super) fn map_rows(
         };
         columns.push(Value::from_array(&array)?.into_iter());
     }
+
+    // A constant's column has a single value, which stays in `row` for all later rows.
     let mut row = vec![Value::Null; columns.len()];
     let mut results = Vec::with_capacity(rows);
     for _ in 0..rows {
@@ -366,6 +401,7 @@ pub(super) fn map_rows(
         }
         results.push(evaluate(&row)?);
     }
+
     let array = Value::to_array(&results, call.return_type())?;
     Ok(if is_constant {
         ColumnarValue::Scalar(ScalarValue::try_from_array(&array, 0)?)

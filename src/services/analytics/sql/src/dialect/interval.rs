@@ -12,6 +12,7 @@ use super::value::write_clock;
 
 pub(super) const MICROS_PER_DAY: i64 = 86_400_000_000;
 const DAYS_PER_MONTH: i32 = 30;
+const SECONDS_PER_DAY: f64 = 86_400.0;
 
 /// A period of time. Intervals compare by their length, with months of 30 days.
 #[derive(Debug, Clone, Copy, Default)]
@@ -49,6 +50,7 @@ impl Interval {
         Some(Self::new(0, days, micros % MICROS_PER_DAY))
     }
 
+    /// Returns the length in microseconds, with months of 30 days.
     pub(crate) fn span_micros(self) -> i128 {
         let days = i128::from(self.months) * i128::from(DAYS_PER_MONTH) + i128::from(self.days);
         days * i128::from(MICROS_PER_DAY) + i128::from(self.micros)
@@ -56,41 +58,46 @@ impl Interval {
 
     /// Parses quantities with units, such as `1 day 2 hours`, followed by an optional `HH:MM[:SS]`.
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let (units, clock) = match text.rsplit_once(' ').unwrap_or(("", text)) {
-            (units, clock) if clock.contains(':') => (units, clock),
-            _ => (text, ""),
+        let (units, last_word) = text.rsplit_once(' ').unwrap_or(("", text));
+        if !last_word.contains(':') {
+            return Self::parse_units(text, IntervalUnit::Second);
+        }
+
+        let clock = Self::parse_clock(last_word)?;
+        if units.is_empty() {
+            return Some(clock);
+        }
+
+        // Before a clock, PostgreSQL takes a bare number for days.
+        clock.add(Self::parse_units(units, IntervalUnit::Day)?)
+    }
+
+    /// Parses quantities with units. A number without a unit has `default_unit`.
+    fn parse_units(text: &str, default_unit: IntervalUnit) -> Option<Self> {
+        let config = IntervalParseConfig::new(default_unit);
+        let parsed = parse_interval_month_day_nano_config(text, config).ok()?;
+        Some(Self::new(
+            parsed.months,
+            parsed.days,
+            parsed.nanoseconds / 1000,
+        ))
+    }
+
+    /// Parses `[+-]HH:MM[:SS]`, whose sign applies to all fields.
+    fn parse_clock(text: &str) -> Option<Self> {
+        let (sign, digits) = match text.strip_prefix('-') {
+            Some(digits) => ("-", digits),
+            None => ("", text.trim_start_matches('+')),
         };
-        let mut interval = Self::default();
-        if !clock.is_empty() {
-            let (sign, digits) = clock
-                .strip_prefix('-')
-                .map_or(("", clock.trim_start_matches('+')), |it| ("-", it));
-            let parts = Vec::from_iter(digits.split(':'));
-            let (hours, minutes, seconds) = match parts[..] {
-                [hours, minutes] if !digits.contains('.') => (hours, minutes, "0"),
-                [hours, minutes, seconds] => (hours, minutes, seconds),
-                _ => return None,
-            };
-            interval = Self::parse(&format!(
-                "{sign}{hours} hours {sign}{minutes} minutes {sign}{seconds} seconds"
-            ))?;
-        }
-        if clock.is_empty() || !units.is_empty() {
-            // Before a clock, PostgreSQL takes a bare number for days.
-            let unit = if clock.is_empty() {
-                IntervalUnit::Second
-            } else {
-                IntervalUnit::Day
-            };
-            let parsed =
-                parse_interval_month_day_nano_config(units, IntervalParseConfig::new(unit)).ok()?;
-            interval = interval.add(Self::new(
-                parsed.months,
-                parsed.days,
-                parsed.nanoseconds / 1000,
-            ))?;
-        }
-        Some(interval)
+        let parts = Vec::from_iter(digits.split(':'));
+        let (hours, minutes, seconds) = match parts[..] {
+            [hours, minutes] if !digits.contains('.') => (hours, minutes, "0"),
+            [hours, minutes, seconds] => (hours, minutes, seconds),
+            _ => return None,
+        };
+        Self::parse(&format!(
+            "{sign}{hours} hours {sign}{minutes} minutes {sign}{seconds} seconds"
+        ))
     }
 
     pub(super) fn add(self, other: Self) -> Option<Self> {
@@ -114,14 +121,19 @@ impl Interval {
         let to_micro = |value: f64| (value * 1e6).round_ties_even() / 1e6;
         let months = apply(self.months.into());
         let days = apply(self.days.into());
+
+        // Carry the fractions down, and carry the whole days in the resulting seconds back up.
         let days_of_months = to_micro(months.fract() * f64::from(DAYS_PER_MONTH));
-        let seconds = to_micro((days.fract() + days_of_months.fract()) * 86_400.0);
-        let days = days.trunc() + days_of_months.trunc() + (seconds / 86_400.0).trunc();
-        let micros = (apply(self.micros as f64) + seconds % 86_400.0 * 1e6).round_ties_even();
+        let seconds = to_micro((days.fract() + days_of_months.fract()) * SECONDS_PER_DAY);
+        let days = days.trunc() + days_of_months.trunc() + (seconds / SECONDS_PER_DAY).trunc();
+        let micros =
+            (apply(self.micros as f64) + seconds % SECONDS_PER_DAY * 1e6).round_ties_even();
+
         let fits = months.abs().max(days.abs()) < i32::MAX.into() && micros.abs() < i64::MAX as f64;
         fits.then(|| Self::new(months as i32, days as i32, micros as i64))
     }
 
+    /// Adds the interval to a time: first the months, then the days, and then the rest.
     pub(super) fn after(self, time: NaiveDateTime) -> Option<NaiveDateTime> {
         let months = Months::new(self.months.unsigned_abs());
         let time = if self.months < 0 {
@@ -152,6 +164,8 @@ impl fmt::Display for Interval {
                 plus = if count < 0 { "+" } else { "" };
             }
         }
+
+        // Write the clock unless it is zero and another field has been written.
         if self.micros != 0 || separator.is_empty() {
             write!(f, "{separator}{}", if self.micros < 0 { "-" } else { plus })?;
             write_clock(f, self.micros.unsigned_abs())?;

@@ -11,10 +11,15 @@ use datafusion::logical_expr::{
 
 use super::function::invoke;
 
-/// Makes a node group by the lengths of its interval keys. Each group shows one of its intervals as it was written.
+/// Makes a node group by the lengths of its interval keys, so that `1 day` and `24 hours` form one
+/// group. Each group shows one of its intervals as it was written.
 pub(super) fn group_by_length(node: LogicalPlan) -> Result<LogicalPlan> {
     let (input, mut keys, mut aggregates) = match &node {
-        LogicalPlan::Aggregate(it) => (&it.input, it.group_expr.clone(), it.aggr_expr.clone()),
+        LogicalPlan::Aggregate(aggregate) => (
+            &aggregate.input,
+            aggregate.group_expr.clone(),
+            aggregate.aggr_expr.clone(),
+        ),
         LogicalPlan::Distinct(Distinct::All(input)) => (
             input,
             input
@@ -27,23 +32,29 @@ pub(super) fn group_by_length(node: LogicalPlan) -> Result<LogicalPlan> {
         ),
         _ => return Ok(node),
     };
+
+    // Replace each interval key with its length, and add an aggregate that supplies the interval
+    // for the output.
     let columns = node.schema().columns();
     let mut outputs = Vec::from_iter(columns.iter().cloned().map(Expr::Column));
-    let count = aggregates.len();
+    let original_aggregates = aggregates.len();
     for (index, (key, column)) in keys.iter_mut().zip(columns).enumerate() {
         let data_type = key.get_type(input.schema());
-        if matches!(&data_type, Ok(DataType::List(it)) if matches!(it.data_type(), DataType::Interval(_)))
+        if let Ok(DataType::List(item)) = &data_type
+            && matches!(item.data_type(), DataType::Interval(_))
         {
             return not_impl_err!("grouping by an array of intervals");
         }
         if let Ok(DataType::Interval(_)) = data_type {
-            let (interval, name) = (key.clone().unalias(), format!("#interval{index}"));
+            let interval = key.clone().unalias();
+            let name = format!("#interval{index}");
             aggregates.push(first_value(interval.clone(), Vec::new()).alias(&name));
             outputs[index] = ident(name).alias_qualified(column.relation, column.name);
             *key = invoke("#span", vec![interval]).alias(format!("#length{index}"));
         }
     }
-    if aggregates.len() == count {
+
+    if aggregates.len() == original_aggregates {
         return Ok(node);
     }
     let grouped = LogicalPlan::Aggregate(Aggregate::try_new(Arc::clone(input), keys, aggregates)?);

@@ -1,4 +1,8 @@
-//! The operators and functions for JSON. Text that is not valid JSON has no members, so a query can skip such records.
+//! The operators and functions for JSON.
+//!
+//! A JSON value is kept as its text. Each operator scans that text and returns slices of it, so
+//! members keep their original form. Text that is not valid JSON has no members, so a query can
+//! skip such records.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -32,14 +36,15 @@ pub(crate) fn from_value(value: &Value) -> Json {
     let quoted = |text: String| serde_json::Value::from(text).to_string();
     Json(Text::from(match value {
         Value::Null => "null".to_owned(),
-        Value::Bool(it) => it.to_string(),
+        Value::Bool(flag) => flag.to_string(),
         Value::Int(_) | Value::Numeric(_) | Value::Json(_) => value.to_string(),
+        // NaN and the infinities are not JSON numbers, so they become strings below.
         Value::Real(_) | Value::Float(_) if is_valid(&value.to_string()) => value.to_string(),
         Value::Timestamp(_) => quoted(value.to_string().replace(' ', "T")),
         Value::Timestamptz(_) => quoted(value.to_string().replace(' ', "T") + ":00"),
         Value::Array(items) => format!(
             "[{}]",
-            Vec::from_iter(items.iter().map(|it| from_value(it).0)).join(",")
+            Vec::from_iter(items.iter().map(|item| from_value(item).0)).join(",")
         ),
         _ => quoted(value.to_string()),
     }))
@@ -60,9 +65,10 @@ fn member<'a>(json: &'a str, name: &str) -> Option<&'a str> {
     let mut next = parser.next_object().ok()?;
     while let Some(key) = next {
         let is_wanted = key == name;
-        found = Some(next_value(json, &mut parser)?)
-            .filter(|_| is_wanted)
-            .or(found);
+        let value = next_value(json, &mut parser)?;
+        if is_wanted {
+            found = Some(value);
+        }
         next = parser.next_key().ok()?;
     }
     found
@@ -72,10 +78,8 @@ fn member<'a>(json: &'a str, name: &str) -> Option<&'a str> {
 fn field(json: Json, name: Text) -> Result<Option<Json>> {
     let found = member(&json.0, &name);
     if found.is_none()
-        && let Some((other, _)) = members(&json.0)
-            .iter()
-            .flatten()
-            .find(|it| it.0.to_lowercase() == *name)
+        && let Some(all) = members(&json.0)
+        && let Some((other, _)) = all.iter().find(|(other, _)| other.to_lowercase() == *name)
     {
         return exec_err!(
             "a value has the field \"{other}\" but not {name}: put a name with capitals in double quotes, or use ->'{name}'"
@@ -84,6 +88,7 @@ fn field(json: Json, name: Text) -> Result<Option<Json>> {
     Ok(as_json(found))
 }
 
+/// Returns the text of each item of an array, or `None` if `json` is not an array.
 pub(super) fn items(json: &str) -> Option<Vec<&str>> {
     let mut parser = Jiter::new(json.as_bytes());
     let mut items = Vec::new();
@@ -106,9 +111,13 @@ fn item(json: &str, index: i64) -> Option<&str> {
     items.get(usize::try_from(index).ok()?).copied()
 }
 
+/// Follows a path of member names and array indexes.
 fn at_path<'a>(json: &'a str, path: &[Value]) -> Option<&'a str> {
     path.iter().try_fold(json, |json, step| {
-        let step = (*step != Value::Null).then(|| step.to_string())?;
+        if *step == Value::Null {
+            return None;
+        }
+        let step = step.to_string();
         member(json, &step).or_else(|| item(json, step.parse().ok()?))
     })
 }
@@ -117,6 +126,8 @@ fn as_json(found: Option<&str>) -> Option<Json> {
     found.map(|text| Json(text.into()))
 }
 
+/// Returns what `->>` makes of a value: the content of a string, no value for null, and otherwise
+/// the JSON text.
 fn as_text(found: Option<&str>) -> Option<Text> {
     let mut parser = Jiter::new(found?.as_bytes());
     match parser.peek().ok()? {
@@ -126,6 +137,7 @@ fn as_text(found: Option<&str>) -> Option<Text> {
     }
 }
 
+/// Returns the text of an argument that can hold a JSON document.
 fn document(value: &Value) -> Option<Text> {
     match value {
         Value::Text(text) | Value::Json(Json(text)) => Some(Rc::clone(text)),
@@ -133,12 +145,13 @@ fn document(value: &Value) -> Option<Text> {
     }
 }
 
+/// Implements `json_typeof`.
 fn type_name(json: Json) -> Option<String> {
-    let name = match Jiter::new(json.0.as_bytes())
-        .peek()
-        .ok()
-        .filter(|_| is_valid(&json.0))?
-    {
+    if !is_valid(&json.0) {
+        return None;
+    }
+
+    let name = match Jiter::new(json.0.as_bytes()).peek().ok()? {
         Peek::Null => "null",
         Peek::True | Peek::False => "boolean",
         Peek::String => "string",
@@ -150,7 +163,9 @@ fn type_name(json: Json) -> Option<String> {
 }
 
 pub(super) fn define(functions: &mut Functions) {
+    // Converts a subscript that counts from 1 to an index that counts from 0.
     functions.add("#from_one", |index: i64| (index > 0).then(|| index - 1));
+
     functions.add("->", |json: Json, name: Text| {
         as_json(member(&json.0, &name))
     });
@@ -170,36 +185,35 @@ pub(super) fn define(functions: &mut Functions) {
     functions.add("#>>", |json: Json, path: Rc<[Value]>| {
         as_text(at_path(&json.0, &path))
     });
+
     define_comparisons(functions);
     define_conversions(functions);
-    for [typeof_, length, path, path_text, to_json] in [
-        [
-            "json_typeof",
-            "json_array_length",
-            "json_extract_path",
-            "json_extract_path_text",
-            "to_json",
-        ],
-        [
-            "jsonb_typeof",
-            "jsonb_array_length",
-            "jsonb_extract_path",
-            "jsonb_extract_path_text",
-            "to_jsonb",
-        ],
-    ] {
-        functions.add(typeof_, type_name);
-        functions.add(length, |json: Json| match items(&json.0) {
+    define_functions(functions);
+}
+
+/// Defines the functions that have a name for `json` and another for `jsonb`.
+fn define_functions(functions: &mut Functions) {
+    for name in ["json_typeof", "jsonb_typeof"] {
+        functions.add(name, type_name);
+    }
+    for name in ["json_array_length", "jsonb_array_length"] {
+        functions.add(name, |json: Json| match items(&json.0) {
             Some(items) => Ok(items.len() as i64),
             None => exec_err!("cannot get the array length of {:.80}", json.0),
         });
-        functions.add_variadic(path, |values| {
+    }
+    for name in ["json_extract_path", "jsonb_extract_path"] {
+        functions.add_variadic(name, |values| {
             as_json(at_path(&document(&values[0])?, &values[1..]))
         });
-        functions.add_variadic(path_text, |values| {
+    }
+    for name in ["json_extract_path_text", "jsonb_extract_path_text"] {
+        functions.add_variadic(name, |values| {
             as_text(at_path(&document(&values[0])?, &values[1..]))
         });
-        functions.add(to_json, |value: Value| from_value(&value));
+    }
+    for name in ["to_json", "to_jsonb"] {
+        functions.add(name, |value: Value| from_value(&value));
     }
 }
 
@@ -218,11 +232,12 @@ fn members(json: &str) -> Option<Vec<(String, &str)>> {
     Some(
         members
             .into_iter()
-            .map(|((_, name), it)| (name, it))
+            .map(|((_, name), value)| (name, value))
             .collect(),
     )
 }
 
+/// Returns the text of an object, given each member's name and JSON text.
 fn object(members: impl Iterator<Item = (String, Text)>) -> Text {
     let member = |(name, value)| format!("{}:{value}", serde_json::Value::String(name));
     format!("{{{}}}", Vec::from_iter(members.map(member)).join(",")).into()
@@ -233,14 +248,15 @@ fn normalized(json: &str) -> Option<Text> {
     if let Some(members) = members(json) {
         let members = members
             .into_iter()
-            .map(|(name, it)| Some((name, normalized(it)?)));
+            .map(|(name, value)| Some((name, normalized(value)?)));
         return Some(object(members.collect::<Option<Vec<_>>>()?.into_iter()));
     }
+
     let value = match items(json) {
         Some(items) => Value::Array(
             items
                 .into_iter()
-                .map(|it| Some(Value::Json(Json(normalized(it)?))))
+                .map(|item| Some(Value::Json(Json(normalized(item)?))))
                 .collect::<Option<_>>()?,
         ),
         None => match scalar(&Json(json.into()))? {
@@ -256,21 +272,22 @@ fn contains(whole: &str, part: &str) -> bool {
     if let (Some(_), Some(wanted)) = (members(whole), members(part)) {
         wanted
             .iter()
-            .all(|(name, part)| member(whole, name).is_some_and(|it| contains(it, part)))
+            .all(|(name, part)| member(whole, name).is_some_and(|value| contains(value, part)))
     } else if let (Some(all), Some(wanted)) = (items(whole), items(part)) {
         wanted
             .iter()
-            .all(|part| all.iter().any(|it| contains(it, part)))
+            .all(|part| all.iter().any(|item| contains(item, part)))
     } else {
-        normalized(whole).is_some_and(|it| Some(it) == normalized(part))
+        normalized(whole).is_some_and(|text| Some(text) == normalized(part))
     }
 }
 
-/// Implements `?`.
+/// Implements `?`: whether `name` is a key of an object, a string in an array, or the string that
+/// `json` is.
 fn has_key(json: &Json, name: &str) -> bool {
     let mut strings = items(&json.0).unwrap_or_else(|| vec![&json.0]).into_iter();
     member(&json.0, name).is_some()
-        || strings.any(|it| is_string(it) && as_text(Some(it)).as_deref() == Some(name))
+        || strings.any(|item| is_string(item) && as_text(Some(item)).as_deref() == Some(name))
 }
 
 fn is_string(json: &str) -> bool {
@@ -288,13 +305,17 @@ fn define_comparisons(functions: &mut Functions) {
         })
     };
     functions.add("#normalized", normalize);
+
     functions.add("#contains", move |whole: Json, part: Json| -> Result<_> {
         let part = normalize(part)?;
+
+        // At the top level, an array also contains each of its scalar elements.
         let is_element = scalar(&part).is_some() && contains(&whole.0, &format!("[{}]", part.0));
         Ok(is_element || contains(&whole.0, &part.0))
     });
+
     let found = |json: &Json, names: &[Value]| {
-        let names = names.iter().filter(|it| **it != Value::Null);
+        let names = names.iter().filter(|name| **name != Value::Null);
         Vec::from_iter(names.map(|name| has_key(json, &name.to_string())))
     };
     functions.add("?", |json: Json, name: Text| has_key(&json, &name));
@@ -306,46 +327,57 @@ fn define_comparisons(functions: &mut Functions) {
     });
 }
 
+/// Returns the items of an array, each converted by `text`.
 fn elements(json: &Json, text: fn(&str) -> Option<Text>) -> Result<Rc<[Value]>> {
     let items = items(&json.0)
         .ok_or_else(|| exec_datafusion_err!("cannot extract elements from {:.80}", json.0))?;
     Ok(items
         .into_iter()
-        .map(|it| text(it).map_or(Value::Null, Value::Text))
+        .map(|item| text(item).map_or(Value::Null, Value::Text))
         .collect())
 }
 
+/// Passes on any JSON value but a string, of which it is unclear whether its text should have quotes.
+fn reject_string(json: Json) -> Result<Json> {
+    if is_string(&json.0) {
+        return exec_err!(
+            "{:.80} is a JSON string, as in a field whose values differ in type: use x #>> '{{}}' for its content, or x::json::text to keep its quotes",
+            json.0
+        );
+    }
+    Ok(json)
+}
+
 fn define_conversions(functions: &mut Functions) {
+    // A struct has all its fields, so a null in its JSON form stands for a missing member.
     functions.add("#present", |json: Json| {
         (&*json.0 != "null").then_some(json)
     });
-    functions.add("#no_string", |json: Json| if is_string(&json.0) {
-exec_err!("{:.80} is a JSON string, as in a field whose values differ in type: use x #>> '{{}}' for its content, or x::json::text to keep its quotes", json.0)
-} else {
-Ok(json)
-});
+    functions.add("#no_string", reject_string);
+
     functions.add("#elements", |json: Json| {
-        elements(&json, |it| Some(it.into()))
+        elements(&json, |item| Some(item.into()))
     });
     functions.add("#elements_text", |json: Json| {
-        elements(&json, |it| as_text(Some(it)))
+        elements(&json, |item| as_text(Some(item)))
     });
     functions.add("#object_keys", |json: Json| match members(&json.0) {
         Some(all) => Ok(Rc::from_iter(
-            all.into_iter().map(|it| Value::Text(it.0.into())),
+            all.into_iter().map(|(name, _)| Value::Text(name.into())),
         )),
         None => exec_err!("cannot list the keys of {:.80}", json.0),
     });
+
     for name in ["json_build_array", "jsonb_build_array"] {
         functions.add_variadic(name, |items| from_value(&Value::Array(items.into())));
     }
     for name in ["json_build_object", "jsonb_build_object"] {
         functions.add_variadic(name, |arguments| match arguments.as_chunks() {
-            (pairs, []) if pairs.iter().all(|[name, _]| *name != Value::Null) => Ok(Json(object(
-                pairs
-                    .iter()
-                    .map(|[name, it]| (name.to_string(), from_value(it).0)),
-            ))),
+            (pairs, []) if pairs.iter().all(|[name, _]| *name != Value::Null) => {
+                Ok(Json(object(pairs.iter().map(|[name, value]| {
+                    (name.to_string(), from_value(value).0)
+                }))))
+            }
             _ => exec_err!("an object needs pairs of a name that is not null and a value"),
         });
     }

@@ -1,4 +1,7 @@
 //! `FROM t, unnest(t.tags)`, which DataFusion plans as a lateral join that it cannot execute.
+//!
+//! The join is replaced with a plan that adds the list to the left side as a column, and unnests
+//! that column.
 
 use std::sync::Arc;
 
@@ -7,9 +10,10 @@ use datafusion::common::{Column, JoinType, Result, UnnestOptions};
 use datafusion::functions_nested::expr_fn::array_length;
 use datafusion::logical_expr::{Expr, Join, LogicalPlan, LogicalPlanBuilder, lit, when};
 
+/// The temporary name of the unnested column.
 const ELEMENT: &str = "#element";
 
-/// Replaces each join with an `unnest` of its left side by that operation itself.
+/// Replaces each join whose right side only unnests a list from its left side.
 pub(super) fn replace_unnest_joins(plan: LogicalPlan) -> Result<LogicalPlan> {
     let replaced = plan.transform_up_with_subqueries(|node| match &node {
         LogicalPlan::Join(join) => {
@@ -23,20 +27,22 @@ pub(super) fn replace_unnest_joins(plan: LogicalPlan) -> Result<LogicalPlan> {
 /// Returns the argument of a plan that only unnests one list and renames the result.
 fn unnested_list(plan: &LogicalPlan) -> Option<Expr> {
     let only_expr = |plan: &LogicalPlan| match plan {
-        LogicalPlan::Projection(it) if it.expr.len() == 1 => Some((
-            it.expr[0].clone().unalias_nested().data,
-            Arc::clone(&it.input),
+        LogicalPlan::Projection(projection) if projection.expr.len() == 1 => Some((
+            projection.expr[0].clone().unalias_nested().data,
+            Arc::clone(&projection.input),
         )),
         _ => None,
     };
     match plan {
-        LogicalPlan::SubqueryAlias(it) => unnested_list(&it.input),
-        LogicalPlan::Subquery(it) => unnested_list(&it.subquery),
-        LogicalPlan::Unnest(it) if matches!(it.list_type_columns[..], [(_, ref list)] if list.depth == 1) =>
+        LogicalPlan::SubqueryAlias(alias) => unnested_list(&alias.input),
+        LogicalPlan::Subquery(lateral) => unnested_list(&lateral.subquery),
+        LogicalPlan::Unnest(unnest) if matches!(unnest.list_type_columns[..], [(_, ref list)] if list.depth == 1) =>
         {
-            let (list, input) = only_expr(&it.input)?;
-            matches!(*input, LogicalPlan::EmptyRelation(ref it) if it.produce_one_row)
-                .then_some(list)
+            // The list must be computed from outer columns alone, without reading a table.
+            let (list, input) = only_expr(&unnest.input)?;
+            let reads_no_table =
+                matches!(*input, LogicalPlan::EmptyRelation(ref empty) if empty.produce_one_row);
+            reads_no_table.then_some(list)
         }
         other => match only_expr(other)? {
             (Expr::Column(_), input) => unnested_list(&input),
@@ -45,22 +51,31 @@ fn unnested_list(plan: &LogicalPlan) -> Option<Expr> {
     }
 }
 
+/// Returns the replacement of a join, or `None` if it is not a supported join with `unnest`.
 fn replace(join: &Join) -> Result<Option<LogicalPlan>> {
-    let is_unconditional = join.filter.as_ref().is_none_or(|it| *it == lit(true));
+    let is_unconditional = join
+        .filter
+        .as_ref()
+        .is_none_or(|filter| *filter == lit(true));
     let is_supported = join.on.is_empty()
         && (join.join_type == JoinType::Inner
             || join.join_type == JoinType::Left && is_unconditional);
-    let Some(list) = unnested_list(&join.right).filter(|it| is_supported && it.contains_outer())
+    let Some(list) =
+        unnested_list(&join.right).filter(|list| is_supported && list.contains_outer())
     else {
         return Ok(None);
     };
+
+    // The list is now computed on the left side, so its outer references become plain columns.
     let resolved = list.transform_up(|expr| match expr {
         Expr::OuterReferenceColumn(_, column) if join.left.schema().has_column(&column) => {
             Ok(Transformed::yes(column.into()))
         }
         other => Ok(Transformed::no(other)),
     })?;
-    // An outer join keeps the rows whose list is null, and so those whose list is empty.
+
+    // A left join keeps the rows whose list is null or empty. `unnest` can keep only the former, so
+    // turn an empty list into null.
     let is_outer = join.join_type == JoinType::Left;
     let list = if is_outer {
         when(
@@ -71,6 +86,7 @@ fn replace(join: &Join) -> Result<Option<LogicalPlan>> {
     } else {
         resolved.data
     };
+
     let left = || join.left.schema().columns().into_iter().map(Expr::Column);
     let element = Column::from_name(ELEMENT);
     let named = join.right.schema().columns().swap_remove(0);
@@ -83,6 +99,7 @@ fn replace(join: &Join) -> Result<Option<LogicalPlan>> {
         .project(
             left().chain([Expr::Column(element).alias_qualified(named.relation, named.name)]),
         )?;
+
     if let Some(filter) = &join.filter {
         plan = plan.filter(filter.clone())?;
     }

@@ -1,12 +1,20 @@
 //! PostgreSQL's semantics, where DataFusion's differ (docs/decisions/sql.md).
 //!
-//! `clauses`, `names` and `expansions` first replace SQL with other SQL.
-//! `syntax` and `operators` turn casts, operators and special forms into calls of functions. Those are defined row by row,
-//! on `value`s, in `numbers`, `strings`, `times`, `json`, `arrays` and `conversions`, and `function` chooses among their overloads.
-//! After planning, `coercion` makes the operands of comparisons agree, and `lateral`, `subqueries` and `sliding` replace
-//! what DataFusion cannot execute correctly.
+//! The dialect acts at three stages:
 //!
-//! To correct a function, define it in one of these modules, and add it to `tests/system/analytics/expressions.py`.
+//! 1. [`rewrite_statement`] changes the syntax tree. `clauses`, `names` and `expansions` replace
+//!    SQL with other SQL, and `syntax` turns casts and special forms into function calls.
+//! 2. While DataFusion plans the statement, `operators` turns operators and subscripts into
+//!    function calls.
+//! 3. [`rewrite_plan`] changes the plan. `coercion` makes the operands of comparisons agree, and
+//!    `lateral`, `subqueries` and `sliding` replace what DataFusion cannot execute correctly.
+//!
+//! The functions are evaluated row by row, on `value`s. They are defined in `numbers`, `strings`,
+//! `times`, `json`, `arrays` and `conversions`, and `function` chooses among their overloads. A
+//! function whose name starts with `#` and a letter is internal: the rewrites generate its calls.
+//!
+//! To correct a function, define it in one of these modules, and add it to
+//! `tests/system/analytics/expressions.py`.
 
 mod arrays;
 mod cast;
@@ -54,22 +62,29 @@ pub(crate) use self::value::{Json, NUMERIC, Text, Type, Value};
 /// Returns `state` with this dialect's functions, operators and types.
 pub(crate) fn install(state: SessionState) -> SessionState {
     let mut builder = SessionStateBuilder::new_from_existing(state);
+
+    // Replace DataFusion's functions with ours of the same name.
     let functions = builder.scalar_functions().get_or_insert_default();
-    functions.retain(|it| function::find(it.name()).is_none());
+    functions.retain(|builtin| function::find(builtin.name()).is_none());
     functions.extend(function::all());
     functions.push(Arc::new(
         Arc::unwrap_or_clone(gen_series_udf()).with_aliases([expansions::SERIES]),
     ));
-    // It makes a group of no rows.
+
+    // Remove the rule that drops constant keys from GROUP BY. It makes a group even if there are no
+    // rows.
     let optimizer = builder.optimizer().get_or_insert_default();
     optimizer
         .rules
         .retain(|rule| rule.name() != "eliminate_group_by_constant");
-    // Below a join for `ALL` or `EXISTS`, it takes columns from the wrong side.
+
+    // Remove projection pushdown. Below a join for `ALL` or `EXISTS`, it takes columns from the
+    // wrong side.
     let optimizer = builder.physical_optimizers().get_or_insert_default();
     optimizer
         .rules
         .retain(|rule| rule.name() != "ProjectionPushdown");
+
     let planners = builder.expr_planners().get_or_insert_default();
     planners.insert(0, Arc::new(operators::OperatorPlanner));
     builder
@@ -87,5 +102,7 @@ pub(crate) fn rewrite_statement(statement: &mut Statement) -> Result<()> {
 
 /// Rewrites a plan that DataFusion has not analyzed yet.
 pub(crate) fn rewrite_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
-    subqueries::aggregate(coercion::coerce(lateral::replace_unnest_joins(plan)?)?)
+    let plan = lateral::replace_unnest_joins(plan)?;
+    let plan = coercion::coerce(plan)?;
+    subqueries::aggregate(plan)
 }

@@ -1,7 +1,17 @@
-//! The names of a query's columns, and the clauses that can refer to them: `ORDER BY` and `DISTINCT ON`.
+//! The names of a query's columns, and the clauses that can refer to them: `ORDER BY` and `DISTINCT
+//! ON`.
 //!
-//! In PostgreSQL a bare name there is an output column, and a name within an expression is an input column. DataFusion
-//! always prefers the output, and allows no name twice. So a column whose name is in the way gets a hidden one.
+//! In PostgreSQL, a bare name in these clauses is an output column, and a name within an expression
+//! is an input column. DataFusion always prefers the output, and allows no name twice. So a column
+//! whose name is in the way gets a *hidden* name, which is its name followed by [`NAME_END`] and
+//! its index (written `a·0` here):
+//!
+//! ```text
+//!   SELECT -a AS a FROM t ORDER BY a + 1  =>  SELECT -a AS "a·0" FROM t ORDER BY a + 1
+//! ```
+//!
+//! [`output_name`] removes the suffix from the result's columns. A subquery is instead wrapped in
+//! another `SELECT` that restores the names, because the outer query refers to them.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -15,7 +25,7 @@ use datafusion::sql::sqlparser::ast::{
 use super::expansions::returns_set;
 use super::syntax::{function_call, function_name, normalized, number, take, template};
 
-/// Precedes the number that hides a name. The result does not show it.
+/// The character that separates a hidden name's suffix from the name that the result shows.
 const NAME_END: char = '\u{1}';
 
 /// Returns the name that a column of the plan has in the result.
@@ -56,50 +66,61 @@ fn implicit_name(expr: &Expr) -> String {
     name.unwrap_or_else(|| expr.to_string())
 }
 
-/// The name and the expression of each select item, or `None` for a wildcard.
-struct OutputColumns(Vec<Option<(String, Expr)>>);
+/// A select item that is not a wildcard.
+struct OutputColumn {
+    /// The position in the select list, from 0.
+    index: usize,
+    name: String,
+    expr: Expr,
+}
+
+/// The items of a select list, with `None` for each wildcard.
+struct OutputColumns(Vec<Option<OutputColumn>>);
 
 impl OutputColumns {
     fn new(select: &Select) -> Self {
-        let column = |item: &SelectItem| match item {
-            SelectItem::UnnamedExpr(expr) => Some((implicit_name(expr), expr.clone())),
-            SelectItem::ExprWithAlias { expr, alias } => Some((normalized(alias), expr.clone())),
-            _ => None,
+        let column = |(index, item): (usize, &SelectItem)| {
+            let (name, expr) = match item {
+                SelectItem::UnnamedExpr(expr) => (implicit_name(expr), expr.clone()),
+                SelectItem::ExprWithAlias { expr, alias } => (normalized(alias), expr.clone()),
+                _ => return None,
+            };
+            Some(OutputColumn { index, name, expr })
         };
-        Self(select.projection.iter().map(column).collect())
+        Self(select.projection.iter().enumerate().map(column).collect())
     }
 
-    /// Returns the index and the expression of the item that a sort key stands for.
-    fn find(&self, key: &Expr) -> Option<(usize, &Expr)> {
-        let columns = || {
-            self.0
-                .iter()
-                .enumerate()
-                .filter_map(|(index, it)| Some((index, it.as_ref()?)))
-        };
-        let found = match key {
-            Expr::Nested(inner) => return self.find(inner),
+    /// Returns the item that a sort key stands for: by its position, by its name, or by being the same expression.
+    fn find(&self, key: &Expr) -> Option<&OutputColumn> {
+        let columns = || self.0.iter().flatten();
+        let with_same_expr = || columns().find(|column| column.expr == *key);
+        match key {
+            Expr::Nested(inner) => self.find(inner),
             Expr::Value(position) => {
+                // A position at or after a wildcard cannot be resolved, because the number of the wildcard's columns is unknown.
                 let index = position.to_string().parse::<usize>().ok()?.checked_sub(1)?;
-                Some(columns().nth(index).filter(|it| it.0 == index)?)
+                columns().nth(index).filter(|column| column.index == index)
             }
-            Expr::Identifier(name) => columns().find(|(_, it)| it.0 == normalized(name)),
-            _ => None,
-        };
-        let (index, (_, expr)) = found.or_else(|| columns().find(|(_, it)| it.1 == *key))?;
-        Some((index, expr))
+            Expr::Identifier(name) => columns()
+                .find(|column| column.name == normalized(name))
+                .or_else(with_same_expr),
+            _ => with_same_expr(),
+        }
     }
 }
 
-/// Names the columns of a query. Only the outermost one may be left with hidden names that are unique.
+/// Names the columns of a query, and resolves its sort keys. Only the outermost query may keep a
+/// hidden name in place of a unique name.
 pub(super) fn resolve(query: &mut Query, is_outermost: bool) -> Result<()> {
     let SetExpr::Select(select) = &mut *query.body else {
         return resolve_operands(&mut query.body);
     };
-    let keys = match query.order_by.as_mut().map(|it| &mut it.kind) {
+    let keys = match query.order_by.as_mut().map(|order_by| &mut order_by.kind) {
         Some(OrderByKind::Expressions(keys)) => &mut keys[..],
         _ => &mut [],
     };
+
+    // If names must be restored, turn the query into `SELECT <projection> FROM (<query>)`.
     if let Some(projection) = resolve_select(select, keys, is_outermost)? {
         let Expr::Subquery(mut outer) = template("(SELECT 1 FROM (SELECT 1))", []) else {
             unreachable!("the template is a subquery");
@@ -115,6 +136,7 @@ pub(super) fn resolve(query: &mut Query, is_outermost: bool) -> Result<()> {
     Ok(())
 }
 
+/// Names the columns of the operands of `UNION`, `INTERSECT` and `EXCEPT`.
 fn resolve_operands(body: &mut SetExpr) -> Result<()> {
     match body {
         SetExpr::Select(select) => resolve_select(select, &mut [], false).map(drop),
@@ -125,7 +147,8 @@ fn resolve_operands(body: &mut SetExpr) -> Result<()> {
     }
 }
 
-/// Returns the items of an enclosing `SELECT` that restores the names, if one is needed.
+/// Gives each select item an explicit name, and points the sort keys at the items. Returns the
+/// items of an enclosing `SELECT` that restores the names, if one is needed.
 fn resolve_select(
     select: &mut Select,
     keys: &mut [OrderByExpr],
@@ -134,28 +157,42 @@ fn resolve_select(
     let columns = OutputColumns::new(select);
     replace_distinct_on(select, keys, &columns)?;
     resolve_grouping_sets(select, &columns);
-    let mut targets = Vec::from_iter(keys.iter().map(|key| Some(columns.find(&key.expr)?.0)));
-    let other_keys = keys.iter().zip(&targets).filter(|it| it.1.is_none());
-    let inputs = BTreeSet::from_iter(other_keys.flat_map(|(key, _)| mentioned(key)));
-    let has_wildcard = columns.0.contains(&None);
+
+    // Find the item that each key stands for. The names within all other keys mean input columns.
+    let mut targets = Vec::from_iter(keys.iter().map(|key| Some(columns.find(&key.expr)?.index)));
+    let mut inputs = BTreeSet::new();
+    for (key, target) in keys.iter().zip(&targets) {
+        if target.is_none() {
+            inputs.extend(mentioned(key));
+        }
+    }
+
+    let has_wildcard = columns.0.iter().any(Option::is_none);
     let mut taken = BTreeSet::new();
     let mut restored = Vec::new();
     let mut needs_restoring = false;
-    for (index, (item, column)) in select.projection.iter_mut().zip(columns.0).enumerate() {
-        let Some((name, expr)) = column else { continue };
+    for OutputColumn { index, name, expr } in columns.0.into_iter().flatten() {
+        let item = &mut select.projection[index];
         let is_implicit = matches!(item, SelectItem::UnnamedExpr(_));
-        let is_input = matches!(&expr, Expr::Identifier(it) if normalized(it) == name);
-        let may_repeat = !taken.insert(name.clone()) || has_wildcard && is_implicit && is_outermost;
+        let is_input = matches!(&expr, Expr::Identifier(column) if normalized(column) == name);
+
+        // Hide the name if another column may have it too, or if it would shadow an input that a key needs.
+        let is_duplicate = !taken.insert(name.clone());
+        let may_repeat = is_duplicate || has_wildcard && is_implicit && is_outermost;
         let shadows_input = !is_input && inputs.contains(&name);
-        let hidden = (may_repeat || shadows_input).then(|| format!("{name}{NAME_END}{index}"));
-        let alias = Ident::with_quote('"', hidden.as_ref().unwrap_or(&name));
-        for (key, _) in keys
-            .iter_mut()
-            .zip(&targets)
-            .filter(|it| *it.1 == Some(index))
-        {
-            key.expr = Expr::Identifier(alias.clone());
+        let is_hidden = may_repeat || shadows_input;
+        let alias = if is_hidden {
+            Ident::with_quote('"', format!("{name}{NAME_END}{index}"))
+        } else {
+            Ident::with_quote('"', &name)
+        };
+        for (key, target) in keys.iter_mut().zip(&targets) {
+            if *target == Some(index) {
+                key.expr = Expr::Identifier(alias.clone());
+            }
         }
+
+        // An enclosing SELECT can restore every name that does not repeat.
         needs_restoring |= shadows_input && !is_outermost;
         restored.push(SelectItem::ExprWithAlias {
             expr: Expr::Identifier(alias.clone()),
@@ -165,40 +202,53 @@ fn resolve_select(
                 Ident::with_quote('"', name)
             },
         });
-        *item = if is_input && hidden.is_none() {
+
+        *item = if is_input && !is_hidden {
             SelectItem::UnnamedExpr(expr)
         } else {
             SelectItem::ExprWithAlias { expr, alias }
         };
     }
-    // DataFusion cannot carry a sort key past `unnest` by itself.
-    let adds_keys = !has_wildcard && select.distinct.is_none() && returns_set(&select.projection);
-    for (key, target) in keys
-        .iter()
-        .zip(&mut targets)
-        .filter(|it| adds_keys && it.1.is_none())
-    {
-        let index = select.projection.len();
-        let alias = Ident::with_quote('"', format!("{NAME_END}{index}"));
-        select.projection.push(SelectItem::ExprWithAlias {
-            expr: key.expr.clone(),
-            alias,
-        });
-        *target = Some(index);
-        needs_restoring = true;
+
+    // DataFusion cannot carry a sort key past `unnest`. Select such keys too, and let the enclosing SELECT drop them.
+    if !has_wildcard && select.distinct.is_none() && returns_set(&select.projection) {
+        needs_restoring |= select_remaining_keys(select, keys, &mut targets);
     }
     if needs_restoring && has_wildcard {
         return not_impl_err!(
             "a subquery with * whose ORDER BY has a column's name within an expression; rename that column"
         );
     }
-    // Where a plain name is also that of several inputs, only a position is unambiguous to DataFusion.
-    for (key, target) in keys.iter_mut().zip(targets).filter(|_| !has_wildcard) {
-        if let Some(index) = target {
-            key.expr = number(index as u64 + 1);
+
+    // Sort by position where positions are known. DataFusion finds a name ambiguous if several inputs also have it.
+    if !has_wildcard {
+        for (key, target) in keys.iter_mut().zip(targets) {
+            if let Some(index) = target {
+                key.expr = number(index as u64 + 1);
+            }
         }
     }
     Ok(needs_restoring.then_some(restored))
+}
+
+/// Adds a hidden select item for each sort key that has no target, and makes that item its target. Returns whether any item was added.
+fn select_remaining_keys(
+    select: &mut Select,
+    keys: &[OrderByExpr],
+    targets: &mut [Option<usize>],
+) -> bool {
+    let original_len = select.projection.len();
+    for (key, target) in keys.iter().zip(targets) {
+        if target.is_none() {
+            let index = select.projection.len();
+            select.projection.push(SelectItem::ExprWithAlias {
+                expr: key.expr.clone(),
+                alias: Ident::with_quote('"', format!("{NAME_END}{index}")),
+            });
+            *target = Some(index);
+        }
+    }
+    select.projection.len() > original_len
 }
 
 /// Replaces the positions in `ROLLUP`, `CUBE` and `GROUPING SETS`, which DataFusion takes for constants.
@@ -211,31 +261,38 @@ fn resolve_grouping_sets(select: &mut Select, columns: &OutputColumns) {
             continue;
         };
         for key in sets.iter_mut().flatten() {
-            if let (Expr::Value(_), Some((_, expr))) = (&*key, columns.find(key)) {
-                key.clone_from(expr);
+            if matches!(key, Expr::Value(_))
+                && let Some(column) = columns.find(key)
+            {
+                key.clone_from(&column.expr);
             }
         }
     }
 }
 
-/// Replaces `DISTINCT ON` with a filter on each row's number within its group.
+/// Replaces `DISTINCT ON (a) ... ORDER BY b` with `QUALIFY row_number() OVER (PARTITION BY a ORDER
+/// BY b) = 1`.
 fn replace_distinct_on(
     select: &mut Select,
     keys: &[OrderByExpr],
     columns: &OutputColumns,
 ) -> Result<()> {
-    let Some(Distinct::On(mut partition_by)) =
-        select.distinct.take_if(|it| matches!(it, Distinct::On(_)))
+    let Some(Distinct::On(mut partition_by)) = select
+        .distinct
+        .take_if(|distinct| matches!(distinct, Distinct::On(_)))
     else {
         return Ok(());
     };
+
+    // A window cannot refer to select items, so replace their names and positions with their
+    // expressions.
     let mut order_by = keys.to_vec();
     for key in partition_by
         .iter_mut()
-        .chain(order_by.iter_mut().map(|it| &mut it.expr))
+        .chain(order_by.iter_mut().map(|key| &mut key.expr))
     {
         *key = match columns.find(key) {
-            Some((_, expr)) => expr.clone(),
+            Some(column) => column.expr.clone(),
             None if matches!(key, Expr::Value(_)) => {
                 return plan_err!(
                     "with DISTINCT ON, {key} must be the position of a column before any *"
@@ -244,6 +301,7 @@ fn replace_distinct_on(
             None => take(key),
         };
     }
+
     let mut row_number = function_call("row_number", []);
     row_number.over = Some(WindowType::WindowSpec(WindowSpec {
         window_name: None,
@@ -251,11 +309,10 @@ fn replace_distinct_on(
         order_by,
         window_frame: None,
     }));
-    match select
-        .qualify
-        .replace(template("$1 = 1", [&Expr::Function(row_number)]))
-    {
-        Some(_) => not_impl_err!("DISTINCT ON with QUALIFY"),
-        None => Ok(()),
+
+    if select.qualify.is_some() {
+        return not_impl_err!("DISTINCT ON with QUALIFY");
     }
+    select.qualify = Some(template("$1 = 1", [&Expr::Function(row_number)]));
+    Ok(())
 }

@@ -13,8 +13,12 @@ const DIGITS_MAX: i64 = 400;
 
 /// Returns the type of a function's integer or numeric result. Arrow needs a scale for the whole column.
 pub(super) fn result_type(name: &str, result: Type, arguments: &[DataType]) -> DataType {
-    let is_narrow =
-        |it: &DataType| matches!(it, DataType::Int16 | DataType::Int32 | DataType::Date32);
+    let is_narrow = |argument: &DataType| {
+        matches!(
+            argument,
+            DataType::Int16 | DataType::Int32 | DataType::Date32
+        )
+    };
     let is_arithmetic = matches!(name, "+" | "-" | "*" | "/" | "%" | "mod" | "abs");
     if result == Type::Int {
         return if is_arithmetic && arguments.iter().all(is_narrow) {
@@ -23,6 +27,8 @@ pub(super) fn result_type(name: &str, result: Type, arguments: &[DataType]) -> D
             DataType::Int64
         };
     }
+
+    // Derive the scale of a numeric result from the scales of the arguments.
     let scales = Vec::from_iter(arguments.iter().map(|argument| match *argument {
         DataType::Decimal128(_, scale) => scale.max(0),
         _ if argument.is_integer() => 0,
@@ -40,19 +46,23 @@ pub(super) fn result_type(name: &str, result: Type, arguments: &[DataType]) -> D
     DataType::Decimal128(38, scale.min(FREE_SCALE))
 }
 
+/// Turns the overflow of checked integer arithmetic into an error.
 fn integer(result: Option<i64>) -> Result<i64> {
     result.ok_or_else(|| out_of_range("bigint"))
 }
 
 /// Checks that finite operands have given a finite result.
 fn finite(result: f64, operands: &[f64]) -> Result<f64> {
-    match result.is_finite() || operands.iter().any(|it| !it.is_finite()) {
-        true => Ok(result),
-        false if result.is_nan() => exec_err!("the argument is outside the function's domain"),
-        false => Err(out_of_range("double precision")),
+    if result.is_finite() || operands.iter().any(|operand| !operand.is_finite()) {
+        Ok(result)
+    } else if result.is_nan() {
+        exec_err!("the argument is outside the function's domain")
+    } else {
+        Err(out_of_range("double precision"))
     }
 }
 
+/// Returns `value`, or fails if it is zero.
 pub(super) fn divisor<T: bigdecimal::Zero>(value: T) -> Result<T> {
     if value.is_zero() {
         exec_err!("division by zero")
@@ -69,70 +79,122 @@ fn logarithm(value: f64, log: fn(f64) -> f64) -> Result<f64> {
     }
 }
 
+/// Rounds to `digits` decimal places. A negative number of places rounds to tens, hundreds and so
+/// on.
 fn to_digits(value: &BigDecimal, digits: i64, mode: RoundingMode) -> BigDecimal {
     value.with_scale_round(digits.clamp(-DIGITS_MAX, DIGITS_MAX), mode)
 }
 
-/// Implements `to_char` for patterns such as `FM9,990.00%`.
+/// A pattern of `to_char` for numbers, such as `FM9,990.00%`.
+///
+/// `9` is a digit that is omitted if it is a leading zero, and `0` is a digit that is always shown. The prefix `FM` removes
+/// the padding, and the trailing zeros in the places of `9`s. `G` and `D` are other names for the comma and the point.
+struct NumberPattern<'a> {
+    is_padded: bool,
+    /// The places before the point, with their commas: `9,990`.
+    whole: String,
+    has_point: bool,
+    /// The places after the point: `00`.
+    fraction: String,
+    /// The percent signs and spaces at the end.
+    suffix: &'a str,
+}
+
+impl<'a> NumberPattern<'a> {
+    fn parse(pattern: &'a str) -> Result<Self> {
+        let body = pattern.strip_prefix("FM").unwrap_or(pattern);
+        let places = body
+            .trim_end_matches(['%', ' '])
+            .replace('G', ",")
+            .replace('D', ".");
+        let (whole, fraction) = places.split_once('.').unwrap_or((&places, ""));
+        if !whole.starts_with(['9', '0'])
+            || whole.contains(|c| !"90,".contains(c))
+            || fraction.contains(|c| !"90".contains(c))
+        {
+            return exec_err!("to_char of a number supports only patterns like FM9,990.00%");
+        }
+
+        Ok(Self {
+            is_padded: !pattern.starts_with("FM"),
+            whole: whole.to_owned(),
+            has_point: places.contains('.'),
+            fraction: fraction.to_owned(),
+            suffix: &body[places.len()..],
+        })
+    }
+
+    /// Puts the digits before the point into their places, from the right. Returns `None` if there are too few places.
+    fn fill_whole(&self, digits: &str) -> Option<String> {
+        let mut rest = digits.chars().rev().peekable();
+        let mut reversed = String::new();
+        for place in self.whole.chars().rev() {
+            if place != ',' {
+                reversed.extend(rest.next());
+            } else if rest.peek().is_some() {
+                reversed.push(',');
+            }
+        }
+        rest.next()
+            .is_none()
+            .then(|| reversed.chars().rev().collect())
+    }
+}
+
+/// Implements `to_char` for numbers.
 fn to_char(number: &BigDecimal, pattern: &str) -> Result<String> {
-    let is_padded = !pattern.starts_with("FM");
-    let body = pattern.strip_prefix("FM").unwrap_or(pattern);
-    let places = body
-        .trim_end_matches(['%', ' '])
-        .replace('G', ",")
-        .replace('D', ".");
-    let (whole, fraction) = places.split_once('.').unwrap_or((&places, ""));
-    if !whole.starts_with(['9', '0'])
-        || whole.contains(|c| !"90,".contains(c))
-        || fraction.contains(|c| !"90".contains(c))
-    {
-        return exec_err!("to_char of a number supports only patterns like FM9,990.00%");
-    }
-    let rounded = to_digits(number, fraction.len() as i64, RoundingMode::HalfUp);
-    let mut digits = rounded
+    let pattern = NumberPattern::parse(pattern)?;
+    let scale = pattern.fraction.len();
+
+    // Round the number, and split its digits at the point.
+    let rounded = to_digits(number, scale as i64, RoundingMode::HalfUp);
+    let (unscaled, _) = rounded
         .abs()
-        .with_scale(fraction.len() as i64)
-        .into_bigint_and_exponent()
-        .0
-        .to_string();
-    digits = format!("{digits:0>width$}", width = fraction.len().max(1));
-    let mut decimals = digits.split_off(digits.len() - fraction.len());
-    if !is_padded {
-        let kept = fraction.trim_end_matches('9').len();
-        decimals.truncate(decimals.trim_end_matches('0').len().max(kept));
+        .with_scale(scale as i64)
+        .into_bigint_and_exponent();
+    let mut digits = format!("{:0>width$}", unscaled.to_string(), width = scale.max(1));
+    let mut decimals = digits.split_off(digits.len() - scale);
+    if !pattern.is_padded {
+        let required = pattern.fraction.trim_end_matches('9').len();
+        decimals.truncate(decimals.trim_end_matches('0').len().max(required));
     }
-    let zeros = whole.trim_start_matches(['9', ',']).replace(',', "").len();
-    let width = zeros.max(
-        (decimals.is_empty() && !places.ends_with('.')
-            || rounded.is_zero() && !fraction.contains('0') && !is_padded)
-            .into(),
-    );
-    let digits = format!("{digits:0>width$}");
-    let mut rest = digits.chars().rev().peekable();
-    let mut text = String::new();
-    for place in whole.chars().rev() {
-        text.extend(if place == ',' {
-            rest.peek().map(|_| ',')
-        } else {
-            rest.next()
-        });
+
+    // Add leading zeros from the pattern's first `0` on. Show one zero where the number would otherwise have no digit.
+    let mut digits_min = pattern
+        .whole
+        .trim_start_matches(['9', ','])
+        .replace(',', "")
+        .len();
+    let ends_with_point = pattern.has_point && scale == 0;
+    let lacks_decimals = decimals.is_empty() && !ends_with_point;
+    let is_bare_zero = rounded.is_zero() && !pattern.fraction.contains('0') && !pattern.is_padded;
+    if lacks_decimals || is_bare_zero {
+        digits_min = digits_min.max(1);
     }
-    let mut text = String::from_iter(text.chars().rev());
-    if rest.next().is_some() {
-        text = whole.replace(['9', '0'], "#");
-        decimals = "#".repeat(fraction.len());
-    }
-    let sign = if rounded < BigDecimal::zero() {
-        "-"
-    } else {
-        ""
+    let digits = format!("{digits:0>digits_min$}");
+
+    // A number that does not fit is shown as `#` in every place.
+    let mut whole = match pattern.fill_whole(&digits) {
+        Some(whole) => whole,
+        None => {
+            decimals = "#".repeat(scale);
+            pattern.whole.replace(['9', '0'], "#")
+        }
     };
-    let point = if places.contains('.') { "." } else { "" };
-    let width = if is_padded { whole.len() + 1 } else { 0 };
+    if rounded < BigDecimal::zero() {
+        whole.insert(0, '-');
+    }
+
+    // The padding includes one place for the sign.
+    let width = if pattern.is_padded {
+        pattern.whole.len() + 1
+    } else {
+        0
+    };
+    let point = if pattern.has_point { "." } else { "" };
     Ok(format!(
-        "{:>width$}{point}{decimals}{}",
-        sign.to_owned() + &text,
-        &body[places.len()..]
+        "{whole:>width$}{point}{decimals}{}",
+        pattern.suffix
     ))
 }
 
@@ -149,8 +211,10 @@ pub(super) fn define(functions: &mut Functions) {
             None => exec_err!("to_char cannot format {a}"),
         }
     });
+
     define_arithmetic(functions);
     define_rounding(functions);
+
     for name in ["^", "power", "pow"] {
         functions.add(name, |a: f64, b: f64| finite(a.powf(b), &[a, b]));
     }
@@ -169,6 +233,7 @@ pub(super) fn define(functions: &mut Functions) {
             exec_err!("width_bucket needs numbers and a positive count")
         }
     });
+
     functions.add("degrees", |a: f64| finite(a / 1_f64.to_radians(), &[a]));
     functions.add("exp", |a: f64| finite(a.exp(), &[a]));
     functions.add("asin", |a: f64| finite(a.asin(), &[a]));
@@ -186,18 +251,22 @@ fn define_arithmetic(functions: &mut Functions) {
     functions.add("+", |a: i64, b: i64| integer(a.checked_add(b)));
     functions.add("+", |a: Numeric, b: Numeric| a + b);
     functions.add("+", |a: f64, b: f64| finite(a + b, &[a, b]));
+
     functions.add("-", |a: i64, b: i64| integer(a.checked_sub(b)));
     functions.add("-", |a: Numeric, b: Numeric| a - b);
     functions.add("-", |a: f64, b: f64| finite(a - b, &[a, b]));
     functions.add("-", |a: i64| integer(a.checked_neg()));
     functions.add("-", |a: Numeric| -a);
     functions.add("-", |a: f64| -a);
+
     functions.add("*", |a: i64, b: i64| integer(a.checked_mul(b)));
     functions.add("*", |a: Numeric, b: Numeric| a * b);
     functions.add("*", |a: f64, b: f64| finite(a * b, &[a, b]));
+
     functions.add("/", |a: i64, b: i64| integer(a.checked_div(divisor(b)?)));
     functions.add("/", |a: Numeric, b: Numeric| divisor(b).map(|b| a / b));
     functions.add("/", |a: f64, b: f64| finite(a / divisor(b)?, &[a, b]));
+
     functions.add("#", |a: i64, b: i64| a ^ b);
     functions.add("div", |a: Numeric, b: Numeric| {
         divisor(b).map(|b| (&a - &a % &b) / b)
@@ -207,6 +276,7 @@ fn define_arithmetic(functions: &mut Functions) {
         functions.add(name, |a: Numeric, b: Numeric| divisor(b).map(|b| a % b));
         functions.add(name, |a: f64, b: f64| divisor(b).map(|b| a % b));
     }
+
     functions.add("abs", |a: i64| integer(a.checked_abs()));
     functions.add("abs", |a: Numeric| a.abs());
     functions.add("abs", f64::abs);
@@ -221,7 +291,8 @@ fn define_arithmetic(functions: &mut Functions) {
 }
 
 fn define_rounding(functions: &mut Functions) {
-    // A double is rounded to the nearest even number, and a numeric away from zero.
+    // `round` takes a double that is halfway to the even neighbour, and such a numeric away from
+    // zero.
     let rules = [
         (
             "round",
@@ -233,16 +304,21 @@ fn define_rounding(functions: &mut Functions) {
         ("ceil", RoundingMode::Ceiling, f64::ceil),
         ("ceiling", RoundingMode::Ceiling, f64::ceil),
     ];
+
     for (name, mode, of_float) in rules {
         functions.add(name, of_float);
         functions.add(name, move |a: BigDecimal| to_digits(&a, 0, mode));
     }
+
+    // `round` and `trunc` also take a number of digits. `syntax` may add a third argument, whose
+    // type carries the result's scale.
     for &(name, mode, _) in &rules[..2] {
         // PostgreSQL has no such function for doubles. This one rounds their shortest decimal form.
         let of_float = move |a: f64, digits: i64| {
-            let rounded = parse_numeric(&format!("{a:e}")).map(|it| to_digits(&it, digits, mode));
+            let rounded =
+                parse_numeric(&format!("{a:e}")).map(|exact| to_digits(&exact, digits, mode));
             rounded
-                .and_then(|it| it.to_string().parse().ok())
+                .and_then(|rounded| rounded.to_string().parse().ok())
                 .unwrap_or(a)
         };
         functions.add(name, move |a: BigDecimal, digits: i64| {

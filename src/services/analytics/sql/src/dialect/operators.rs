@@ -1,4 +1,7 @@
 //! The planning of operators, subscripts and type names.
+//!
+//! DataFusion asks [`OperatorPlanner`] and [`PostgresTypes`] before it applies its own rules. An
+//! operator is planned as a call of this dialect's function with the operator's name.
 
 use std::sync::Arc;
 
@@ -30,11 +33,16 @@ impl ExprPlanner for OperatorPlanner {
         expr: RawBinaryExpr,
         schema: &DFSchema,
     ) -> Result<PlannerResult<RawBinaryExpr>> {
-        let is_list = |it: &Expr| matches!(it.get_type(schema), Ok(DataType::List(_)));
-        let types =
-            [&expr.left, &expr.right].map(|it| it.get_type(schema).unwrap_or(DataType::Null));
-        let has_array = types.iter().any(|it| Type::of(it) == Type::Array);
+        let is_list = |operand: &Expr| matches!(operand.get_type(schema), Ok(DataType::List(_)));
+        let types = [&expr.left, &expr.right]
+            .map(|operand| operand.get_type(schema).unwrap_or(DataType::Null));
+        let has_array = types
+            .iter()
+            .any(|data_type| Type::of(data_type) == Type::Array);
         let planned = |name, operands| Ok(PlannerResult::Planned(invoke(name, operands)));
+
+        // First handle the operators whose meaning depends on whether an operand is JSON, a struct
+        // or an array.
         let name = expr.op.to_string();
         match (name.as_str(), &types) {
             ("@>", _) if !has_array => return planned("#contains", vec![expr.left, expr.right]),
@@ -52,6 +60,9 @@ impl ExprPlanner for OperatorPlanner {
             }
             _ => {}
         }
+
+        // Any other operator becomes a call if this dialect defines it. DataFusion concatenates
+        // lists itself.
         Ok(match find(&name) {
             Some(_)
                 if expr.op == BinaryOperator::StringConcat
@@ -74,17 +85,18 @@ impl ExprPlanner for OperatorPlanner {
             Some(value) if *value >= min.into() => index.clone(),
             _ => greatest(vec![index.clone(), lit(min)]),
         };
+
         let parent = access.expr.clone();
         Ok(PlannerResult::Planned(
             match (parent.get_type(schema), &access.field_access) {
-                (Ok(JSON), GetFieldAccess::NamedStructField { name }) => invoke(
-                    if is_explicit_json(&parent) {
+                (Ok(JSON), GetFieldAccess::NamedStructField { name }) => {
+                    let function = if is_explicit_json(&parent) {
                         "->"
                     } else {
                         "#field"
-                    },
-                    vec![parent, lit(name.clone())],
-                ),
+                    };
+                    invoke(function, vec![parent, lit(name.clone())])
+                }
                 (Ok(JSON), GetFieldAccess::ListIndex { key }) if is_explicit_json(&parent) => {
                     invoke("->", vec![parent, *key.clone()])
                 }
@@ -96,7 +108,8 @@ impl ExprPlanner for OperatorPlanner {
                 (Ok(DataType::List(_)), GetFieldAccess::ListIndex { key }) => {
                     array_element(parent, at_least(key, 0))
                 }
-                // DataFusion's null slices have a hidden element, which `array_append` would bring to light.
+                // Use our own slices where possible. DataFusion's null slices have a hidden
+                // element, which `array_append` would expose.
                 (
                     Ok(list),
                     GetFieldAccess::ListRange {
@@ -134,6 +147,7 @@ impl ExprPlanner for OperatorPlanner {
         ))
     }
 
+    /// Plans `column.a.b`, in which each step reads a field of a struct or a member of JSON.
     fn plan_compound_identifier(
         &self,
         field: &Field,
@@ -144,6 +158,7 @@ impl ExprPlanner for OperatorPlanner {
             vec![(qualifier.cloned(), field.clone().into())],
             Default::default(),
         )?;
+
         let mut expr = Expr::Column(Column::from((qualifier, field)));
         for name in names {
             expr = match expr.get_type(&schema) {

@@ -23,6 +23,8 @@ pub(crate) fn infer_parameter_types(plan: &LogicalPlan) -> Result<BTreeMap<Strin
                 if let LogicalPlan::Limit(_) = node {
                     expected.push((expr, DataType::Int64));
                 }
+
+                // The first use with a known type decides.
                 for (operand, data_type) in expected {
                     if let Expr::Placeholder(placeholder) = operand
                         && !data_type.is_null()
@@ -39,35 +41,32 @@ pub(crate) fn infer_parameter_types(plan: &LogicalPlan) -> Result<BTreeMap<Strin
 
 /// Returns the operands of an expression with the types that it expects.
 fn expected_types<'a>(expr: &'a Expr, schema: &DFSchema) -> Vec<(&'a Expr, DataType)> {
-    let type_of = |it: &Expr| it.get_type(schema).unwrap_or(DataType::Null);
+    let type_of = |operand: &Expr| operand.get_type(schema).unwrap_or(DataType::Null);
+
+    // Gives all operands the first type that is known among them.
     let alike = |operands: Vec<&'a Expr>| {
-        let known = operands
-            .iter()
-            .map(|it| type_of(it))
-            .find(|it| !it.is_null());
-        // A sum's type has no decimal places, but what it is compared with may.
-        let known = known.map(|it| {
-            if it.is_decimal() {
-                Type::Numeric.data_type()
-            } else {
-                it
-            }
-        });
+        let mut types = operands.iter().map(|operand| type_of(operand));
+        let Some(mut known) = types.find(|data_type| !data_type.is_null()) else {
+            return Vec::new();
+        };
+
+        // A sum's type has no decimal places, but the value that it is compared with may.
+        if known.is_decimal() {
+            known = Type::Numeric.data_type();
+        }
         operands
             .into_iter()
-            .filter_map(|it| Some((it, known.clone()?)))
+            .map(|operand| (operand, known.clone()))
             .collect()
     };
+
     match expr {
-        Expr::BinaryExpr(it) => alike(vec![&it.left, &it.right]),
-        Expr::Between(it) => alike(vec![&it.expr, &it.low, &it.high]),
-        Expr::Case(it) => alike(
-            it.when_then_expr
-                .iter()
-                .map(|it| &*it.1)
-                .chain(it.else_expr.as_deref())
-                .collect(),
-        ),
+        Expr::BinaryExpr(binary) => alike(vec![&binary.left, &binary.right]),
+        Expr::Between(between) => alike(vec![&between.expr, &between.low, &between.high]),
+        Expr::Case(case) => {
+            let results = case.when_then_expr.iter().map(|(_, then)| &**then);
+            alike(results.chain(case.else_expr.as_deref()).collect())
+        }
         // DataFusion infers these from comparisons.
         Expr::Placeholder(_) => vec![(expr, type_of(expr))],
         Expr::Cast(cast) => vec![(&cast.expr, type_of(expr))],
@@ -79,7 +78,7 @@ fn expected_types<'a>(expr: &'a Expr, schema: &DFSchema) -> Vec<(&'a Expr, DataT
                 (ANY | ALL, [_, DataType::List(item), _], 0) => Some(item.data_type().clone()),
                 (ANY | ALL, [value, ..], 1) => Some(DataType::new_list(value.clone(), true)),
                 ("coalesce" | "greatest" | "least" | "nullif", ..) => {
-                    types.iter().find(|it| !it.is_null()).cloned()
+                    types.iter().find(|data_type| !data_type.is_null()).cloned()
                 }
                 _ => function?.parameter_type(&types, index).map(Type::data_type),
             };

@@ -1,8 +1,18 @@
 //! Regular expressions that choose among several possible matches as PostgreSQL does.
 //!
-//! There the longest match wins, or the shortest if the first quantifier is not greedy. The match is then divided among the
-//! subexpressions by the same rule, from the left (its manual, "Regular Expression Matching Rules"). The `regex` crate
-//! prefers the first alternative, so it only finds where a match starts.
+//! In PostgreSQL the longest match wins, or the shortest if the first quantifier is not greedy. The
+//! match is then divided among the subexpressions by the same rule, from the left (its manual,
+//! "Regular Expression Matching Rules"). The `regex` crate prefers the first alternative instead,
+//! so it is used only to find where a match starts.
+//!
+//! A pattern is compiled to a tree of `Subexpression`s, each with its own matcher. For
+//! `(a|ab)(c|bc)` on `abc`:
+//!
+//! ```text
+//!   Sequence            abc   the longest match of the whole pattern
+//!     Group 1 (a|ab)    ab    the longest prefix after which the rest still matches
+//!     Group 2 (c|bc)    c     the remainder
+//! ```
 
 use std::cell::RefCell;
 use std::error::Error;
@@ -33,17 +43,22 @@ pub(super) struct Pattern {
 impl Pattern {
     /// Compiles a pattern in the syntax of the `regex` crate, within that crate's limits on size and nesting.
     pub(super) fn new(pattern: &str, ignores_case: bool) -> Result<Self> {
-        let (pattern, ignores_case) = pattern
-            .strip_prefix("(?i)")
-            .map_or((pattern, ignores_case), |rest| (rest, true));
+        let (pattern, ignores_case) = match pattern.strip_prefix("(?i)") {
+            Some(rest) => (rest, true),
+            None => (pattern, ignores_case),
+        };
         let regex = RegexBuilder::new(pattern)
             .dot_matches_new_line(true)
             .case_insensitive(ignores_case)
             .build()?;
+
         let ast = Parser::new().parse(pattern)?;
-        if contains(&ast, &|it| matches!(it, Ast::Flags(_))) {
+        if contains(&ast, &|node| matches!(node, Ast::Flags(_))) {
             return Err("the only embedded option is (?i) at the start".into());
         }
+
+        // If the groups are unsupported, compile the pattern without them. The error is reported
+        // only to a caller that needs the groups.
         let compiler = Compiler { ignores_case };
         let (root, groups_error) = match compiler.compile(&ast) {
             Ok(root) => (root, None),
@@ -71,8 +86,10 @@ impl Pattern {
             let end = self
                 .root
                 .end_of_match(text, start..text.len(), self.root.is_greedy)?;
+
+            // After an empty match, skip one character so that the search advances.
             from = if start == end {
-                text[end..].chars().next().map(|it| end + it.len_utf8())
+                text[end..].chars().next().map(|next| end + next.len_utf8())
             } else {
                 Some(end)
             };
@@ -96,9 +113,11 @@ impl Pattern {
     }
 }
 
+/// A part of a pattern, which can be matched by itself.
 struct Subexpression {
     matcher: PikeVM,
     cache: Box<RefCell<Cache>>,
+    /// Whether the subexpression prefers its longest match to its shortest.
     is_greedy: bool,
     parts: Box<Parts>,
 }
@@ -106,7 +125,9 @@ struct Subexpression {
 /// The structure of a subexpression, as far as it has groups.
 enum Parts {
     None,
+    /// A capturing group, with its number.
     Group(usize, Subexpression),
+    /// A first part, and everything after it.
     Sequence(Subexpression, Subexpression),
     /// The first that matches is taken.
     Alternatives(Vec<Subexpression>),
@@ -115,6 +136,7 @@ enum Parts {
 }
 
 impl Subexpression {
+    /// Returns the end of the longest or shortest match that starts at the start of `within`.
     fn end_of_match(&self, text: &str, within: Range<usize>, is_longest: bool) -> Option<usize> {
         let input = Input::new(text)
             .range(within)
@@ -127,6 +149,7 @@ impl Subexpression {
         )
     }
 
+    /// Returns whether the subexpression matches exactly the bytes in `range`.
     fn matches_all(&self, text: &str, range: Range<usize>) -> bool {
         Some(range.end) == self.end_of_match(text, range, true)
     }
@@ -146,7 +169,7 @@ impl Subexpression {
         }
     }
 
-    /// Sets the groups within `range`, all of which this matches.
+    /// Sets the groups within `range`, which this subexpression matches exactly.
     fn assign(&self, text: &str, mut range: Range<usize>, groups: &mut Groups) {
         match &*self.parts {
             Parts::None => {}
@@ -162,11 +185,15 @@ impl Subexpression {
                 rest.assign(text, at..range.end, groups);
             }
             Parts::Alternatives(all) => {
-                if let Some(taken) = all.iter().find(|it| it.matches_all(text, range.clone())) {
+                if let Some(taken) = all
+                    .iter()
+                    .find(|branch| branch.matches_all(text, range.clone()))
+                {
                     taken.assign(text, range, groups);
                 }
             }
             Parts::Repeated(item) => {
+                // Skip to the last repetition.
                 while let Some(at) = item
                     .split(self, text, range.clone(), 1)
                     .filter(|at| *at < range.end)
@@ -181,21 +208,22 @@ impl Subexpression {
     }
 }
 
+/// Returns whether `is_wanted` holds for an expression or any part of it.
 fn contains(ast: &Ast, is_wanted: &dyn Fn(&Ast) -> bool) -> bool {
     let children = match ast {
-        Ast::Alternation(it) => &it.asts[..],
-        Ast::Concat(it) => &it.asts,
-        Ast::Repetition(it) => std::slice::from_ref(&*it.ast),
-        Ast::Group(it) => std::slice::from_ref(&*it.ast),
+        Ast::Alternation(alternation) => &alternation.asts[..],
+        Ast::Concat(concat) => &concat.asts,
+        Ast::Repetition(repetition) => std::slice::from_ref(&*repetition.ast),
+        Ast::Group(group) => std::slice::from_ref(&*group.ast),
         _ => &[],
     };
-    is_wanted(ast) || children.iter().any(|it| contains(it, is_wanted))
+    is_wanted(ast) || children.iter().any(|child| contains(child, is_wanted))
 }
 
 fn has_group(ast: &Ast) -> bool {
     contains(
         ast,
-        &|it| matches!(it, Ast::Group(group) if group.is_capturing()),
+        &|node| matches!(node, Ast::Group(group) if group.is_capturing()),
     )
 }
 
@@ -203,12 +231,12 @@ fn has_group(ast: &Ast) -> bool {
 fn is_greedy(ast: &Ast) -> Option<bool> {
     match ast {
         Ast::Alternation(_) => Some(true),
-        Ast::Repetition(it) => match it.op.kind {
-            RepetitionKind::Range(RepetitionRange::Exactly(_)) => is_greedy(&it.ast),
-            _ => Some(it.greedy),
+        Ast::Repetition(repetition) => match repetition.op.kind {
+            RepetitionKind::Range(RepetitionRange::Exactly(_)) => is_greedy(&repetition.ast),
+            _ => Some(repetition.greedy),
         },
-        Ast::Group(it) => is_greedy(&it.ast),
-        Ast::Concat(it) => it.asts.iter().find_map(is_greedy),
+        Ast::Group(group) => is_greedy(&group.ast),
+        Ast::Concat(concat) => concat.asts.iter().find_map(is_greedy),
         _ => None,
     }
 }
@@ -218,6 +246,7 @@ struct Compiler {
 }
 
 impl Compiler {
+    /// Builds the matcher for the text of a subexpression. Without a preference, it is greedy.
     fn build(&self, pattern: &str, is_greedy: Option<bool>, parts: Parts) -> Result<Subexpression> {
         let matcher = PikeVM::builder()
             .configure(PikeVM::config().match_kind(MatchKind::All))
@@ -236,36 +265,37 @@ impl Compiler {
         })
     }
 
+    /// Compiles an expression, and divides it into parts as far as it has capturing groups.
     fn compile(&self, ast: &Ast) -> Result<Subexpression> {
         let parts = match ast {
             _ if !has_group(ast) => Parts::None,
-            Ast::Concat(it) => return self.compile_sequence(&it.asts),
-            Ast::Group(it) => match it.capture_index() {
-                Some(index) => Parts::Group(index as usize, self.compile(&it.ast)?),
-                None if it.flags().is_some_and(|it| !it.items.is_empty()) => {
+            Ast::Concat(concat) => return self.compile_sequence(&concat.asts),
+            Ast::Group(group) => match group.capture_index() {
+                Some(index) => Parts::Group(index as usize, self.compile(&group.ast)?),
+                None if group.flags().is_some_and(|flags| !flags.items.is_empty()) => {
                     return Err("a group cannot have options".into());
                 }
-                None => return self.compile(&it.ast),
+                None => return self.compile(&group.ast),
             },
-            Ast::Alternation(it) => Parts::Alternatives(
-                it.asts
-                    .iter()
-                    .map(|it| self.compile(it))
-                    .collect::<Result<_>>()?,
-            ),
-            Ast::Repetition(it) => self.repetition_parts(it, is_greedy(ast))?,
+            Ast::Alternation(alternation) => {
+                let branches = alternation.asts.iter().map(|branch| self.compile(branch));
+                Parts::Alternatives(branches.collect::<Result<_>>()?)
+            }
+            Ast::Repetition(repetition) => self.repetition_parts(repetition, is_greedy(ast))?,
             _ => Parts::None,
         };
         self.build(&ast.to_string(), is_greedy(ast), parts)
     }
 
+    /// Compiles consecutive items as a first part and a rest.
     fn compile_sequence(&self, items: &[Ast]) -> Result<Subexpression> {
         let preference = items.iter().find_map(is_greedy);
-        // Leading items count as one, up to a group or the opposite preference.
-        let differs = |it: &Ast| is_greedy(it).is_some_and(|it| Some(it) != preference);
+
+        // The leading items form one part, up to a group or an item with the opposite preference.
+        let differs = |node: &Ast| is_greedy(node).is_some_and(|greedy| Some(greedy) != preference);
         let plain = items
             .iter()
-            .take_while(|it| !has_group(it) && !contains(it, &differs));
+            .take_while(|item| !has_group(item) && !contains(item, &differs));
         let parts = match items.split_at(plain.count().max(1)) {
             ([only], []) => return self.compile(only),
             _ if !items.iter().any(has_group) => Parts::None,
@@ -273,6 +303,7 @@ impl Compiler {
                 Parts::Sequence(self.compile_sequence(first)?, self.compile_sequence(rest)?)
             }
         };
+
         self.build(
             &String::from_iter(items.iter().map(Ast::to_string)),
             preference,
@@ -280,21 +311,26 @@ impl Compiler {
         )
     }
 
+    /// Divides a repetition that contains groups. Only the last repetition sets the groups, so
+    /// `(x){2,5}` is divided like `(?:x){1,4}(x)`.
     fn repetition_parts(&self, repetition: &Repetition, is_greedy: Option<bool>) -> Result<Parts> {
         use RepetitionRange::{AtLeast, Bounded, Exactly};
         let item = self.compile(&repetition.ast)?;
+
+        // Find the bounds of the repetitions before the last one.
         let earlier = match repetition.op.kind {
             RepetitionKind::ZeroOrMore | RepetitionKind::Range(AtLeast(0)) => {
                 return Ok(Parts::Repeated(item));
             }
             RepetitionKind::Range(Exactly(0) | Bounded(_, 0)) => return Ok(Parts::None),
             RepetitionKind::ZeroOrOne | RepetitionKind::Range(Bounded(0, 1)) => {
-                let nothing = (!item.is_greedy)
-                    .then(|| self.build("", None, Parts::None))
-                    .transpose()?;
-                return Ok(Parts::Alternatives(
-                    nothing.into_iter().chain([item]).collect(),
-                ));
+                // An optional item that is not greedy prefers to match nothing.
+                let mut alternatives = Vec::new();
+                if !item.is_greedy {
+                    alternatives.push(self.build("", None, Parts::None)?);
+                }
+                alternatives.push(item);
+                return Ok(Parts::Alternatives(alternatives));
             }
             RepetitionKind::Range(Bounded(0, _)) => {
                 return Err("a capturing group cannot have the bound {0,n}; use (?:...)".into());
@@ -304,6 +340,7 @@ impl Compiler {
             RepetitionKind::Range(Exactly(count)) => (count - 1).to_string(),
             RepetitionKind::Range(Bounded(min, max)) => format!("{},{}", min - 1, max - 1),
         };
+
         let earlier = self.build(
             &format!("{}{{{earlier}}}", repetition.ast),
             is_greedy,

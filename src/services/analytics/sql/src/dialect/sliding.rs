@@ -11,7 +11,8 @@ use datafusion::arrow::datatypes::{DataType, Float64Type};
 use datafusion::common::{Result, ScalarValue, internal_err};
 use datafusion::logical_expr::{Accumulator, AggregateUDF, Volatility, create_udaf};
 
-/// The result for the values of a frame, of which there is at least one.
+/// The function that computes an aggregate from the values of a frame. The frame has at least one
+/// value.
 type Formula = fn(&[f64]) -> Option<f64>;
 
 fn mean(values: &[f64]) -> f64 {
@@ -19,22 +20,32 @@ fn mean(values: &[f64]) -> f64 {
 }
 
 fn variance(values: &[f64], is_sample: bool) -> Option<f64> {
+    let divisor = if is_sample {
+        values.len() - 1
+    } else {
+        values.len()
+    };
+    if divisor == 0 {
+        return None;
+    }
+
     let mean = mean(values);
-    let divisor = values.len() - usize::from(is_sample);
-    (divisor > 0).then(|| values.iter().map(|it| (it - mean).powi(2)).sum::<f64>() / divisor as f64)
+    let squares: f64 = values.iter().map(|value| (value - mean).powi(2)).sum();
+    Some(squares / divisor as f64)
 }
 
 /// Returns the replacement of DataFusion's aggregate `name` for an operand of this type, if it needs one.
 pub(super) fn replacement(name: &str, operand: &DataType) -> Option<AggregateUDF> {
     let formula: Formula = match name {
-        "sum" if operand.is_floating() => |it| Some(it.iter().sum()),
-        "avg" if operand.is_floating() => |it| Some(mean(it)),
-        "var" => |it| variance(it, true),
-        "var_pop" => |it| variance(it, false),
-        "stddev" => |it| variance(it, true).map(f64::sqrt),
-        "stddev_pop" => |it| variance(it, false).map(f64::sqrt),
+        "sum" if operand.is_floating() => |values| Some(values.iter().sum()),
+        "avg" if operand.is_floating() => |values| Some(mean(values)),
+        "var" => |values| variance(values, true),
+        "var_pop" => |values| variance(values, false),
+        "stddev" => |values| variance(values, true).map(f64::sqrt),
+        "stddev_pop" => |values| variance(values, false).map(f64::sqrt),
         _ => return None,
     };
+
     Some(create_udaf(
         name,
         vec![DataType::Float64],
@@ -50,9 +61,10 @@ pub(super) fn replacement(name: &str, operand: &DataType) -> Option<AggregateUDF
     ))
 }
 
+/// An accumulator that keeps all values of the current frame.
 #[derive(Debug)]
 struct FrameValues {
-    /// Those that are not null, oldest first.
+    /// The values that are not null, oldest first.
     values: VecDeque<f64>,
     formula: Formula,
 }
@@ -75,8 +87,10 @@ impl Accumulator for FrameValues {
     }
 
     fn evaluate(&mut self) -> Result<ScalarValue> {
-        let values = Some(&*self.values.make_contiguous()).filter(|it| !it.is_empty());
-        Ok(values.and_then(self.formula).into())
+        if self.values.is_empty() {
+            return Ok(ScalarValue::Float64(None));
+        }
+        Ok((self.formula)(self.values.make_contiguous()).into())
     }
 
     fn size(&self) -> usize {

@@ -16,16 +16,27 @@ use super::value::{Text, Type, Value};
 const CACHED_PATTERNS_MAX: usize = 16;
 
 thread_local! {
-    /// Each pattern and its flags, compiled.
-    static PATTERNS: RefCell<Vec<(String, String, Rc<Pattern>)>> = RefCell::default();
+    /// The patterns that this thread has compiled, newest first.
+    static PATTERNS: RefCell<Vec<CachedPattern>> = RefCell::default();
 }
 
-/// Compiles one of PostgreSQL's regular expressions. The flags are `i` to ignore case, and `g`, which is the caller's.
+struct CachedPattern {
+    pattern: String,
+    flags: String,
+    compiled: Rc<Pattern>,
+}
+
+/// Compiles one of PostgreSQL's regular expressions. The flag `i` ignores case. The flag `g` is
+/// accepted, and left to the caller.
 fn regex(pattern: &str, flags: &str) -> Result<Rc<Pattern>> {
     PATTERNS.with_borrow_mut(|cached| {
-        if let Some((.., regex)) = cached.iter().find(|it| it.0 == pattern && it.1 == flags) {
-            return Ok(Rc::clone(regex));
+        if let Some(entry) = cached
+            .iter()
+            .find(|entry| entry.pattern == pattern && entry.flags == flags)
+        {
+            return Ok(Rc::clone(&entry.compiled));
         }
+
         if let Some(flag) = flags.chars().find(|flag| !"gi".contains(*flag)) {
             return exec_err!("the regular expression flag {flag} is not supported");
         }
@@ -33,8 +44,16 @@ fn regex(pattern: &str, flags: &str) -> Result<Rc<Pattern>> {
         let regex = Rc::new(
             regex.map_err(|error| exec_datafusion_err!("invalid regular expression: {error}"))?,
         );
+
         cached.truncate(CACHED_PATTERNS_MAX - 1);
-        cached.insert(0, (pattern.to_owned(), flags.to_owned(), Rc::clone(&regex)));
+        cached.insert(
+            0,
+            CachedPattern {
+                pattern: pattern.to_owned(),
+                flags: flags.to_owned(),
+                compiled: Rc::clone(&regex),
+            },
+        );
         Ok(regex)
     })
 }
@@ -44,26 +63,30 @@ fn translate(pattern: &str) -> Result<String> {
     let mut translated = String::new();
     let mut characters = pattern.chars();
     while let Some(character) = characters.next() {
-        match (
-            character,
-            character.eq(&'\\').then(|| characters.next()).flatten(),
-        ) {
-            (_, Some('y')) => translated += r"\b",
-            (_, Some('Y')) => translated += r"\B",
-            (_, Some('m')) => translated += r"\b{start}",
-            (_, Some('M')) => translated += r"\b{end}",
-            (_, Some('Z')) => translated += r"\z",
-            (_, Some('d')) => translated += "[0-9]",
-            (_, Some('D')) => translated += "[^0-9]",
-            (_, Some('b' | 'B')) => {
+        if character != '\\' {
+            translated.push(character);
+            continue;
+        }
+        match characters.next() {
+            Some('y') => translated += r"\b",
+            Some('Y') => translated += r"\B",
+            Some('m') => translated += r"\b{start}",
+            Some('M') => translated += r"\b{end}",
+            Some('Z') => translated += r"\z",
+            Some('d') => translated += "[0-9]",
+            Some('D') => translated += "[^0-9]",
+            Some('b' | 'B') => {
                 return exec_err!(
                     r"\b is not a word boundary in PostgreSQL's regular expressions; use \y"
                 );
             }
-            (_, Some(literal @ ('<' | '>'))) | (literal, None) => translated.push(literal),
-            (_, Some(escaped)) => translated.extend(['\\', escaped]),
+            Some(literal @ ('<' | '>')) => translated.push(literal),
+            Some(escaped) => translated.extend(['\\', escaped]),
+            None => translated.push('\\'),
         }
     }
+
+    // The crate's POSIX classes cover only ASCII.
     let classes = [
         ("[:alpha:]", r"\p{Alphabetic}"),
         ("[:alnum:]", r"\p{Alphabetic}0-9"),
@@ -83,7 +106,8 @@ fn similar_to(pattern: &str, escape: &str) -> String {
     while let Some(character) = characters.next() {
         match character {
             _ if escape.starts_with(character) => {
-                regex.extend(['\\'].into_iter().chain(characters.next()))
+                regex.push('\\');
+                regex.extend(characters.next());
             }
             '\\' => regex += r"\\",
             '%' if !is_in_class => regex += ".*",
@@ -105,7 +129,8 @@ fn like_escape(pattern: &str, escape: &str) -> String {
     while let Some(character) = characters.next() {
         match character {
             _ if escape.starts_with(character) => {
-                converted.extend(['\\'].into_iter().chain(characters.next()))
+                converted.push('\\');
+                converted.extend(characters.next());
             }
             '\\' => converted += r"\\",
             _ => converted.push(character),
@@ -121,6 +146,7 @@ fn encode(bytes: Vec<u8>, format: &str) -> Result<String> {
         BASE64_STANDARD.encode(part) + if part.len() == LINE_BYTES { "\n" } else { "" }
     };
     match format.to_lowercase().as_str() {
+        // The text form of bytes is hexadecimal after the prefix `\x`.
         "hex" => Ok(Value::Bytes(bytes).to_string().split_off(2)),
         "base64" => Ok(bytes.chunks(LINE_BYTES).map(line).collect()),
         _ => exec_err!("encode supports only hex and base64"),
@@ -134,48 +160,57 @@ fn first_match(text: &str, pattern: &str, flags: &str) -> Result<Option<Rc<[Valu
         return Ok(None);
     };
     let groups = regex.groups(text, found)?;
-    let wanted = groups.iter().skip(usize::from(groups.len() > 1)).cloned();
-    Ok(Some(
-        wanted
-            .map(|it| it.map_or(Value::Null, |range| Value::Text(text[range].into())))
-            .collect(),
-    ))
+
+    // Group 0 is the whole match.
+    let wanted = if groups.len() > 1 {
+        &groups[1..]
+    } else {
+        &groups[..]
+    };
+    let value = |group: &Option<Range<usize>>| match group {
+        Some(range) => Value::Text(text[range.clone()].into()),
+        None => Value::Null,
+    };
+    Ok(Some(wanted.iter().map(value).collect()))
 }
 
-fn replace(text: &str, pattern: &str, replacement: &str, flags: &str) -> Result<String> {
-    let expand = |groups: &[Option<Range<usize>>]| {
-        let group = |index: usize| {
-            groups
-                .get(index)
-                .cloned()
-                .flatten()
-                .map_or("", |range| &text[range])
-        };
-        let mut expanded = String::new();
-        let mut characters = replacement.chars();
-        while let Some(character) = characters.next() {
-            match (
-                character,
-                character.eq(&'\\').then(|| characters.next()).flatten(),
-            ) {
-                (_, Some('&')) => expanded += group(0),
-                (_, Some(digit @ '1'..='9')) => expanded += group(digit as usize - '0' as usize),
-                (literal, None | Some('\\')) => expanded.push(literal),
-                (_, Some(other)) => expanded.extend(['\\', other]),
-            }
-        }
-        expanded
+/// Returns `replacement` with `\&` replaced by the match in `text`, and `\1` to `\9` by its groups.
+fn expand_replacement(replacement: &str, text: &str, groups: &[Option<Range<usize>>]) -> String {
+    let group = |index: usize| match groups.get(index) {
+        Some(Some(range)) => &text[range.clone()],
+        _ => "",
     };
+
+    let mut expanded = String::new();
+    let mut characters = replacement.chars();
+    while let Some(character) = characters.next() {
+        if character != '\\' {
+            expanded.push(character);
+            continue;
+        }
+        match characters.next() {
+            Some('&') => expanded += group(0),
+            Some(digit @ '1'..='9') => expanded += group(digit as usize - '0' as usize),
+            None | Some('\\') => expanded.push('\\'),
+            Some(other) => expanded.extend(['\\', other]),
+        }
+    }
+    expanded
+}
+
+/// Implements `regexp_replace`, which replaces the first match, or all matches with the flag `g`.
+fn replace(text: &str, pattern: &str, replacement: &str, flags: &str) -> Result<String> {
     let regex = regex(pattern, flags)?;
+    let matches_max = if flags.contains('g') { usize::MAX } else { 1 };
+
     let mut replaced = String::new();
     let mut copied = 0;
-    for found in regex
-        .matches(text)
-        .take(if flags.contains('g') { usize::MAX } else { 1 })
-    {
+    for found in regex.matches(text).take(matches_max) {
         replaced += &text[copied..found.start];
+
+        // Find the groups only if the replacement can refer to them.
         if replacement.contains('\\') {
-            replaced += &expand(&regex.groups(text, found.clone())?);
+            replaced += &expand_replacement(replacement, text, &regex.groups(text, found.clone())?);
         } else {
             replaced += replacement;
         }
@@ -195,9 +230,14 @@ fn split(text: Text, pattern: Text) -> Result<Rc<[Value]>> {
         }
     }
     parts.push(&text[start..]);
-    Ok(parts.into_iter().map(|it| Value::Text(it.into())).collect())
+    Ok(parts
+        .into_iter()
+        .map(|part| Value::Text(part.into()))
+        .collect())
 }
 
+/// Returns `count` characters from position `start`, which counts from 1. Positions before the text
+/// count too, but have no characters.
 fn substring(text: &str, start: i64, count: i64) -> Result<String> {
     if count < 0 {
         return exec_err!("negative substring length not allowed");
@@ -213,16 +253,19 @@ fn substring(text: &str, start: i64, count: i64) -> Result<String> {
 
 /// Changes the case of a character, unless that would take several.
 fn change_case(character: char, is_upper: bool) -> char {
-    match is_upper {
-        true if character.to_uppercase().len() > 1 => Some(character),
-        true => character.to_uppercase().next(),
-        false => character.to_lowercase().next(),
-    }
-    .unwrap_or(character)
+    let changed = if !is_upper {
+        character.to_lowercase().next()
+    } else if character.to_uppercase().len() == 1 {
+        character.to_uppercase().next()
+    } else {
+        None
+    };
+    changed.unwrap_or(character)
 }
 
+/// Joins the text of the values that are not null.
 fn join(values: &[Value], separator: &str) -> String {
-    let present = values.iter().filter(|it| **it != Value::Null);
+    let present = values.iter().filter(|value| **value != Value::Null);
     Vec::from_iter(present.map(Value::to_string)).join(separator)
 }
 
@@ -231,72 +274,92 @@ fn format(arguments: &[Value]) -> Result<Option<String>> {
     let Value::Text(pattern) = convert(arguments[0].clone(), Type::Text)? else {
         return Ok(None);
     };
+
     let mut text = String::new();
     let mut characters = pattern.chars();
     let mut values = arguments[1..].chunks(1);
     while let Some(character) = characters.next() {
-        match (character, character.eq(&'%').then(|| characters.next())) {
-            (literal, None | Some(Some('%'))) => text.push(literal),
-            (_, Some(Some(specifier @ ('s' | 'I')))) => {
-                let value = values
-                    .next()
-                    .ok_or_else(|| exec_datafusion_err!("too few arguments for format()"))?;
-                let value = join(value, "");
-                let is_plain = value.starts_with(|c: char| !c.is_ascii_digit())
-                    && value
-                        .chars()
-                        .all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_'));
-                if specifier == 's' || is_plain {
-                    text += &value;
-                } else {
-                    text += &format!("\"{}\"", value.replace('"', "\"\""));
-                }
-            }
-            _ => return exec_err!("format() supports only %s, %I and %%"),
+        if character != '%' {
+            text.push(character);
+            continue;
+        }
+
+        let specifier = characters.next();
+        if specifier == Some('%') {
+            text.push('%');
+            continue;
+        }
+        if !matches!(specifier, Some('s' | 'I')) {
+            return exec_err!("format() supports only %s, %I and %%");
+        }
+
+        // Joining the single value turns a null into empty text.
+        let value = values
+            .next()
+            .ok_or_else(|| exec_datafusion_err!("too few arguments for format()"))?;
+        let value = join(value, "");
+        if specifier == Some('s') || is_plain_identifier(&value) {
+            text += &value;
+        } else {
+            text += &format!("\"{}\"", value.replace('"', "\"\""));
         }
     }
     Ok(Some(text))
 }
 
+/// Returns whether a name has only characters that need no quotes.
+fn is_plain_identifier(name: &str) -> bool {
+    name.starts_with(|c: char| !c.is_ascii_digit())
+        && name
+            .chars()
+            .all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_'))
+}
+
 pub(super) fn define(functions: &mut Functions) {
-    let as_text = |value| convert(value, Type::Text).map(|it| it.to_string());
+    let as_text = |value| convert(value, Type::Text).map(|text| text.to_string());
     functions.add("||", |a: Text, b: Text| [&*a, &*b].concat());
     functions.add("||", |a: Vec<u8>, b: Vec<u8>| [a, b].concat());
     functions.add("||", move |a: Text, b: Value| {
         as_text(b).map(|b| [&*a, &b].concat())
     });
     functions.add("||", move |a: Value, b: Text| as_text(a).map(|a| a + &b));
+
     functions.add_variadic("concat", |values| join(values, ""));
     functions.add_variadic("concat_ws", |values| {
         (values[0] != Value::Null).then(|| join(&values[1..], &values[0].to_string()))
     });
     functions.add_variadic("format", format);
+
     functions.add("array_to_string", |items: Rc<[Value]>, separator: Text| {
         join(&items, &separator)
     });
     functions.add(
         "array_to_string",
         |items: Rc<[Value]>, separator: Text, null: Text| {
-            let replace = |it: &Value| {
-                if *it == Value::Null {
+            let replace = |item: &Value| {
+                if *item == Value::Null {
                     Value::Text(Rc::clone(&null))
                 } else {
-                    it.clone()
+                    item.clone()
                 }
             };
             join(&Vec::from_iter(items.iter().map(replace)), &separator)
         },
     );
+
     functions.add("upper", |a: Text| {
-        String::from_iter(a.chars().map(|it| change_case(it, true)))
+        String::from_iter(a.chars().map(|character| change_case(character, true)))
     });
     functions.add("lower", |a: Text| {
-        String::from_iter(a.chars().map(|it| change_case(it, false)))
+        String::from_iter(a.chars().map(|character| change_case(character, false)))
     });
     functions.add("initcap", |a: Text| {
         let pairs = [' '].into_iter().chain(a.chars()).zip(a.chars());
-        String::from_iter(pairs.map(|(before, it)| change_case(it, !before.is_alphanumeric())))
+        String::from_iter(
+            pairs.map(|(before, character)| change_case(character, !before.is_alphanumeric())),
+        )
     });
+
     functions.add("replace", |a: Text, from: Text, to: Text| {
         if from.is_empty() {
             a.to_string()
@@ -312,6 +375,7 @@ pub(super) fn define(functions: &mut Functions) {
             substring(&a, start, count)
         });
     }
+
     functions.add("octet_length", |text: Text| text.len() as i64);
     functions.add("octet_length", |bytes: Vec<u8>| bytes.len() as i64);
     functions.add("encode", |bytes: Vec<u8>, format: Text| {
@@ -324,7 +388,7 @@ pub(super) fn define(functions: &mut Functions) {
 }
 
 fn define_patterns(functions: &mut Functions) {
-    for (name, flags, is_match) in [
+    for (name, flags, expected) in [
         ("~", "", true),
         ("~*", "i", true),
         ("!~", "", false),
@@ -332,23 +396,25 @@ fn define_patterns(functions: &mut Functions) {
         ("regexp_like", "", true),
     ] {
         functions.add(name, move |a: Text, pattern: Text| {
-            regex(&pattern, flags).map(|it| it.is_match(&a) == is_match)
+            regex(&pattern, flags).map(|regex| regex.is_match(&a) == expected)
         });
     }
     functions.add("regexp_like", |a: Text, pattern: Text, flags: Text| {
-        regex(&pattern, &flags).map(|it| it.is_match(&a))
+        regex(&pattern, &flags).map(|regex| regex.is_match(&a))
     });
+
     functions.add("regexp_split_to_array", split);
     functions.add("regexp_count", |a: Text, pattern: Text| {
-        regex(&pattern, "").map(|it| it.matches(&a).count() as i64)
+        regex(&pattern, "").map(|regex| regex.matches(&a).count() as i64)
     });
     functions.add("regexp_instr", |a: Text, pattern: Text| {
         let position = |found: Range<usize>| a[..found.start].chars().count() as i64 + 1;
-        regex(&pattern, "").map(|it| it.matches(&a).next().map_or(0, position))
+        regex(&pattern, "").map(|regex| regex.matches(&a).next().map_or(0, position))
     });
     functions.add("#similar_to", |a: Text, pattern: Text, escape: Text| {
-        regex(&similar_to(&pattern, &escape), "").map(|it| it.is_match(&a))
+        regex(&similar_to(&pattern, &escape), "").map(|regex| regex.is_match(&a))
     });
+
     functions.add("regexp_match", |a: Text, pattern: Text| {
         first_match(&a, &pattern, "")
     });
@@ -361,6 +427,7 @@ fn define_patterns(functions: &mut Functions) {
             _ => None,
         })
     });
+
     functions.add("regexp_replace", |a: Text, pattern: Text, by: Text| {
         replace(&a, &pattern, &by, "")
     });

@@ -1,4 +1,12 @@
 //! Subqueries that DataFusion can execute only as aggregates, and aggregates of sorted subqueries.
+//!
+//! [`aggregate`] makes these rewrites:
+//!
+//! ```text
+//!   SELECT EXISTS (SELECT ...)         =>  SELECT (SELECT count(1) ...) > 0
+//!   (SELECT x ... WHERE <correlated>)  =>  (SELECT array_agg(x) ... WHERE <correlated>)[1]
+//!   array_agg(x) FROM (... ORDER BY y) =>  array_agg(x ORDER BY y)
+//! ```
 
 use std::sync::Arc;
 
@@ -14,6 +22,7 @@ use datafusion::logical_expr::{
 
 use super::function::invoke;
 
+/// The name of the array that collects a scalar subquery's values.
 const VALUES: &str = "#values";
 
 /// Rewrites `EXISTS` outside of filters, and correlated scalar subqueries that have no aggregate.
@@ -22,33 +31,36 @@ pub(super) fn aggregate(plan: LogicalPlan) -> Result<LogicalPlan> {
         let names = NamePreserver::new(&node);
         let is_projection = matches!(node, LogicalPlan::Projection(_));
         let input = match &node {
-            LogicalPlan::Aggregate(it) => Some(Arc::clone(&it.input)),
-            LogicalPlan::Window(it) => Some(Arc::clone(&it.input)),
+            LogicalPlan::Aggregate(aggregate) => Some(Arc::clone(&aggregate.input)),
+            LogicalPlan::Window(window) => Some(Arc::clone(&window.input)),
             _ => None,
         };
+
         node.map_expressions(|expr| {
             let name = names.save(&expr);
             let rewritten = expr.transform_up(|expr| match expr {
                 Expr::Exists(test) if is_projection && is_plain(&test.subquery)? => {
                     count_rows(test).map(Transformed::yes)
                 }
-                Expr::ScalarSubquery(it) if !it.outer_ref_columns.is_empty() && is_plain(&it)? => {
-                    only_value(it).map(Transformed::yes)
-                }
-                Expr::AggregateFunction(mut it)
-                    if it.func.name().ends_with("_agg") && it.params.order_by.is_empty() =>
+                Expr::ScalarSubquery(subquery)
+                    if !subquery.outer_ref_columns.is_empty() && is_plain(&subquery)? =>
                 {
-                    it.params.order_by = input.as_deref().map_or(Ok(Vec::new()), sort_keys)?;
-                    Ok(Transformed::yes(Expr::AggregateFunction(it)))
+                    only_value(subquery).map(Transformed::yes)
+                }
+                Expr::AggregateFunction(mut call)
+                    if call.func.name().ends_with("_agg") && call.params.order_by.is_empty() =>
+                {
+                    call.params.order_by = input.as_deref().map_or(Ok(Vec::new()), sort_keys)?;
+                    Ok(Transformed::yes(Expr::AggregateFunction(call)))
                 }
                 // `DISTINCT ON` numbers the rows of each group, and keeps the first.
-                Expr::WindowFunction(mut it)
-                    if it.fun.name() == "row_number"
-                        && !it.params.partition_by.is_empty()
-                        && it.params.order_by.is_empty() =>
+                Expr::WindowFunction(mut call)
+                    if call.fun.name() == "row_number"
+                        && !call.params.partition_by.is_empty()
+                        && call.params.order_by.is_empty() =>
                 {
-                    it.params.order_by = input.as_deref().map_or(Ok(Vec::new()), sort_keys)?;
-                    Ok(Transformed::yes(Expr::WindowFunction(it)))
+                    call.params.order_by = input.as_deref().map_or(Ok(Vec::new()), sort_keys)?;
+                    Ok(Transformed::yes(Expr::WindowFunction(call)))
                 }
                 other => Ok(Transformed::no(other)),
             })?;
@@ -60,25 +72,29 @@ pub(super) fn aggregate(plan: LogicalPlan) -> Result<LogicalPlan> {
 
 /// Returns the order of a sorted subquery's rows. In PostgreSQL, `array_agg` and `string_agg` keep it.
 fn sort_keys(plan: &LogicalPlan) -> Result<Vec<Sort>> {
+    // Find the node's input, and the expression over that input for each output column.
     let (input, outputs) = match plan {
-        LogicalPlan::Sort(it) => return Ok(it.expr.clone()),
+        LogicalPlan::Sort(sort) => return Ok(sort.expr.clone()),
         LogicalPlan::Limit(_) | LogicalPlan::Filter(_) => return sort_keys(plan.inputs()[0]),
-        LogicalPlan::SubqueryAlias(it) => (
-            &it.input,
-            it.input
+        LogicalPlan::SubqueryAlias(alias) => (
+            &alias.input,
+            alias
+                .input
                 .schema()
                 .columns()
                 .into_iter()
                 .map(Expr::Column)
                 .collect(),
         ),
-        LogicalPlan::Projection(it) => (
-            &it.input,
-            Vec::from_iter(it.expr.iter().map(|it| it.clone().unalias())),
+        LogicalPlan::Projection(projection) => (
+            &projection.input,
+            Vec::from_iter(projection.expr.iter().map(|expr| expr.clone().unalias())),
         ),
         _ => return Ok(Vec::new()),
     };
-    let rename = |key: Sort| match outputs.iter().position(|it| *it == key.expr) {
+
+    // Express each of the input's sort keys as an output column.
+    let rename = |key: Sort| match outputs.iter().position(|output| *output == key.expr) {
         Some(index) => Ok(key.with_expr(plan.schema().qualified_field(index).into())),
         None => not_impl_err!("using the order of a subquery that does not select its sort keys"),
     };
@@ -88,17 +104,18 @@ fn sort_keys(plan: &LogicalPlan) -> Result<Vec<Sort>> {
 /// Returns the input of `LIMIT 1`.
 fn below_limit(plan: &LogicalPlan) -> Option<&LogicalPlan> {
     match plan {
-        LogicalPlan::Limit(it)
-            if it.skip.is_none()
-                && matches!(it.get_fetch_type(), Ok(FetchType::Literal(Some(1)))) =>
+        LogicalPlan::Limit(limit)
+            if limit.skip.is_none()
+                && matches!(limit.get_fetch_type(), Ok(FetchType::Literal(Some(1)))) =>
         {
-            Some(&it.input)
+            Some(&limit.input)
         }
         _ => None,
     }
 }
 
-/// Returns whether the correlated part of a subquery has no step that depends on several rows, but for a final `LIMIT 1`.
+/// Returns whether the correlated part of a subquery has no step that depends on several rows,
+/// apart from a final `LIMIT 1`.
 fn is_plain(subquery: &Subquery) -> Result<bool> {
     use LogicalPlan::{Aggregate, Distinct, Limit, Window};
     let plan = below_limit(&subquery.subquery).unwrap_or(&subquery.subquery);
@@ -107,6 +124,7 @@ fn is_plain(subquery: &Subquery) -> Result<bool> {
     Ok(!plan.exists(|node| Ok(combines(node) && !node.all_out_ref_exprs().is_empty()))?)
 }
 
+/// Turns `EXISTS` into a comparison of the subquery's number of rows with zero.
 fn count_rows(Exists { subquery, negated }: Exists) -> Result<Expr> {
     let mut rows = LogicalPlanBuilder::from(
         below_limit(&subquery.subquery)
@@ -116,6 +134,7 @@ fn count_rows(Exists { subquery, negated }: Exists) -> Result<Expr> {
     if subquery.outer_ref_columns.is_empty() {
         rows = rows.limit(0, Some(1))?;
     }
+
     let plan = rows.aggregate(None::<Expr>, [count(lit(1_i64))])?.build()?;
     let rows = Expr::ScalarSubquery(Subquery {
         subquery: Arc::new(plan),
@@ -135,25 +154,30 @@ fn only_value(subquery: Subquery) -> Result<Expr> {
     let [column] = &rows.schema().columns()[..] else {
         return Ok(Expr::ScalarSubquery(subquery));
     };
+
+    // Move the subquery's ORDER BY into the aggregate, so that the first element is the right one.
     let mut values = array_agg(column.clone().into());
     // This projection only removes the sort keys.
-    if let LogicalPlan::Projection(it) = rows
-        && matches!(*it.input, LogicalPlan::Sort(_))
+    if let LogicalPlan::Projection(projection) = rows
+        && matches!(*projection.input, LogicalPlan::Sort(_))
     {
-        rows = &it.input;
+        rows = &projection.input;
     }
     if let LogicalPlan::Sort(sort) = rows {
         values = values.order_by(sort.expr.clone()).build()?;
         rows = &sort.input;
-    } else if let (Some(_), LogicalPlan::Projection(it)) = (limited, rows)
-        && let keys = sort_keys(&it.input)?
+    } else if limited.is_some()
+        && let LogicalPlan::Projection(projection) = rows
+        && let keys = sort_keys(&projection.input)?
         && !keys.is_empty()
     {
-        values = array_agg(it.expr[0].clone().unalias())
+        // The order comes from a sorted subquery further down.
+        values = array_agg(projection.expr[0].clone().unalias())
             .order_by(keys)
             .build()?;
-        rows = &it.input;
+        rows = &projection.input;
     }
+
     let plan =
         LogicalPlanBuilder::from(rows.clone()).aggregate(None::<Expr>, [values.alias(VALUES)])?;
     let plan = Arc::new(plan.project([ident(VALUES)])?.build()?);
@@ -161,6 +185,7 @@ fn only_value(subquery: Subquery) -> Result<Expr> {
         subquery: plan,
         ..subquery.clone()
     });
+
     Ok(match limited {
         Some(_) => array_element(values, lit(1_i64)),
         None => array_element(

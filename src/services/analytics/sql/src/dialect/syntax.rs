@@ -1,4 +1,8 @@
 //! Rewrites of casts and special forms as function calls, and helpers for building a syntax tree.
+//!
+//! [`rewrite_expressions`] visits each expression after its operands. It replaces syntax such as
+//! `x::integer`, `EXTRACT(year FROM x)` and `x SIMILAR TO y` with calls of this dialect's
+//! functions, so that DataFusion's own implementations are not used.
 
 use std::mem::replace;
 use std::ops::ControlFlow;
@@ -33,8 +37,9 @@ pub(crate) fn template<'a>(
 ) -> Expr {
     let parser = Parser::new(&PostgreSqlDialect {}).try_with_sql(sql);
     let mut expr = parser
-        .and_then(|mut it| it.parse_expr())
+        .and_then(|mut parser| parser.parse_expr())
         .expect("the template is valid");
+
     let operands = Vec::from_iter(operands);
     let _ = visit_expressions_mut(&mut expr, |expr| {
         if let Expr::Value(value) = expr
@@ -64,7 +69,7 @@ pub(crate) fn call(name: &str, arguments: impl IntoIterator<Item = Expr>) -> Exp
 pub(super) fn function_call(name: &str, arguments: impl IntoIterator<Item = Expr>) -> Function {
     let args = arguments
         .into_iter()
-        .map(|it| FunctionArg::Unnamed(FunctionArgExpr::Expr(it)));
+        .map(|argument| FunctionArg::Unnamed(FunctionArgExpr::Expr(argument)));
     Function {
         name: vec![Ident::new(name)].into(),
         uses_odbc_syntax: false,
@@ -85,6 +90,7 @@ fn null() -> Expr {
     Expr::value(Value::Null)
 }
 
+/// Moves an expression out, and leaves `NULL` in its place.
 pub(super) fn take(expr: &mut Expr) -> Expr {
     replace(expr, null())
 }
@@ -108,6 +114,8 @@ fn native_cast(expr: Expr, data_type: DataType) -> Expr {
     }
 }
 
+/// Returns a call of the cast `function`. Its second argument is a null of the target type. A cast
+/// to a type with a length also truncates the text.
 fn cast(function: &str, expr: Expr, data_type: &DataType) -> Expr {
     let cast = call(function, [expr, native_cast(null(), data_type.clone())]);
     match data_type {
@@ -129,9 +137,12 @@ fn is_catalog_type(data_type: &DataType) -> bool {
     }
 }
 
+/// Returns a name as PostgreSQL resolves it: in lower case, unless it is quoted.
 pub(crate) fn normalized(name: &Ident) -> String {
-    name.quote_style
-        .map_or_else(|| name.value.to_lowercase(), |_| name.value.clone())
+    match name.quote_style {
+        Some(_) => name.value.clone(),
+        None => name.value.to_lowercase(),
+    }
 }
 
 pub(super) fn function_name(function: &Function) -> Option<String> {
@@ -141,39 +152,13 @@ pub(super) fn function_name(function: &Function) -> Option<String> {
 /// Returns the replacement of an expression whose operands have been rewritten, or changes it in place.
 fn rewrite(expr: &mut Expr) -> Option<Expr> {
     Some(match expr {
-        Expr::Value(ValueWithSpan {
-            value: Value::Number(text, _),
-            ..
-        }) if text.parse::<i64>().is_err() => decimal_literal(text)?,
+        Expr::Value(_) | Expr::TypedString(_) | Expr::Interval(_) | Expr::Cast { .. } => {
+            return rewrite_literal_or_cast(expr);
+        }
         Expr::UnaryOp {
             op: UnaryOperator::Minus,
             expr,
         } if !matches!(**expr, Expr::Value(_)) => call("-", [take(expr)]),
-        Expr::Cast {
-            kind,
-            expr,
-            data_type,
-            array: false,
-            format: None,
-        } if !is_catalog_type(data_type) => {
-            let is_try = matches!(kind, CastKind::TryCast | CastKind::SafeCast);
-            cast(if is_try { TRY_CAST } else { CAST }, take(expr), data_type)
-        }
-        Expr::TypedString(TypedString {
-            data_type, value, ..
-        }) => cast(CAST, Expr::Value(value.clone()), data_type),
-        Expr::Interval(Interval {
-            value,
-            leading_field: None,
-            ..
-        }) if matches!(**value, Expr::Value(_)) => cast(
-            CAST,
-            take(value),
-            &DataType::Interval {
-                fields: None,
-                precision: None,
-            },
-        ),
         Expr::AtTimeZone {
             timestamp,
             time_zone,
@@ -192,13 +177,14 @@ fn rewrite(expr: &mut Expr) -> Option<Expr> {
             substring_for,
             ..
         } => {
-            let start = substring_from.take().map_or_else(|| number(1), |it| *it);
-            call(
-                "substring",
-                [take(expr), start]
-                    .into_iter()
-                    .chain(substring_for.take().map(|it| *it)),
-            )
+            let start = substring_from
+                .take()
+                .map_or_else(|| number(1), |start| *start);
+            let mut arguments = vec![take(expr), start];
+            if let Some(count) = substring_for.take() {
+                arguments.push(*count);
+            }
+            call("substring", arguments)
         }
         Expr::SimilarTo {
             negated,
@@ -227,6 +213,7 @@ fn rewrite(expr: &mut Expr) -> Option<Expr> {
             escape_char,
             ..
         } => {
+            // Convert a pattern with its own ESCAPE character to one that uses the backslash.
             let escape = Expr::Value(escape_char.take()?);
             **pattern = call("like_escape", [take(pattern), escape]);
             return None;
@@ -247,25 +234,7 @@ fn rewrite(expr: &mut Expr) -> Option<Expr> {
             call(ALL, [take(left), take(right), string(compare_op)])
         }
         Expr::CompoundFieldAccess { root, access_chain } => {
-            // DataFusion takes the leading names for a column, and wants the others as strings.
-            let is_name = |it: &&mut AccessExpr| matches!(it, AccessExpr::Dot(Expr::Identifier(_)));
-            let has_column = matches!(**root, Expr::Identifier(_));
-            for access in access_chain
-                .iter_mut()
-                .skip_while(|it| has_column && is_name(it))
-            {
-                if let AccessExpr::Dot(Expr::Identifier(name)) = access {
-                    *access = AccessExpr::Dot(string(normalized(name)));
-                } else if let AccessExpr::Subscript(Subscript::Slice {
-                    lower_bound,
-                    upper_bound,
-                    ..
-                }) = access
-                {
-                    lower_bound.get_or_insert_with(|| number(1));
-                    upper_bound.get_or_insert_with(|| number(i32::MAX as u64));
-                }
-            }
+            rewrite_access_chain(root, access_chain);
             return None;
         }
         Expr::Case { .. } => {
@@ -277,21 +246,92 @@ fn rewrite(expr: &mut Expr) -> Option<Expr> {
     })
 }
 
-/// Returns an exact number as DataFusion parses it. One that does not fit a `numeric` becomes a double.
+/// Returns the replacement of a cast, or of a literal that DataFusion would read differently than PostgreSQL.
+fn rewrite_literal_or_cast(expr: &mut Expr) -> Option<Expr> {
+    match expr {
+        Expr::Value(ValueWithSpan {
+            value: Value::Number(text, _),
+            ..
+        }) if text.parse::<i64>().is_err() => decimal_literal(text),
+        Expr::Cast {
+            kind,
+            expr,
+            data_type,
+            array: false,
+            format: None,
+        } if !is_catalog_type(data_type) => {
+            let is_try = matches!(kind, CastKind::TryCast | CastKind::SafeCast);
+            Some(cast(
+                if is_try { TRY_CAST } else { CAST },
+                take(expr),
+                data_type,
+            ))
+        }
+
+        // `DATE '2024-01-31'` and `INTERVAL '1 day'` are casts of their text.
+        Expr::TypedString(TypedString {
+            data_type, value, ..
+        }) => Some(cast(CAST, Expr::Value(value.clone()), data_type)),
+        Expr::Interval(Interval {
+            value,
+            leading_field: None,
+            ..
+        }) if matches!(**value, Expr::Value(_)) => {
+            let interval = DataType::Interval {
+                fields: None,
+                precision: None,
+            };
+            Some(cast(CAST, take(value), &interval))
+        }
+        _ => None,
+    }
+}
+
+/// Prepares the steps of `root.a[1].b[2:]` for DataFusion.
+fn rewrite_access_chain(root: &Expr, access_chain: &mut [AccessExpr]) {
+    // DataFusion takes the leading names for a column, and needs the other names as strings.
+    let is_name = |access: &AccessExpr| matches!(access, AccessExpr::Dot(Expr::Identifier(_)));
+    let has_column = matches!(root, Expr::Identifier(_));
+    for access in access_chain
+        .iter_mut()
+        .skip_while(|access| has_column && is_name(access))
+    {
+        match access {
+            AccessExpr::Dot(Expr::Identifier(name)) => {
+                *access = AccessExpr::Dot(string(normalized(name)))
+            }
+            // An omitted bound of a slice is the start or the end of the array.
+            AccessExpr::Subscript(Subscript::Slice {
+                lower_bound,
+                upper_bound,
+                ..
+            }) => {
+                lower_bound.get_or_insert_with(|| number(1));
+                upper_bound.get_or_insert_with(|| number(i32::MAX as u64));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Rewrites a number that is not a 64-bit integer so that DataFusion reads it exactly. A number
+/// that does not fit a `numeric` becomes a double.
 fn decimal_literal(text: &str) -> Option<Expr> {
     let number = parse_numeric(text)?;
     let scale = number.fractional_digit_count().max(0);
     let number = number.with_scale(scale);
     let precision = number.digits().max(scale.unsigned_abs());
-    Some(match scale < FREE_SCALE.into() && precision <= 38 {
-        true if scale > 0 => Expr::value(Value::Number(number.to_plain_string(), false)),
-        true => cast(
-            CAST,
-            string(text),
-            &DataType::Numeric(ExactNumberInfo::PrecisionAndScale(precision, 0)),
-        ),
-        false => cast(CAST, string(text), &DataType::Float8),
-    })
+
+    if scale >= FREE_SCALE.into() || precision > 38 {
+        return Some(cast(CAST, string(text), &DataType::Float8));
+    }
+    if scale > 0 {
+        return Some(Expr::value(Value::Number(number.to_plain_string(), false)));
+    }
+
+    // Cast a whole number such as `1e3`, so that it is a numeric and not an integer.
+    let whole_number = DataType::Numeric(ExactNumberInfo::PrecisionAndScale(precision, 0));
+    Some(cast(CAST, string(text), &whole_number))
 }
 
 /// Turns the intervals in a frame's bounds back into literals, the only form that DataFusion accepts there.
@@ -312,6 +352,7 @@ fn restore_intervals(frame: &mut WindowFrame) {
     }
 }
 
+/// Returns the replacement of a function call, or changes the call in place.
 fn rewrite_call(function: &mut Function) -> Option<Expr> {
     if let Some(WindowType::WindowSpec(WindowSpec {
         window_frame: Some(frame),
@@ -320,15 +361,18 @@ fn rewrite_call(function: &mut Function) -> Option<Expr> {
     {
         restore_intervals(frame);
     }
+
     let name = function_name(function)?;
     let FunctionArguments::List(FunctionArgumentList { args, .. }) = &mut function.args else {
         return None;
     };
+
     match (name.as_str(), &mut operands(args)[..]) {
         ("sum", [operand]) => {
             narrow_integer_literals(operand);
             **operand = call(SUMMAND, [take(operand)]);
         }
+        // In PostgreSQL, the length of an empty array is null.
         ("array_length", _) => {
             return Some(call(
                 "nullif",
@@ -337,7 +381,7 @@ fn rewrite_call(function: &mut Function) -> Option<Expr> {
         }
         ("avg", [operand]) => **operand = call(AVERAGED, [take(operand)]),
         ("min" | "max", [operand]) => **operand = call(ORDERED, [take(operand)]),
-        // Its result has the type that stands for JSON.
+        // DataFusion's result has the Arrow type that stands for JSON here, so cast it to text.
         ("string_agg", _) => {
             return Some(native_cast(
                 Expr::Function(function.clone()),
@@ -354,7 +398,12 @@ fn rewrite_call(function: &mut Function) -> Option<Expr> {
                 }),
             ],
         ) => {
-            let scale = digits.parse().ok().filter(|it| *it < FREE_SCALE.into())?;
+            // A function's result type can depend only on the types of its arguments. Pass a
+            // constant number of digits as the scale of a third argument.
+            let scale = digits
+                .parse()
+                .ok()
+                .filter(|scale| *scale < FREE_SCALE.into())?;
             let marker = native_cast(
                 number(0),
                 DataType::Numeric(ExactNumberInfo::PrecisionAndScale(38, scale)),
@@ -364,6 +413,8 @@ fn rewrite_call(function: &mut Function) -> Option<Expr> {
         }
         _ => return None,
     }
+
+    // The operand of `sum`, `avg`, `min` or `max` has been converted, so convert the result back.
     Some(call(AGGREGATED, [Expr::Function(function.clone())]))
 }
 
@@ -381,9 +432,11 @@ fn narrow_integer_literals(operand: &mut Expr) {
                 (
                     Some("coalesce" | "nullif" | "greatest" | "least"),
                     FunctionArguments::List(list),
-                ) => operands(&mut list.args)
-                    .into_iter()
-                    .for_each(narrow_integer_literals),
+                ) => {
+                    for argument in operands(&mut list.args) {
+                        narrow_integer_literals(argument);
+                    }
+                }
                 (Some(name), _) if name == "cardinality" || name.ends_with("length") => {
                     *operand = native_cast(take(operand), DataType::Int(None))
                 }
@@ -391,18 +444,21 @@ fn narrow_integer_literals(operand: &mut Expr) {
             }
         }
         Expr::Nested(inner) | Expr::UnaryOp { expr: inner, .. } => narrow_integer_literals(inner),
-        Expr::BinaryOp { left, right, .. } => [left, right]
-            .into_iter()
-            .for_each(|it| narrow_integer_literals(it)),
+        Expr::BinaryOp { left, right, .. } => {
+            narrow_integer_literals(left);
+            narrow_integer_literals(right);
+        }
         Expr::Case {
             conditions,
             else_result,
             ..
         } => {
-            let results = conditions.iter_mut().map(|it| &mut it.result);
-            results
-                .chain(else_result.as_deref_mut())
-                .for_each(narrow_integer_literals);
+            for condition in conditions {
+                narrow_integer_literals(&mut condition.result);
+            }
+            if let Some(result) = else_result {
+                narrow_integer_literals(result);
+            }
         }
         _ => {}
     }

@@ -18,52 +18,63 @@ use super::numbers::divisor;
 use super::time_patterns;
 use super::value::{Text, Type, Value, micros_of_day, out_of_range};
 
-const SECOND: i64 = 1_000_000;
-const MINUTE: i64 = 60 * SECOND;
-const HOUR: i64 = 60 * MINUTE;
+const MICROS_PER_SECOND: i64 = 1_000_000;
+const MICROS_PER_MINUTE: i64 = 60 * MICROS_PER_SECOND;
+const MICROS_PER_HOUR: i64 = 60 * MICROS_PER_MINUTE;
 
 fn pattern(text: &str) -> Regex {
     Regex::new(text).expect("the pattern is valid")
 }
 
+/// A date with an optional time and zone. The groups are the year (1), the month and day with
+/// separators (2, 3) or without (4, 5), the time (6) and the zone (7).
 static TIMESTAMP: LazyLock<Regex> = LazyLock::new(|| {
     pattern(
         r"^([0-9]{4})(?:[-/]([0-9]{1,2})[-/]([0-9]{1,2})|([0-9]{2})([0-9]{2}))(?:[ T]+([0-9:.]+))? *([-+A-Za-z].*)?$",
     )
 });
+/// A time of day. The groups are the hour, the minute, the second and its fraction.
 static CLOCK: LazyLock<Regex> =
     LazyLock::new(|| pattern(r"^([0-9]{1,2}):([0-9]{2})(?::([0-9]{2})(\.[0-9]+)?)?$"));
+/// A UTC offset. The groups are the sign (1), and the hours and minutes of `H[H][:MM]` (2, 3) or of
+/// `HHMM` (4, 5).
 static OFFSET: LazyLock<Regex> =
     LazyLock::new(|| pattern(r"^([-+])(?:([0-9]{1,2})(?::([0-5][0-9]))?|([0-9]{2})([0-5][0-9]))$"));
+
+/// A time that was read from text.
+pub(super) struct ParsedTime {
+    /// The date and time as written, without regard to the zone.
+    pub(super) local: NaiveDateTime,
+    /// The instant that the text means. Text without a zone is in UTC.
+    pub(super) instant: DateTime<Utc>,
+}
 
 /// Parses `HH:MM[:SS[.FRACTION]]` as microseconds since midnight. Rounding can make that a whole day.
 fn parse_clock(text: &str) -> Option<i64> {
     let found = CLOCK.captures(text)?;
-    let field = |index, end| {
-        found
-            .get(index)
-            .map_or(Some(0), |it| it.as_str().parse().ok())
-            .filter(|it| *it < end)
+    let field = |index, end: i64| match found.get(index) {
+        Some(digits) => digits.as_str().parse().ok().filter(|value| *value < end),
+        None => Some(0),
     };
-    let fraction: f64 = found
-        .get(4)
-        .map_or(Ok(0.0), |it| it.as_str().parse())
-        .ok()?;
-    Some(
-        field(1, 24)? * HOUR
-            + field(2, 60)? * MINUTE
-            + field(3, 61)? * SECOND
-            + (fraction * 1e6).round_ties_even() as i64,
-    )
+
+    // The second can be 60, which is a leap second.
+    let whole = field(1, 24)? * MICROS_PER_HOUR
+        + field(2, 60)? * MICROS_PER_MINUTE
+        + field(3, 61)? * MICROS_PER_SECOND;
+    let fraction: f64 = match found.get(4) {
+        Some(digits) => digits.as_str().parse().ok()?,
+        None => 0.0,
+    };
+    Some(whole + (fraction * 1e6).round_ties_even() as i64)
 }
 
 pub(super) fn parse_time(text: &str) -> Option<NaiveTime> {
-    let micros = parse_clock(text).filter(|it| *it < MICROS_PER_DAY)?;
+    let micros = parse_clock(text).filter(|micros| *micros < MICROS_PER_DAY)?;
     Some(NaiveTime::MIN + TimeDelta::microseconds(micros))
 }
 
-/// Parses an ISO 8601 date with an optional time and zone. Returns the time as written, and the instant that it means.
-pub(super) fn parse_timestamp(text: &str) -> Option<(NaiveDateTime, DateTime<Utc>)> {
+/// Parses an ISO 8601 date with an optional time and zone.
+pub(super) fn parse_timestamp(text: &str) -> Option<ParsedTime> {
     let found = TIMESTAMP.captures(text)?;
     let field = |index: usize| {
         found
@@ -76,14 +87,15 @@ pub(super) fn parse_timestamp(text: &str) -> Option<(NaiveDateTime, DateTime<Utc
     let date = NaiveDate::from_ymd_opt(found[1].parse().ok()?, field(2)?, field(3)?)?;
     let micros = found
         .get(6)
-        .map_or(Some(0), |it| parse_clock(it.as_str()))?;
+        .map_or(Some(0), |clock| parse_clock(clock.as_str()))?;
     let local = date.and_time(NaiveTime::MIN) + TimeDelta::microseconds(micros);
-    let zone = found.get(7).map_or("UTC", |it| it.as_str());
+
+    let zone = found.get(7).map_or("UTC", |zone| zone.as_str());
     let instant = match parse_offset(zone) {
         Some(seconds) => (local - TimeDelta::seconds(seconds.into())).and_utc(),
         None => from_local(local, named_zone(zone)?),
     };
-    Some((local, instant))
+    Some(ParsedTime { local, instant })
 }
 
 /// Parses `+HH[[:]MM]` as seconds.
@@ -93,7 +105,7 @@ pub(super) fn parse_offset(text: &str) -> Option<i32> {
         found
             .get(index)
             .or(found.get(index + 2))
-            .map_or(Ok(0), |it| it.as_str().parse::<i32>())
+            .map_or(Ok(0), |digits| digits.as_str().parse::<i32>())
     };
     let seconds = field(2).ok()? * 3600 + field(3).ok()? * 60;
     Some(if &found[1] == "-" { -seconds } else { seconds })
@@ -103,7 +115,7 @@ pub(super) fn parse_offset(text: &str) -> Option<i32> {
 fn named_zone(name: &str) -> Option<Tz> {
     if ["UTC", "GMT", "Z"]
         .iter()
-        .any(|it| it.eq_ignore_ascii_case(name))
+        .any(|alias| alias.eq_ignore_ascii_case(name))
     {
         "+00:00".parse().ok()
     } else {
@@ -114,7 +126,7 @@ fn named_zone(name: &str) -> Option<Tz> {
 /// Returns the zone in `AT TIME ZONE`, where an offset counts westwards, as in POSIX.
 fn zone(name: &str) -> Result<Tz> {
     let offset = name.trim_start_matches("UTC");
-    // There, `+0100` would be a hundred hours.
+    // Reject `+0100`, which in POSIX would be a hundred hours.
     let seconds =
         parse_offset(offset).filter(|_| offset.contains(':') || offset.len() <= "+01".len());
     let fixed =
@@ -126,14 +138,15 @@ fn zone(name: &str) -> Result<Tz> {
     })
 }
 
-/// Returns the instant of a local time. In a gap the earlier offset applies, and in an overlap the later one.
+/// Returns the instant of a local time. If the clocks skip that time, the offset before the change
+/// applies. If they repeat it, the offset after the change applies.
 fn from_local(local: NaiveDateTime, zone: Tz) -> DateTime<Utc> {
     let before = || {
         zone.offset_from_utc_datetime(&(local - TimeDelta::days(1)))
             .fix()
     };
     let found = zone.from_local_datetime(&local).latest();
-    found.map_or_else(|| (local - before()).and_utc(), |it| it.to_utc())
+    found.map_or_else(|| (local - before()).and_utc(), |instant| instant.to_utc())
 }
 
 fn to_local(instant: DateTime<Utc>, zone: Tz) -> NaiveDateTime {
@@ -154,17 +167,20 @@ fn unknown_unit<T>(name: &str) -> Result<T> {
     exec_err!("the unit \"{name:.80}\" is not supported here")
 }
 
+/// Returns microseconds as a decimal number with `scale` places: seconds for 6, and milliseconds
+/// for 3.
 fn from_micros(micros: impl Into<i128>, scale: i64) -> BigDecimal {
     BigDecimal::new(micros.into().into(), scale)
 }
 
+/// Implements `extract` for a time of day, given in microseconds.
 fn clock_field(name: &str, micros: i64) -> Result<BigDecimal> {
     Ok(match name {
-        "hour" => (micros / HOUR).into(),
-        "minute" => (micros % HOUR / MINUTE).into(),
-        "second" => from_micros(micros % MINUTE, 6),
-        "millisecond" => from_micros(micros % MINUTE, 3),
-        "microsecond" => (micros % MINUTE).into(),
+        "hour" => (micros / MICROS_PER_HOUR).into(),
+        "minute" => (micros % MICROS_PER_HOUR / MICROS_PER_MINUTE).into(),
+        "second" => from_micros(micros % MICROS_PER_MINUTE, 6),
+        "millisecond" => from_micros(micros % MICROS_PER_MINUTE, 3),
+        "microsecond" => (micros % MICROS_PER_MINUTE).into(),
         "epoch" => from_micros(micros, 6),
         _ => return unknown_unit(name),
     })
@@ -204,14 +220,17 @@ fn interval_field(name: &str, interval: Interval) -> Result<BigDecimal> {
     })
 }
 
+/// Implements `date_trunc`.
 fn truncate(name: &str, time: NaiveDateTime) -> Result<NaiveDateTime> {
     let of_day = |unit| time - TimeDelta::microseconds(micros_of_day(time.time()) % unit);
+
+    // A unit of up to a week is subtracted. A longer unit gives the first month of the period.
     let (year, month) = match unit(name).as_str() {
         "microsecond" => return Ok(time),
         "millisecond" => return Ok(of_day(1000)),
-        "second" => return Ok(of_day(SECOND)),
-        "minute" => return Ok(of_day(MINUTE)),
-        "hour" => return Ok(of_day(HOUR)),
+        "second" => return Ok(of_day(MICROS_PER_SECOND)),
+        "minute" => return Ok(of_day(MICROS_PER_MINUTE)),
+        "hour" => return Ok(of_day(MICROS_PER_HOUR)),
         "day" => return Ok(of_day(MICROS_PER_DAY)),
         "week" => {
             return Ok(of_day(MICROS_PER_DAY)
@@ -227,111 +246,139 @@ fn truncate(name: &str, time: NaiveDateTime) -> Result<NaiveDateTime> {
     checked(NaiveDate::from_ymd_opt(year, month, 1).map(NaiveDateTime::from))
 }
 
-/// Subtracts field by field. A borrowed month has as many days as that of the earlier time.
+/// Implements `age`, which subtracts field by field. A borrowed month has as many days as the month
+/// of the earlier time.
 fn age(end: NaiveDateTime, start: NaiveDateTime) -> Option<Interval> {
     if end < start {
         return age(start, end)?.negate();
     }
-    let micros = micros_of_day(end.time()) - micros_of_day(start.time());
-    let days = end.day() as i32 - start.day() as i32 - i32::from(micros < 0);
-    let months = 12 * (end.year() - start.year()) + end.month() as i32 - start.month() as i32;
-    let borrowed = i32::from(days < 0);
-    Some(Interval::new(
-        months - borrowed,
-        days + borrowed * i32::from(start.num_days_in_month()),
-        micros.rem_euclid(MICROS_PER_DAY),
-    ))
+
+    let mut months = 12 * (end.year() - start.year()) + end.month() as i32 - start.month() as i32;
+    let mut days = end.day() as i32 - start.day() as i32;
+    let mut micros = micros_of_day(end.time()) - micros_of_day(start.time());
+
+    // Borrow from the next larger field where a difference is negative.
+    if micros < 0 {
+        micros += MICROS_PER_DAY;
+        days -= 1;
+    }
+    if days < 0 {
+        days += i32::from(start.num_days_in_month());
+        months -= 1;
+    }
+    Some(Interval::new(months, days, micros))
 }
 
 pub(super) fn define(functions: &mut Functions) {
     functions.add("age", |end, start| checked(age(end, start)));
-    functions.add("#length", |it: Interval| {
-        match i64::try_from(it.span_micros()) {
-            Ok(micros @ 1..) if it.months == 0 => Ok(micros),
-            _ => {
-                exec_err!("the length of a window must be positive and have no months, unlike {it}")
-            }
+    define_arithmetic(functions);
+    define_fields(functions);
+    define_conversions(functions);
+
+    // The length of a streaming window, in microseconds.
+    functions.add("#length", |length: Interval| {
+        match i64::try_from(length.span_micros()) {
+            Ok(micros @ 1..) if length.months == 0 => Ok(micros),
+            _ => exec_err!(
+                "the length of a window must be positive and have no months, unlike {length}"
+            ),
         }
     });
-    define_arithmetic(functions);
+
+    // The length of an interval in seconds, by which intervals are compared.
+    functions.add("#span", |interval: Interval| {
+        from_micros(interval.span_micros(), 6)
+    });
+}
+
+/// Defines `extract`, `date_part` and `date_trunc`.
+fn define_fields(functions: &mut Functions) {
     let as_float = |field: Result<BigDecimal>| match convert(Value::Numeric(field?), Type::Float)? {
         Value::Float(float) => Ok(float),
         other => exec_err!("{other} is not a double"),
     };
-    functions.add("extract", |name: Text, it: NaiveDateTime| {
-        timestamp_field(&unit(&name), it)
+
+    functions.add("extract", |name: Text, time: NaiveDateTime| {
+        timestamp_field(&unit(&name), time)
     });
-    functions.add("extract", |name: Text, it: Interval| {
-        interval_field(&unit(&name), it)
+    functions.add("extract", |name: Text, interval: Interval| {
+        interval_field(&unit(&name), interval)
     });
-    functions.add("extract", |name: Text, it: NaiveTime| {
-        clock_field(&unit(&name), micros_of_day(it))
+    functions.add("extract", |name: Text, time: NaiveTime| {
+        clock_field(&unit(&name), micros_of_day(time))
     });
-    functions.add("date_part", move |name: Text, it: NaiveDateTime| {
-        as_float(timestamp_field(&unit(&name), it))
+
+    functions.add("date_part", move |name: Text, time: NaiveDateTime| {
+        as_float(timestamp_field(&unit(&name), time))
     });
-    functions.add("date_part", move |name: Text, it: Interval| {
-        as_float(interval_field(&unit(&name), it))
+    functions.add("date_part", move |name: Text, interval: Interval| {
+        as_float(interval_field(&unit(&name), interval))
     });
-    functions.add("date_part", move |name: Text, it: NaiveTime| {
-        as_float(clock_field(&unit(&name), micros_of_day(it)))
+    functions.add("date_part", move |name: Text, time: NaiveTime| {
+        as_float(clock_field(&unit(&name), micros_of_day(time)))
     });
-    functions.add("date_trunc", |name: Text, it: NaiveDateTime| {
-        truncate(&name, it)
+
+    functions.add("date_trunc", |name: Text, time: NaiveDateTime| {
+        truncate(&name, time)
     });
-    functions.add("date_trunc", |name: Text, it: NaiveDate| {
-        truncate(&name, it.into()).map(|it| it.and_utc())
+    functions.add("date_trunc", |name: Text, date: NaiveDate| {
+        truncate(&name, date.into()).map(|start| start.and_utc())
     });
     functions.add(
         "date_trunc",
-        |name: Text, it: DateTime<Utc>, within: Text| -> Result<_> {
+        |name: Text, instant: DateTime<Utc>, within: Text| -> Result<_> {
             let zone = zone(&within)?;
-            let truncated = truncate(&name, to_local(it, zone))?;
+            let truncated = truncate(&name, to_local(instant, zone))?;
             // Within a day the offset stays, even in the hour that is repeated.
             Ok(match clock_field(&unit(&name), 0) {
-                Ok(_) => it - (to_local(it, zone) - truncated),
+                Ok(_) => instant - (to_local(instant, zone) - truncated),
                 Err(_) => from_local(truncated, zone),
             })
         },
     );
-    functions.add("timezone", |name: Text, it: DateTime<Utc>| {
-        zone(&name).map(|zone| to_local(it, zone))
+}
+
+/// Defines the conversions between zones, and from and to text.
+fn define_conversions(functions: &mut Functions) {
+    functions.add("timezone", |name: Text, instant: DateTime<Utc>| {
+        zone(&name).map(|zone| to_local(instant, zone))
     });
-    functions.add("timezone", |name: Text, it: NaiveDate| {
-        zone(&name).map(|zone| to_local(NaiveDateTime::from(it).and_utc(), zone))
+    functions.add("timezone", |name: Text, date: NaiveDate| {
+        zone(&name).map(|zone| to_local(NaiveDateTime::from(date).and_utc(), zone))
     });
-    functions.add("timezone", |name: Text, it: NaiveDateTime| {
-        zone(&name).map(|zone| from_local(it, zone))
+    functions.add("timezone", |name: Text, local: NaiveDateTime| {
+        zone(&name).map(|zone| from_local(local, zone))
     });
-    functions.add("date", |it: NaiveDateTime| it.date());
-    functions.add("to_timestamp", |it: DateTime<Utc>| it);
+
+    functions.add("date", |time: NaiveDateTime| time.date());
+    functions.add("to_timestamp", |instant: DateTime<Utc>| instant);
     functions.add("to_timestamp", |seconds: f64| {
         let micros = ((seconds - seconds.floor()) * 1e6).round_ties_even() as i64;
         let whole =
             DateTime::from_timestamp(seconds.floor() as i64, 0).filter(|_| seconds.is_finite());
-        checked(whole.and_then(|it| it.checked_add_signed(TimeDelta::microseconds(micros))))
+        checked(whole.and_then(|whole| whole.checked_add_signed(TimeDelta::microseconds(micros))))
     });
     functions.add("to_timestamp", |text: Text, pattern: Text| {
-        time_patterns::parse(&text, &pattern).map(|it| it.1)
+        time_patterns::parse(&text, &pattern).map(|parsed| parsed.instant)
     });
     functions.add("to_date", |text: Text, pattern: Text| {
-        time_patterns::parse(&text, &pattern).map(|it| it.0)
+        time_patterns::parse(&text, &pattern).map(|parsed| parsed.local.date())
     });
-    functions.add("to_char", |it: DateTime<Utc>, pattern: Text| {
-        time_patterns::format(it.naive_utc(), true, &pattern)
+
+    functions.add("to_char", |instant: DateTime<Utc>, pattern: Text| {
+        time_patterns::format(instant.naive_utc(), true, &pattern)
     });
-    functions.add("to_char", |it: NaiveDate, pattern: Text| {
-        time_patterns::format(it.into(), true, &pattern)
+    functions.add("to_char", |date: NaiveDate, pattern: Text| {
+        time_patterns::format(date.into(), true, &pattern)
     });
-    functions.add("to_char", |it: NaiveDateTime, pattern: Text| {
-        time_patterns::format(it, false, &pattern)
+    functions.add("to_char", |time: NaiveDateTime, pattern: Text| {
+        time_patterns::format(time, false, &pattern)
     });
-    functions.add("#span", |it: Interval| from_micros(it.span_micros(), 6));
 }
 
 fn define_arithmetic(functions: &mut Functions) {
     let add_days = |date: NaiveDate, days: Option<i64>| {
-        checked(days.and_then(|it| date.checked_add_signed(TimeDelta::try_days(it)?)))
+        checked(days.and_then(|days| date.checked_add_signed(TimeDelta::try_days(days)?)))
     };
     let add_to_time = |time: NaiveTime, micros: i64| time + TimeDelta::microseconds(micros);
     functions.add("+", move |a: NaiveDate, b: i64| add_days(a, Some(b)));
@@ -343,6 +390,7 @@ fn define_arithmetic(functions: &mut Functions) {
     functions.add("+", move |a: NaiveTime, b: Interval| {
         add_to_time(a, b.micros)
     });
+
     functions.add("-", |a: NaiveDate, b: NaiveDate| (a - b).num_days());
     functions.add("-", move |a: NaiveDate, b: i64| {
         add_days(a, b.checked_neg())
@@ -363,9 +411,14 @@ fn define_arithmetic(functions: &mut Functions) {
         add_to_time(a, -b.micros)
     });
     functions.add("-", |a: Interval| checked(a.negate()));
-    functions.add("*", |a: Interval, b: f64| checked(a.scale(|it| it * b)));
-    functions.add("*", |a: f64, b: Interval| checked(b.scale(|it| it * a)));
+
+    functions.add("*", |a: Interval, b: f64| {
+        checked(a.scale(|field| field * b))
+    });
+    functions.add("*", |a: f64, b: Interval| {
+        checked(b.scale(|field| field * a))
+    });
     functions.add("/", |a: Interval, b: f64| {
-        divisor(b).and_then(|b| checked(a.scale(|it| it / b)))
+        divisor(b).and_then(|b| checked(a.scale(|field| field / b)))
     });
 }

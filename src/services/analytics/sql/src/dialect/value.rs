@@ -1,5 +1,11 @@
-//! Single values with PostgreSQL's types and text forms, and their conversion from and to Arrow arrays.
+//! Single values with PostgreSQL's types and text forms, and their conversion from and to Arrow
+//! arrays.
+//!
+//! Arrow has many types for one kind of value, such as eight integer types. The dialect's functions
+//! ignore these differences: a [`Type`] is a *family* of Arrow types, and a [`Value`] holds one
+//! value of a family.
 
+use datafusion::arrow::datatypes::FieldRef;
 use std::fmt::{self, Write as _};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -56,11 +62,12 @@ pub(crate) enum Value {
     Array(Rc<[Self]>),
 }
 
-/// A family of Arrow types whose values are the same kind of [`Value`].
+/// A family of Arrow types whose values are the same kind of [`Value`]. The order matters to
+/// `conversions::common_type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Type {
     Null,
-    /// Also structs, maps and nested lists.
+    /// JSON, and also structs, maps and nested lists.
     Json,
     Text,
     Bool,
@@ -74,7 +81,7 @@ pub(crate) enum Type {
     Timestamptz,
     Interval,
     Array,
-    /// As a parameter, any type. Otherwise, one that only DataFusion knows.
+    /// As a parameter, any type. As a value's family, a type that only DataFusion knows.
     Any,
 }
 
@@ -105,7 +112,8 @@ impl Type {
         }
     }
 
-    /// Returns the Arrow type that holds all values of the family. An array's is that of text arrays.
+    /// Returns the Arrow type that holds all values of the family. For arrays, it is the type of
+    /// text arrays.
     pub(crate) fn data_type(self) -> DataType {
         match self {
             Self::Null | Self::Any => DataType::Null,
@@ -139,6 +147,8 @@ pub(super) fn checked_cast(array: &dyn Array, to: &DataType) -> Result<ArrayRef>
     Ok(cast_with_options(array, to, &options)?)
 }
 
+/// Converts each element of a primitive array. `convert` returns `None` for a date or time that is
+/// out of range.
 fn read<T: ArrowPrimitiveType>(
     array: &dyn Array,
     convert: impl Fn(T::Native) -> Option<Value>,
@@ -150,6 +160,7 @@ fn read<T: ArrowPrimitiveType>(
         .ok_or_else(|| out_of_range("date or time"))
 }
 
+/// Builds a primitive array. `convert` returns `None` for a value that the array cannot hold.
 fn write<T: ArrowPrimitiveType>(
     values: &[Value],
     convert: impl Fn(&Value) -> Option<T::Native>,
@@ -163,23 +174,58 @@ fn write<T: ArrowPrimitiveType>(
     values.iter().map(native).collect()
 }
 
+/// Casts an array to the Arrow type from which [`Value::from_array`] reads its family.
+fn to_readable_type(array: &ArrayRef) -> Result<ArrayRef> {
+    let family = Type::of(array.data_type());
+    match (family, array.data_type()) {
+        (Type::Json, other) if other.is_nested() => checked_cast(&to_json_text(array)?, &JSON),
+        (Type::Array, DataType::LargeList(item) | DataType::FixedSizeList(item, _)) => {
+            checked_cast(array, &DataType::List(Arc::clone(item)))
+        }
+        // A cast to the family's type would change these values or how they are printed.
+        (Type::Null | Type::Any | Type::Array | Type::Numeric, _) | (_, DataType::Float32) => {
+            Ok(Arc::clone(array))
+        }
+        (_, DataType::Duration(_)) => {
+            checked_cast(array, &DataType::Duration(TimeUnit::Microsecond))
+        }
+        _ => checked_cast(array, &family.data_type()),
+    }
+}
+
+/// Builds a list array from values that are arrays or null.
+fn write_lists(values: &[Value], item: &FieldRef) -> Result<ListArray> {
+    let mut items = Vec::new();
+    let mut lengths = Vec::with_capacity(values.len());
+    for value in values {
+        let list: &[Value] = match value {
+            Value::Array(list) => list,
+            _ => &[],
+        };
+        items.extend_from_slice(list);
+        lengths.push(list.len());
+    }
+
+    let offsets = OffsetBuffer::from_lengths(lengths);
+    let items = Value::to_array(&items, item.data_type())?;
+    let validity = values
+        .iter()
+        .map(|value| matches!(value, Value::Array(_)))
+        .collect();
+    Ok(ListArray::try_new(
+        Arc::clone(item),
+        offsets,
+        items,
+        Some(validity),
+    )?)
+}
+
 impl Value {
     /// Returns the values of an array.
     pub(crate) fn from_array(array: &ArrayRef) -> Result<Vec<Self>> {
-        let family = Type::of(array.data_type());
-        let array = &match (family, array.data_type()) {
-            (Type::Json, other) if other.is_nested() => checked_cast(&to_json_text(array)?, &JSON)?,
-            (Type::Array, DataType::LargeList(item) | DataType::FixedSizeList(item, _)) => {
-                checked_cast(array, &DataType::List(Arc::clone(item)))?
-            }
-            (Type::Null | Type::Any | Type::Array | Type::Numeric, _) | (_, DataType::Float32) => {
-                Arc::clone(array)
-            }
-            (_, DataType::Duration(_)) => {
-                checked_cast(array, &DataType::Duration(TimeUnit::Microsecond))?
-            }
-            _ => checked_cast(array, &family.data_type())?,
-        };
+        let array = &to_readable_type(array)?;
+
+        // A numeric without a declared scale has no trailing zeros.
         let numeric = |digits: BigInt, scale: i8| {
             let number = BigDecimal::new(digits, scale.into());
             Some(Self::Numeric(if scale >= FREE_SCALE {
@@ -190,68 +236,71 @@ impl Value {
         };
         let or_null = |value: Option<Self>| value.unwrap_or(Self::Null);
         let time = DateTime::from_timestamp_micros;
+
         match *array.data_type() {
             DataType::Null => Ok(vec![Self::Null; array.len()]),
             DataType::Boolean => Ok(array
                 .as_boolean()
                 .iter()
-                .map(|it| or_null(it.map(Self::Bool)))
+                .map(|flag| or_null(flag.map(Self::Bool)))
                 .collect()),
-            DataType::Int64 => read::<Int64Type>(array, |it| Some(Self::Int(it))),
-            DataType::Float32 => read::<Float32Type>(array, |it| Some(Self::Real(it))),
-            DataType::Float64 => read::<Float64Type>(array, |it| Some(Self::Float(it))),
+            DataType::Int64 => read::<Int64Type>(array, |number| Some(Self::Int(number))),
+            DataType::Float32 => read::<Float32Type>(array, |number| Some(Self::Real(number))),
+            DataType::Float64 => read::<Float64Type>(array, |number| Some(Self::Float(number))),
             DataType::Decimal128(_, scale) => {
-                read::<Decimal128Type>(array, |it| numeric(it.into(), scale))
+                read::<Decimal128Type>(array, |digits| numeric(digits.into(), scale))
             }
-            DataType::Decimal256(_, scale) => read::<Decimal256Type>(array, |it| {
-                numeric(BigInt::from_signed_bytes_le(&it.to_le_bytes()), scale)
+            DataType::Decimal256(_, scale) => read::<Decimal256Type>(array, |digits| {
+                numeric(BigInt::from_signed_bytes_le(&digits.to_le_bytes()), scale)
             }),
             DataType::Utf8 => {
                 let texts = array.as_string::<i32>().iter();
                 Ok(texts
-                    .map(|it| or_null(it.map(|text| Self::Text(text.into()))))
+                    .map(|cell| or_null(cell.map(|text| Self::Text(text.into()))))
                     .collect())
             }
             JSON => {
                 let texts = array.as_string::<i64>().iter();
                 Ok(texts
-                    .map(|it| or_null(it.map(|text| Self::Json(Json(text.into())))))
+                    .map(|cell| or_null(cell.map(|text| Self::Json(Json(text.into())))))
                     .collect())
             }
             DataType::Binary => {
                 let all = array.as_binary::<i32>().iter();
                 Ok(all
-                    .map(|it| or_null(it.map(|bytes| Self::Bytes(bytes.into()))))
+                    .map(|cell| or_null(cell.map(|bytes| Self::Bytes(bytes.into()))))
                     .collect())
             }
-            DataType::Date32 => read::<Date32Type>(array, |it| {
-                Date32Type::to_naive_date_opt(it).map(Self::Date)
+            DataType::Date32 => read::<Date32Type>(array, |days| {
+                Date32Type::to_naive_date_opt(days).map(Self::Date)
             }),
-            DataType::Time64(_) => {
-                read::<Time64MicrosecondType>(array, |it| Some(Self::Time(time(it)?.time())))
-            }
-            DataType::Timestamp(_, None) => read::<TimestampMicrosecondType>(array, |it| {
-                Some(Self::Timestamp(time(it)?.naive_utc()))
+            DataType::Time64(_) => read::<Time64MicrosecondType>(array, |micros| {
+                Some(Self::Time(time(micros)?.time()))
             }),
-            DataType::Timestamp(..) => {
-                read::<TimestampMicrosecondType>(array, |it| time(it).map(Self::Timestamptz))
-            }
+            DataType::Timestamp(_, None) => read::<TimestampMicrosecondType>(array, |micros| {
+                Some(Self::Timestamp(time(micros)?.naive_utc()))
+            }),
+            DataType::Timestamp(..) => read::<TimestampMicrosecondType>(array, |micros| {
+                time(micros).map(Self::Timestamptz)
+            }),
             DataType::Duration(_) => {
-                read::<Int64Type>(&checked_cast(array, &DataType::Int64)?, |it| {
-                    Interval::from_micros(it).map(Self::Interval)
+                read::<Int64Type>(&checked_cast(array, &DataType::Int64)?, |micros| {
+                    Interval::from_micros(micros).map(Self::Interval)
                 })
             }
-            DataType::Interval(_) => read::<IntervalMonthDayNanoType>(array, |it| {
+            DataType::Interval(_) => read::<IntervalMonthDayNanoType>(array, |interval| {
                 Some(Self::Interval(Interval::new(
-                    it.months,
-                    it.days,
-                    it.nanoseconds / 1000,
+                    interval.months,
+                    interval.days,
+                    interval.nanoseconds / 1000,
                 )))
             }),
             DataType::List(_) => {
                 let list = |items: ArrayRef| Ok(Self::Array(Self::from_array(&items)?.into()));
                 let lists = array.as_list::<i32>().iter();
-                lists.map(|it| it.map_or(Ok(Self::Null), list)).collect()
+                lists
+                    .map(|items| items.map_or(Ok(Self::Null), list))
+                    .collect()
             }
             ref other => not_impl_err!("values of type {other} cannot be used here"),
         }
@@ -275,90 +324,70 @@ impl Value {
         let digits = |number: &BigDecimal, scale: i8| {
             number.with_scale(scale.into()).into_bigint_and_exponent().0
         };
+
+        // Build an array of the family's type, and cast it to the exact type at the end.
         let array: ArrayRef = match (Type::of(data_type), data_type) {
             (Type::Null, _) => Arc::new(NullArray::new(values.len())),
             (Type::Bool, _) => Arc::new(BooleanArray::from_iter(
-                values.iter().map(of!(Self::Bool(it) => Some(*it))),
+                values.iter().map(of!(Self::Bool(flag) => Some(*flag))),
             )),
-            (Type::Int, _) => {
-                Arc::new(write::<Int64Type>(values, of!(Self::Int(it) => Some(*it)))?)
-            }
+            (Type::Int, _) => Arc::new(write::<Int64Type>(
+                values,
+                of!(Self::Int(number) => Some(*number)),
+            )?),
             (_, DataType::Float32) => Arc::new(write::<Float32Type>(
                 values,
-                of!(Self::Real(it) => Some(*it)),
+                of!(Self::Real(number) => Some(*number)),
             )?),
             (Type::Float, _) => Arc::new(write::<Float64Type>(
                 values,
-                of!(Self::Float(it) => Some(*it)),
+                of!(Self::Float(number) => Some(*number)),
             )?),
             (_, &DataType::Decimal128(_, scale)) => {
-                let array = write::<Decimal128Type>(
-                    values,
-                    of!(Self::Numeric(it) => digits(it, scale).to_i128()),
-                )?;
-                Arc::new(array.with_data_type(data_type.clone()))
+                let native = of!(Self::Numeric(number) => digits(number, scale).to_i128());
+                Arc::new(write::<Decimal128Type>(values, native)?.with_data_type(data_type.clone()))
             }
             (_, &DataType::Decimal256(_, scale)) => {
-                let native =
-                    of!(Self::Numeric(it) => i256::from_string(&digits(it, scale).to_string()));
+                let native = of!(Self::Numeric(number) => i256::from_string(&digits(number, scale).to_string()));
                 Arc::new(write::<Decimal256Type>(values, native)?.with_data_type(data_type.clone()))
             }
             (Type::Text, _) => Arc::new(StringArray::from_iter(texts)),
             (_, &JSON) => Arc::new(LargeStringArray::from_iter(texts)),
             (Type::Bytes, _) => Arc::new(BinaryArray::from_iter(
-                values.iter().map(of!(Self::Bytes(it) => Some(it.clone()))),
+                values
+                    .iter()
+                    .map(of!(Self::Bytes(bytes) => Some(bytes.clone()))),
             )),
-            (Type::Date, _) => Arc::new(write::<Date32Type>(
-                values,
-                of!(Self::Date(it) => Some(Date32Type::from_naive_date(*it))),
-            )?),
-            (Type::Time, _) => Arc::new(write::<Time64MicrosecondType>(
-                values,
-                of!(Self::Time(it) => Some(micros_of_day(*it))),
-            )?),
-            (Type::Timestamp, _) => Arc::new(write::<TimestampMicrosecondType>(
-                values,
-                of!(Self::Timestamp(it) => Some(it.and_utc().timestamp_micros())),
-            )?),
+            (Type::Date, _) => {
+                let days = of!(Self::Date(date) => Some(Date32Type::from_naive_date(*date)));
+                Arc::new(write::<Date32Type>(values, days)?)
+            }
+            (Type::Time, _) => {
+                let micros = of!(Self::Time(time) => Some(micros_of_day(*time)));
+                Arc::new(write::<Time64MicrosecondType>(values, micros)?)
+            }
+            (Type::Timestamp, _) => {
+                let micros = of!(Self::Timestamp(time) => Some(time.and_utc().timestamp_micros()));
+                Arc::new(write::<TimestampMicrosecondType>(values, micros)?)
+            }
             (Type::Timestamptz, _) => {
-                let array = write::<TimestampMicrosecondType>(
-                    values,
-                    of!(Self::Timestamptz(it) => Some(it.timestamp_micros())),
-                )?;
-                Arc::new(array.with_timezone("+00:00"))
+                let micros = of!(Self::Timestamptz(time) => Some(time.timestamp_micros()));
+                Arc::new(write::<TimestampMicrosecondType>(values, micros)?.with_timezone("+00:00"))
             }
-            (_, DataType::Duration(TimeUnit::Microsecond)) => Arc::new(write::<Int64Type>(
-                values,
-                of!(Self::Interval(it) => it.span_micros().try_into().ok().filter(|_| it.months == 0)),
-            )?),
-            (Type::Interval, _) => Arc::new(write::<IntervalMonthDayNanoType>(
-                values,
-                of!(Self::Interval(it) => {
-                    Some(IntervalMonthDayNano::new(it.months, it.days, it.micros.checked_mul(1000)?))
-                }),
-            )?),
-            (Type::Array, DataType::List(item)) => {
-                let lists = Vec::from_iter(
-                    values
-                        .iter()
-                        .map(of!(Self::Array(it) => Some(Rc::clone(it)))),
-                );
-                let offsets = OffsetBuffer::from_lengths(
-                    lists
-                        .iter()
-                        .map(|it| it.as_ref().map_or(0, |items| items.len())),
-                );
-                let items =
-                    Vec::from_iter(lists.iter().flatten().flat_map(|it| it.iter().cloned()));
-                let items = Self::to_array(&items, item.data_type())?;
-                let nulls = lists.iter().map(Option::is_some).collect();
-                Arc::new(ListArray::try_new(
-                    Arc::clone(item),
-                    offsets,
-                    items,
-                    Some(nulls),
-                )?)
+            (_, DataType::Duration(TimeUnit::Microsecond)) => {
+                // A duration has a fixed length, so it cannot hold months.
+                let micros = of!(Self::Interval(interval @ Interval { months: 0, .. }) => {
+                    interval.span_micros().try_into().ok()
+                });
+                Arc::new(write::<Int64Type>(values, micros)?)
             }
+            (Type::Interval, _) => {
+                let native = of!(&Self::Interval(Interval { months, days, micros }) => {
+                    Some(IntervalMonthDayNano::new(months, days, micros.checked_mul(1000)?))
+                });
+                Arc::new(write::<IntervalMonthDayNanoType>(values, native)?)
+            }
+            (Type::Array, DataType::List(item)) => Arc::new(write_lists(values, item)?),
             _ => return not_impl_err!("values cannot be cast to {data_type}"),
         };
         checked_cast(&array, data_type)
@@ -379,7 +408,8 @@ pub(super) fn write_clock(f: &mut fmt::Formatter<'_>, micros: u64) -> fmt::Resul
     write!(f, "{hours:02}:{minutes:02}:{:02}{fraction}", seconds % 60)
 }
 
-/// Writes the shortest digits that read back as `value`, with an exponent unless that is from -4 to below `exponent_end`.
+/// Writes the shortest digits that read back as `value`. Uses scientific notation if the decimal
+/// exponent is below -4, or at least `exponent_end`.
 fn write_float(
     f: &mut fmt::Formatter<'_>,
     value: impl fmt::Display + fmt::LowerExp,
@@ -390,9 +420,25 @@ fn write_float(
         .split_once('e')
         .and_then(|(digits, exponent)| Some((digits, exponent.parse::<i32>().ok()?)));
     match parts {
+        // NaN and the infinities have no exponent.
         None => f.write_str(&scientific.replace("inf", "Infinity")),
         Some((_, exponent)) if (-4..exponent_end).contains(&exponent) => write!(f, "{value}"),
         Some((digits, exponent)) => write!(f, "{digits}e{exponent:+03}"),
+    }
+}
+
+/// Returns the text of an array's element, in double quotes if it could be misread without them.
+fn array_element_text(element: &Value) -> String {
+    let text = element.to_string();
+    if *element == Value::Null {
+        return text;
+    }
+
+    let is_special = |c: char| c.is_ascii_whitespace() || "{},\"\\".contains(c);
+    if text.is_empty() || text.eq_ignore_ascii_case("null") || text.contains(is_special) {
+        format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
+    } else {
+        text
     }
 }
 
@@ -419,24 +465,8 @@ impl fmt::Display for Value {
             Self::Timestamptz(time) => write!(f, "{}+00", Self::Timestamp(time.naive_utc())),
             Self::Interval(interval) => write!(f, "{interval}"),
             Self::Array(items) => {
-                let element = |item: &Self| {
-                    let text = item.to_string();
-                    let is_special = |c: char| c.is_ascii_whitespace() || "{},\"\\".contains(c);
-                    if *item != Self::Null
-                        && (text.is_empty()
-                            || text.eq_ignore_ascii_case("null")
-                            || text.contains(is_special))
-                    {
-                        format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
-                    } else {
-                        text
-                    }
-                };
-                write!(
-                    f,
-                    "{{{}}}",
-                    Vec::from_iter(items.iter().map(element)).join(",")
-                )
+                let elements = Vec::from_iter(items.iter().map(array_element_text));
+                write!(f, "{{{}}}", elements.join(","))
             }
         }
     }

@@ -15,6 +15,7 @@ use crate::postgres::column_type;
 
 pub(crate) const INFORMATION_SCHEMA: &str = "information_schema";
 
+/// The columns that identify a table, and those that identify a constraint.
 const TABLE: &str = "table_catalog table_schema table_name";
 const CONSTRAINT: &str = "constraint_catalog constraint_schema constraint_name";
 
@@ -58,39 +59,31 @@ fn texts<const N: usize>(texts: [&str; N]) -> Vec<Value> {
     texts.map(|text| Value::Text(text.into())).into()
 }
 
+/// Returns the rows of `information_schema.columns` for one table.
 fn column_rows<'a>(table: &'a str, schema: &'a Schema) -> impl Iterator<Item = Vec<Value>> + 'a {
-    schema
-        .fields()
-        .iter()
-        .zip(1..)
-        .map(move |(field, position)| {
-            let pg_type = column_type(field.data_type());
-            let digits = match *field.data_type() {
-                DataType::Decimal128(precision, scale) if *field.data_type() != NUMERIC => {
-                    [precision.into(), scale.into()].map(Value::Int)
-                }
-                _ => [Value::Null, Value::Null],
-            };
-            [
-                texts([DATABASE, SCHEMA, table, field.name()]),
-                vec![Value::Int(position), Value::Null],
-                texts([
-                    if field.is_nullable() { "YES" } else { "NO" },
-                    standard_name(&pg_type),
-                ]),
-                vec![Value::Null],
-                digits.into(),
-                texts([
-                    DATABASE,
-                    super::PG_CATALOG,
-                    pg_type.name(),
-                    "NO",
-                    "NEVER",
-                    "NO",
-                ]),
-            ]
-            .concat()
-        })
+    let fields = schema.fields().iter().zip(1..);
+    fields.map(move |(field, position)| column_row(table, field, position))
+}
+
+fn column_row(table: &str, field: &Field, position: i64) -> Vec<Value> {
+    let pg_type = column_type(field.data_type());
+    let is_nullable = if field.is_nullable() { "YES" } else { "NO" };
+    let precision_and_scale = match *field.data_type() {
+        DataType::Decimal128(precision, scale) if *field.data_type() != NUMERIC => {
+            [precision.into(), scale.into()].map(Value::Int)
+        }
+        _ => [Value::Null, Value::Null],
+    };
+
+    let mut row = texts([DATABASE, SCHEMA, table, field.name()]);
+    row.push(Value::Int(position));
+    row.push(Value::Null); // column_default
+    row.extend(texts([is_nullable, standard_name(&pg_type)]));
+    row.push(Value::Null); // character_maximum_length
+    row.extend(precision_and_scale);
+    row.extend(texts([DATABASE, super::PG_CATALOG, pg_type.name()]));
+    row.extend(texts(["NO", "NEVER", "NO"])); // is_identity, is_generated, is_updatable
+    row
 }
 
 /// Returns the name of a type in the SQL standard.
@@ -110,13 +103,15 @@ pub(super) fn standard_name(pg_type: &Type) -> &str {
     }
 }
 
-/// Returns a table. `columns` are names of text columns, or of integer columns with the suffix `:int`.
+/// Builds a table in memory. `columns` has the column names, separated by spaces. A column has the
+/// type text, or integer if its name has the suffix `:int`.
 pub(crate) fn table(columns: &str, rows: &[Vec<Value>]) -> Result<Arc<dyn TableProvider>> {
     let field = |column: &str| match column.strip_suffix(":int") {
         Some(name) => Field::new(name, DataType::Int32, true),
         None => Field::new(column, DataType::Utf8, true),
     };
     let schema = Arc::new(Schema::new(Vec::from_iter(columns.split(' ').map(field))));
+
     let arrays = schema.fields().iter().enumerate().map(|(index, field)| {
         Value::to_array(
             &Vec::from_iter(rows.iter().map(|row| row[index].clone())),

@@ -1,4 +1,10 @@
-//! The schemas `pg_catalog` and `information_schema`, from which PostgreSQL clients list tables and columns.
+//! The schemas `pg_catalog` and `information_schema`, from which PostgreSQL clients list tables and
+//! columns.
+//!
+//! The library `datafusion_pg_catalog` generates the tables of `pg_catalog` from a
+//! [`TableListing`]. [`PgCatalog::table`] reads such a table into memory and corrects it.
+//! [`described_tables`] finds the topics whose columns a statement asks for, so that only these are
+//! sampled.
 
 mod information_schema;
 mod rewrites;
@@ -64,43 +70,37 @@ impl PgCatalog {
                 EmptyContextProvider,
             )
         };
-        let Some(table) = self
-            .provider
-            .get_or_try_init(create)
-            .await?
-            .table(name)
-            .await?
-        else {
+        let provider = self.provider.get_or_try_init(create).await?;
+        let Some(table) = provider.table(name).await? else {
             return Ok(None);
         };
+
+        // Topics have no indexes or constraints.
         if matches!(name, "pg_index" | "pg_constraint") {
-            return Ok(Some(Arc::new(EmptyTable::new(with_array_columns(
-                &table.schema(),
-            )))));
+            let schema = with_array_columns(&table.schema());
+            return Ok(Some(Arc::new(EmptyTable::new(schema))));
         }
+
+        // Let the library see the listing while it generates the rows.
         lock(&self.listing.0).clone_from(listing);
         let scan = table.scan(&context.state(), None, &[], None).await?;
-        let mut rows = concat_batches(
-            &table.schema(),
-            &datafusion::physical_plan::collect(scan, context.task_ctx()).await?,
-        )?;
+        let batches = datafusion::physical_plan::collect(scan, context.task_ctx()).await?;
+        let mut rows = concat_batches(&table.schema(), &batches)?;
         lock(&self.listing.0).clear();
+
         if name == "pg_class" {
             rows = with_reloptions(with_column(rows, "oid", table_oids(listing))?)?;
         } else if name == "pg_attribute" {
-            // The library reports timestamptz, json and arrays as text.
+            // Replace the types, because the library reports timestamptz, json and arrays as text.
             let fields = listing.values().flat_map(|schema| schema.fields());
-            rows = with_column(
-                rows,
-                "atttypid",
-                fields.map(|field| column_type(field.data_type()).oid() as i32),
-            )?;
+            let type_oids = fields.map(|field| column_type(field.data_type()).oid() as i32);
+            rows = with_column(rows, "atttypid", type_oids)?;
+
+            // Point each column at its table's object ID in `pg_class`.
             let tables = table_oids(listing).zip(listing.values());
-            rows = with_column(
-                rows,
-                "attrelid",
-                tables.flat_map(|(oid, schema)| std::iter::repeat_n(oid, schema.fields().len())),
-            )?;
+            let owners =
+                tables.flat_map(|(oid, schema)| std::iter::repeat_n(oid, schema.fields().len()));
+            rows = with_column(rows, "attrelid", owners)?;
         }
         Ok(Some(Arc::new(MemTable::try_new(
             rows.schema(),
@@ -133,6 +133,8 @@ fn table_oids(listing: &TableListing) -> impl Iterator<Item = i32> {
     listing.keys().map(move |name| {
         let mut oid =
             FIRST + BuildHasherDefault::<DefaultHasher>::new().hash_one(name) % (2 * FIRST);
+
+        // After a collision, take the next free ID.
         while !taken.insert(oid) {
             oid += 1;
         }
@@ -148,6 +150,7 @@ fn with_reloptions(rows: RecordBatch) -> Result<RecordBatch> {
         options.data_type(),
         count,
     ));
+
     let fields = [schema.fields(), &[Arc::new(options)][..]].concat();
     Ok(RecordBatch::try_new(
         Arc::new(Schema::new(fields)),
@@ -155,6 +158,7 @@ fn with_reloptions(rows: RecordBatch) -> Result<RecordBatch> {
     )?)
 }
 
+/// Replaces the values of the integer column `name`.
 fn with_column(
     rows: RecordBatch,
     name: &str,
@@ -165,6 +169,7 @@ fn with_column(
     Ok(RecordBatch::try_new(schema, columns)?)
 }
 
+/// The listing from which the library generates its tables.
 #[derive(Debug, Clone, Default)]
 struct SharedListing(Arc<Mutex<TableListing>>);
 
@@ -208,15 +213,18 @@ pub(crate) fn is_catalog_query(statement: &Statement) -> bool {
     found.is_break()
 }
 
-/// Returns conditions on `pg_class`, of which one holds for each table whose columns `statement` can list.
+/// Returns conditions on `pg_class`. Every table whose columns `statement` can list satisfies at
+/// least one of them.
 ///
-/// Finding a table's columns takes a sample of its topic, which `\d orders` should not do for every topic.
+/// Finding a table's columns means sampling its topic, which `\d orders` should not do for every
+/// topic.
 pub(crate) fn described_tables(statement: &Statement) -> Vec<String> {
     let mut finder = ColumnListings::default();
     let _ = statement.visit(&mut finder);
     finder.conditions
 }
 
+/// A visitor that collects a condition for each use of a system table that lists columns.
 #[derive(Default)]
 struct ColumnListings {
     /// The table condition of each enclosing `SELECT`.
@@ -228,24 +236,22 @@ impl Visitor for ColumnListings {
     type Break = ();
 
     fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<()> {
-        // In a self-join, a condition may be about another table than the one whose columns are listed.
-        let joined = select.from.iter().flat_map(|from| {
+        let tables = select.from.iter().flat_map(|from| {
             from.joins
                 .iter()
                 .map(|join| &join.relation)
                 .chain([&from.relation])
         });
-        let listings = joined.filter(
+        let listings = tables.filter(
             |table| matches!(table, TableFactor::Table { name, .. } if lists_columns(name)),
         );
-        let is_single = listings.count() == 1;
-        self.enclosing.push(
-            select
-                .selection
-                .as_ref()
-                .filter(|_| is_single)
-                .and_then(table_condition),
-        );
+
+        // In a self-join, a condition may be about another table than the one whose columns are listed, so use none.
+        let condition = match &select.selection {
+            Some(filter) if listings.count() == 1 => table_condition(filter),
+            _ => None,
+        };
+        self.enclosing.push(condition);
         ControlFlow::Continue(())
     }
 
@@ -264,6 +270,7 @@ impl Visitor for ColumnListings {
     }
 }
 
+/// Returns whether a system table has a row for each column.
 fn lists_columns(name: &ObjectName) -> bool {
     let name = plain_name(name);
     name.ends_with("pg_catalog.pg_attribute") || name.ends_with("information_schema.columns")
@@ -280,6 +287,7 @@ fn table_condition(filter: &Expr) -> Option<Expr> {
         } => return table_condition(left).or_else(|| table_condition(right)),
         other => other.clone(),
     };
+
     let left = match &mut condition {
         Expr::BinaryOp {
             left,
@@ -294,6 +302,8 @@ fn table_condition(filter: &Expr) -> Option<Expr> {
         Expr::InList { expr, list, .. } if list.iter().all(is_constant) => expr,
         _ => return None,
     };
+
+    // Rename the compared column to its counterpart in `pg_class`.
     let name = match &**left {
         Expr::Identifier(name) => name,
         Expr::CompoundIdentifier(parts) => parts.last()?,

@@ -48,6 +48,7 @@ pub(crate) fn substitute(sql: &str) -> &str {
     }
 }
 
+/// Rewrites the expressions of clients' catalog queries that DataFusion cannot plan.
 pub(crate) fn rewrite(statement: &mut Statement) {
     let _ = visit_expressions_mut(statement, |expr| {
         if let Some(rewritten) = rewrite_expr(expr) {
@@ -65,6 +66,7 @@ fn rewrite_expr(expr: &mut Expr) -> Option<Expr> {
         array: false,
         format: None,
     };
+
     Some(match expr {
         // The JDBC driver qualifies its operators.
         Expr::BinaryOp {
@@ -116,11 +118,14 @@ fn rewrite_expr(expr: &mut Expr) -> Option<Expr> {
             };
             let table = plain_name(name);
             let filter = select.selection.as_ref()?.to_string();
-            let table = table
-                .strip_prefix("pg_catalog.")
-                .filter(|_| filter.contains("pg_catalog.pg_attribute."))?;
+            let table = table.strip_prefix("pg_catalog.")?;
+            if !filter.contains("pg_catalog.pg_attribute.") {
+                return None;
+            }
+
             match &mut select.projection[..] {
                 _ if UNREFERENCED_TABLES.contains(&table) => null(DataType::Text),
+                // The lookup of a type finds at most one row, so `max` does not change it.
                 [SelectItem::UnnamedExpr(column @ Expr::CompoundIdentifier(_))]
                     if filter.starts_with("pg_catalog.pg_type.oid = ") =>
                 {
@@ -134,6 +139,7 @@ fn rewrite_expr(expr: &mut Expr) -> Option<Expr> {
     })
 }
 
+/// Recognizes Grafana's subquery for the schemas in the search path.
 fn lists_search_path(query: &Query) -> bool {
     let text = query.to_string().to_lowercase();
     text.starts_with("select case when trim(s[i]) = '\"$user\"'")
@@ -148,6 +154,7 @@ pub(crate) fn define_functions(functions: &mut Functions) {
         "current_setting",
         |name: Text, is_optional: bool| -> Result<Option<String>> {
             match Settings::get_fixed(&name) {
+                // The second argument excuses only a setting that does not exist.
                 Err(_) if is_optional && Settings::default().get(&name).is_err() => Ok(None),
                 value => Ok(Some(value?.to_owned())),
             }
@@ -159,13 +166,15 @@ pub(crate) fn define_functions(functions: &mut Functions) {
             Ok(Settings::get_fixed(&name)?.to_owned())
         },
     );
+
     functions.add("pg_advisory_unlock_all", String::new);
     functions.add("to_regtype", |name: Text| {
         let mut types = (0..BUILT_IN_OIDS_END).filter_map(Type::from_oid);
         types
-            .find(|it| [it.name(), standard_name(it)].contains(&&*name))
-            .map(|it| i64::from(it.oid()))
+            .find(|pg_type| [pg_type.name(), standard_name(pg_type)].contains(&&*name))
+            .map(|pg_type| i64::from(pg_type.oid()))
     });
+
     // A caller sees only the tables that it may read.
     for name in [
         "has_table_privilege",
@@ -176,9 +185,10 @@ pub(crate) fn define_functions(functions: &mut Functions) {
             let privileges = arguments[arguments.len() - 1].to_string().to_lowercase();
             privileges
                 .split(',')
-                .any(|it| matches!(it.trim(), "select" | "usage"))
+                .any(|privilege| matches!(privilege.trim(), "select" | "usage"))
         });
     }
+
     // Clients apply these to the rows of `pg_index`, which has none.
     functions.add("generate_subscripts", |_: Value, _: i64| -> Result<i64> {
         not_impl_err!("generate_subscripts")

@@ -1,6 +1,7 @@
-//! Splitting of SQL text into statements, and recognition of those that only concern the session.
+//! Splitting of SQL text into statements, and recognition of the statements that concern only the
+//! session.
 //!
-//! This works on tokens, because the parser may only run in a query's process.
+//! This module works on tokens, because the parser may run only in a query's worker process.
 
 use std::sync::Arc;
 
@@ -40,13 +41,14 @@ pub(super) enum Command {
 pub(super) struct StatementText {
     pub(super) command: Command,
     pub(super) sql: Arc<str>,
-    /// The characters before `sql` in the message.
+    /// The number of characters before `sql` in the message.
     pub(super) start: usize,
     pub(super) parameter_count: usize,
 }
 
 impl StatementText {
-    /// Returns an upper bound on its size. A command other than a query can have a copy of the text.
+    /// Returns an upper bound on the statement's memory. A command other than a query can hold a
+    /// copy of the text.
     pub(super) fn memory_bytes(&self) -> usize {
         self.sql.len() * if self.command == Command::Query { 1 } else { 2 }
     }
@@ -65,6 +67,8 @@ pub(super) fn split(sql: &str) -> QueryResult<Vec<StatementText>> {
     let mut start = 0;
     let mut statements = Vec::new();
     for tokens in tokenize(sql)?.split_inclusive(|token| token.token == Token::SemiColon) {
+        // Tokens know only their line and column, so copy characters until the end of the
+        // statement's last token.
         let mut text = String::new();
         while location < tokens[tokens.len() - 1].span.end
             && let Some(character) = characters.next()
@@ -76,24 +80,32 @@ pub(super) fn split(sql: &str) -> QueryResult<Vec<StatementText>> {
                 Location::new(location.line, location.column + 1)
             };
         }
+
         let parameters = tokens.iter().filter_map(|token| match &token.token {
             Token::Placeholder(name) => Some(parameter_index(name)? + 1),
             _ => None,
         });
+        let command = match ViewStatement::parse(&text)? {
+            Some(statement) => Command::ChangeView(statement),
+            None => classify(tokens),
+        };
         statements.push(StatementText {
-            command: ViewStatement::parse(&text)?
-                .map_or_else(|| classify(tokens), Command::ChangeView),
+            command,
             sql: text.as_str().into(),
             start,
             parameter_count: parameters.max().unwrap_or(0),
         });
         start += text.chars().count();
     }
+
     statements.retain(|statement| statement.command != Command::Empty);
-    statements.resize_with(statements.len().max(1), StatementText::default);
+    if statements.is_empty() {
+        statements.push(StatementText::default());
+    }
     Ok(statements)
 }
 
+/// Recognizes the commands that the session handles itself. Anything else is a query for a worker.
 fn classify(tokens: &[TokenWithSpan]) -> Command {
     let words = significant_words(tokens);
     let set = |name: &str, value: &[&str]| {
@@ -102,6 +114,7 @@ fn classify(tokens: &[TokenWithSpan]) -> Command {
             (value != ["default"]).then(|| value.concat()),
         )
     };
+
     match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [] => Command::Empty,
         ["begin", ..] | ["start", "transaction", ..] => Command::Begin,

@@ -1,7 +1,12 @@
-//! The PostgreSQL protocol, version 3.0: accepting connections, TLS, authentication and cancel requests.
+//! The PostgreSQL protocol, version 3.0: accepting connections, TLS, authentication and cancel
+//! requests.
 //!
-//! The messages are pgwire's. Its server loop is not used, because it accepts messages of 1 GiB,
-//! keeps any number of statements, and does not notice a client that leaves during a query.
+//! [`serve`] spawns a task for each connection. The task negotiates TLS, authenticates the client,
+//! and then hands the connection to a `Session`. A client cancels a query by opening another
+//! connection and sending its session's key.
+//!
+//! The message types are pgwire's. Its server loop is not used, because it accepts messages of 1
+//! GiB, keeps any number of statements, and does not notice a client that leaves during a query.
 
 mod command;
 mod portal;
@@ -41,7 +46,8 @@ use crate::error::{ErrorKind, QueryResult};
 
 /// The version that clients see. They choose their catalog queries by it.
 pub(crate) const SERVER_VERSION: &str = "16.6";
-/// Maximum open connections. A further one replaces one that has not authenticated, or else is closed at once.
+/// The maximum number of open connections. At the limit, a new connection replaces an
+/// unauthenticated one, or else is closed at once.
 const CONNECTIONS_MAX: usize = 256;
 const CONNECTIONS_PER_ADDRESS_MAX: usize = 128;
 /// Time allowed for TLS and authentication.
@@ -52,10 +58,18 @@ const PROTOCOL_3_0: i32 = 3 << 16;
 struct PostgresServer {
     service: Arc<SqlService>,
     tls: Option<TlsAcceptor>,
-    /// The cancel signal of each session, by its process ID and secret key, which are both random.
-    sessions: Mutex<HashMap<(i32, i32), Weak<Notify>>>,
+    /// The cancel signal of each session.
+    sessions: Mutex<HashMap<CancelKey, Weak<Notify>>>,
 }
 
+/// What identifies a session in a cancel request. Both parts are random.
+#[derive(PartialEq, Eq, Hash)]
+struct CancelKey {
+    pid: i32,
+    secret: i32,
+}
+
+/// Accepts and serves connections. Dropping the future closes them all.
 pub(crate) async fn serve(
     service: Arc<SqlService>,
     listener: TcpListener,
@@ -67,6 +81,7 @@ pub(crate) async fn serve(
         "Open PostgreSQL connections",
         open.clone(),
     );
+
     let tls = tls.map(Arc::unwrap_or_clone).map(|mut config| {
         config.alpn_protocols = vec![b"postgresql".to_vec()];
         TlsAcceptor::from(Arc::new(config))
@@ -76,6 +91,7 @@ pub(crate) async fn serve(
         tls,
         sessions: Mutex::default(),
     });
+
     let mut table = ConnectionTable::new(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX, open);
     let mut connections = JoinSet::new();
     loop {
@@ -83,16 +99,19 @@ pub(crate) async fn serve(
             accepted = listener.accept() => accepted,
             Some(_) = connections.join_next() => continue,
         };
-        let Ok((stream, client)) = accepted.inspect_err(
-            |error| tracing::debug!(%error, "failed to accept a PostgreSQL connection"),
-        ) else {
-            sleep(ACCEPT_BACKOFF).await;
-            continue;
+        let (stream, client) = match accepted {
+            Ok(connection) => connection,
+            Err(error) => {
+                tracing::debug!(%error, "failed to accept a PostgreSQL connection");
+                sleep(ACCEPT_BACKOFF).await;
+                continue;
+            }
         };
         let Some(permit) = table.admit(client.ip()) else {
             tracing::debug!(%client, "PostgreSQL connection rejected at the connection limit");
             continue;
         };
+
         let server = Arc::clone(&server);
         connections.spawn(async move {
             let address = client.ip().to_canonical();
@@ -115,6 +134,8 @@ impl PostgresServer {
         permit: &ConnectionPermit,
     ) -> io::Result<()> {
         stream.set_nodelay(true)?;
+
+        // Behind a trusted proxy, the client's address is not the peer's.
         let proxies = self.service.context.trusted_proxies();
         let address = timeout(
             STARTUP_TIMEOUT,
@@ -122,11 +143,14 @@ impl PostgresServer {
         )
         .await??;
         permit.set_client(address)?;
-        let Some((mut socket, startup)) =
-            timeout(STARTUP_TIMEOUT, self.negotiate(MessageSocket::new(stream))).await??
-        else {
-            return Ok(());
+
+        let negotiated =
+            timeout(STARTUP_TIMEOUT, self.negotiate(MessageSocket::new(stream))).await??;
+        let Some((mut socket, startup)) = negotiated else {
+            return Ok(()); // The connection was for a cancel request.
         };
+
+        // From here on, an error is reported to the client before the connection closes.
         let served = async {
             let authenticated = timeout(
                 STARTUP_TIMEOUT,
@@ -135,19 +159,24 @@ impl PostgresServer {
             .await;
             let caller = authenticated
                 .map_err(|_| ErrorKind::Protocol.error("authentication timed out"))??;
-            // A session has state, so its client could not simply reconnect.
+
+            // Protect the connection from eviction. A session has state, so its client could not
+            // simply reconnect.
             permit.set_busy(true);
             permit.assign(&caller)?;
+
             let settings = Settings::new(&startup.parameters)?;
             socket.queue(Authentication::Ok)?;
             settings.report(&mut socket)?;
             self.register(&mut socket)?;
+
             let mut session = Session::new(&self.service.engine, &caller, &mut socket, settings);
             tokio::select! {
                 ended = session.run() => ended,
                 () = caller.revoked() => Err(ErrorKind::Unauthenticated.error("the credentials are no longer valid")),
             }
         };
+
         if let Err(error) = served.await {
             socket
                 .queue_error("FATAL", &error, None)
@@ -167,27 +196,41 @@ impl PostgresServer {
                 .await
                 .map_err(io::Error::other)?;
             if CancelRequest::is_cancel_request_packet(&packet) {
-                if let ([_, _, pid, key], []) = packet.as_chunks() {
-                    let session = lock(&self.sessions)
-                        .get(&(i32::from_be_bytes(*pid), i32::from_be_bytes(*key)))
-                        .and_then(Weak::upgrade);
-                    session.inspect(|cancel| cancel.notify_one());
-                }
+                self.cancel(&packet);
                 return socket
                     .close()
                     .await
                     .map(|()| None)
                     .map_err(io::Error::other);
             }
+
             let wants_tls = SslRequest::is_ssl_request_packet(&packet);
             if !wants_tls && !GssEncRequest::is_gss_enc_request_packet(&packet) {
                 return Ok(Some((socket, decode(packet).map_err(io::Error::other)?)));
             }
-            let tls = self
-                .tls
-                .as_ref()
-                .filter(|_| wants_tls && !socket.is_encrypted);
+
+            // Accept a request for TLS once. Decline any other request for encryption, after which the client may continue.
+            let tls = if wants_tls && !socket.is_encrypted {
+                self.tls.as_ref()
+            } else {
+                None
+            };
             socket = socket.negotiate_encryption(tls).await?;
+        }
+    }
+
+    /// Handles a cancel request, which consists of its length, its code and the session's key. The client gets no response.
+    fn cancel(&self, packet: &[u8]) {
+        let ([_, _, pid, secret], []) = packet.as_chunks() else {
+            return;
+        };
+        let key = CancelKey {
+            pid: i32::from_be_bytes(*pid),
+            secret: i32::from_be_bytes(*secret),
+        };
+        let signal = lock(&self.sessions).get(&key).and_then(Weak::upgrade);
+        if let Some(signal) = signal {
+            signal.notify_one();
         }
     }
 
@@ -201,6 +244,9 @@ impl PostgresServer {
             return Err(ErrorKind::Unauthenticated
                 .error("this server requires TLS; connect with sslmode=verify-full"));
         }
+
+        // If the client asks for a newer protocol or for extensions, tell it that only plain 3.0 is
+        // supported.
         let extensions: Vec<_> = startup
             .parameters
             .keys()
@@ -210,13 +256,15 @@ impl PostgresServer {
         if startup.protocol_number_minor > 0 || !extensions.is_empty() {
             socket.queue(NegotiateProtocolVersion::new(PROTOCOL_3_0, extensions))?;
         }
-        let mut password = String::new();
+
         // The service logs in to the broker with the password, so it cannot use a challenge-response method.
+        let mut password = String::new();
         if self.service.context.requires_credentials() {
             socket.queue(Authentication::CleartextPassword)?;
             socket.flush().await?;
             password = decode::<Password>(socket.read_password_frame().await?)?.password;
         }
+
         let user = startup.parameters.get("user").map_or("", String::as_str);
         Ok(self
             .service
@@ -228,10 +276,12 @@ impl PostgresServer {
     /// Gives the session its key for cancel requests.
     fn register(&self, socket: &mut MessageSocket) -> QueryResult<()> {
         let pid = i32::from_be_bytes(random_bytes()) & i32::MAX;
-        let key = i32::from_be_bytes(random_bytes());
+        let secret = i32::from_be_bytes(random_bytes());
+
+        // Drop the keys of sessions that have ended.
         let mut sessions = lock(&self.sessions);
         sessions.retain(|_, cancel| cancel.strong_count() > 0);
-        sessions.insert((pid, key), Arc::downgrade(&socket.cancel));
-        socket.queue(BackendKeyData::new(pid, SecretKey::I32(key)))
+        sessions.insert(CancelKey { pid, secret }, Arc::downgrade(&socket.cancel));
+        socket.queue(BackendKeyData::new(pid, SecretKey::I32(secret)))
     }
 }

@@ -1,4 +1,8 @@
-//! Prepared statements and portals, and their work in a query's process.
+//! Prepared statements and portals, and their work in a query's worker process.
+//!
+//! In PostgreSQL's extended protocol, `Parse` creates a *prepared statement*, and `Bind` gives it
+//! parameters and so creates a *portal*, from which `Execute` fetches rows. The session keeps both.
+//! It sends a [`StatementTask`] to a worker to describe or to run the statement.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -40,34 +44,48 @@ pub(super) enum ResultPart {
     Rows(Vec<(i16, ByteBuf)>),
 }
 
-/// The name, type OID and format code of each field, as a worker sends them.
+/// The fields of a result, as a worker sends them.
 #[derive(Serialize, Deserialize)]
-pub(super) struct EncodedFields(Vec<(String, u32, i16)>);
+pub(super) struct EncodedFields(Vec<EncodedField>);
+
+#[derive(Serialize, Deserialize)]
+struct EncodedField {
+    name: String,
+    type_oid: u32,
+    format_code: i16,
+}
 
 impl EncodedFields {
     fn new(fields: &Fields) -> Self {
-        let encode = |field: &FieldInfo| {
-            (
-                field.name().to_owned(),
-                field.datatype().oid(),
-                field.format().value(),
-            )
+        let encode = |field: &FieldInfo| EncodedField {
+            name: field.name().to_owned(),
+            type_oid: field.datatype().oid(),
+            format_code: field.format().value(),
         };
         Self(fields.iter().map(encode).collect())
     }
 
     pub(super) fn decode(self) -> Fields {
-        let decode = |(name, oid, format): (String, u32, i16)| {
+        let decode = |field: EncodedField| {
+            let pg_type = Type::from_oid(field.type_oid).unwrap_or(Type::TEXT);
             FieldInfo::new(
-                name,
+                field.name,
                 None,
                 None,
-                Type::from_oid(oid).unwrap_or(Type::TEXT),
-                FieldFormat::from(format),
+                pg_type,
+                FieldFormat::from(field.format_code),
             )
         };
         Arc::new(self.0.into_iter().map(decode).collect())
     }
+}
+
+/// A worker's description of a prepared statement.
+#[derive(Serialize, Deserialize)]
+pub(super) struct StatementDescription {
+    /// The type of each parameter, or 0 if it is unknown.
+    pub(super) parameter_oids: Vec<u32>,
+    pub(super) fields: EncodedFields,
 }
 
 /// A statement with its parameters, and the part of its result that has not been sent.
@@ -83,17 +101,18 @@ pub(super) struct Portal {
 }
 
 impl Portal {
-    /// Returns its size without the rows, for which its query has reserved memory.
+    /// Returns the portal's memory without the rows, for which its query has reserved memory.
     pub(super) fn memory_bytes(&self) -> usize {
         let fields = self.fields.iter().flat_map(|fields| fields.iter());
         self.text.memory_bytes()
             + fields
-                .map(|it| size_of_val(it) + it.name().len())
+                .map(|field| size_of_val(field) + field.name().len())
                 .sum::<usize>()
     }
 }
 
 impl PreparedStatement {
+    /// Creates a statement whose first parameters have the types that the client has declared.
     pub(super) fn new(text: StatementText, type_oids: &[u32]) -> Self {
         let declared = |index| {
             Type::from_oid(*type_oids.get(index)?).filter(|pg_type| *pg_type != Type::UNKNOWN)
@@ -115,25 +134,23 @@ impl PreparedStatement {
 
     /// Returns what a worker needs to describe the statement, or with `bind` to execute it.
     pub(super) fn task(&self, bind: Option<Bind>) -> StatementTask {
-        let (parameters, parameter_formats, result_formats) = bind
-            .map(|bind| {
-                (
-                    bind.parameters,
-                    bind.parameter_format_codes,
-                    bind.result_column_format_codes,
-                )
-            })
-            .unwrap_or_default();
-        StatementTask {
+        let mut task = StatementTask {
             sql: self.text.sql.to_string(),
             type_oids: encode_types(&self.parameter_types),
-            parameters: parameters
+            parameters: Vec::new(),
+            parameter_formats: Vec::new(),
+            result_formats: Vec::new(),
+        };
+        if let Some(bind) = bind {
+            task.parameters = bind
+                .parameters
                 .into_iter()
                 .map(|value| value.map(ByteBuf::from))
-                .collect(),
-            parameter_formats,
-            result_formats,
+                .collect();
+            task.parameter_formats = bind.parameter_format_codes;
+            task.result_formats = bind.result_column_format_codes;
         }
+        task
     }
 }
 
@@ -172,30 +189,37 @@ impl StatementTask {
     async fn describe_with(
         &self,
         catalog: &Arc<TopicCatalog>,
-    ) -> QueryResult<(Vec<u32>, EncodedFields)> {
+    ) -> QueryResult<StatementDescription> {
         let mut types = decode_types(self.type_oids.clone());
         let planner =
             QueryPlanner::new(catalog, &self.sql, &decode_parameters(&types, &[], &[])?).await?;
-        // Not every valid statement can be planned with placeholders. Its parameters are then text.
+
+        // Infer the missing types from a plan with placeholders. Not every valid statement has such a plan, and its parameters are then text.
         if types.contains(&None)
             && let Ok(plan) = planner.plan(&[]).await
         {
             let inferred = infer_parameter_types(&plan)?;
-            for (pg_type, number) in types.iter_mut().zip(1..).filter(|it| it.0.is_none()) {
-                *pg_type = match self.sql.contains(&format!("${number}::oid[]")) {
-                    // In plans, object IDs are integers. asyncpg would look up an array of those with the same query.
-                    true => Some(Type::OID_ARRAY),
-                    false => inferred.get(&format!("${number}")).map(column_type),
+            for (pg_type, number) in types.iter_mut().zip(1..) {
+                if pg_type.is_some() {
+                    continue;
+                }
+                *pg_type = if self.sql.contains(&format!("${number}::oid[]")) {
+                    // In plans, object IDs are integers. If told that, asyncpg would look up the integer array type with this same query.
+                    Some(Type::OID_ARRAY)
+                } else {
+                    inferred.get(&format!("${number}")).map(column_type)
                 };
             }
         }
+
+        // Plan again, with a null of its type for each parameter, to get the result's fields.
         let schema = planner
             .result_schema(&decode_parameters(&types, &[], &[])?)
             .await?;
-        Ok((
-            encode_types(&types),
-            EncodedFields::new(&describe_fields(&schema, &[])?),
-        ))
+        Ok(StatementDescription {
+            parameter_oids: encode_types(&types),
+            fields: EncodedFields::new(&describe_fields(&schema, &[])?),
+        })
     }
 
     /// Outputs the fields of the result, and then its rows.
@@ -210,11 +234,13 @@ impl StatementTask {
             &values,
             &self.parameter_formats,
         )?;
+
         let mut rows = ResultRows::start(query, &self.sql, &parameters, None, || Ok(())).await?;
         let fields = describe_fields(rows.schema(), &self.result_formats)?;
         query
             .service
             .output(ResultPart::Fields(EncodedFields::new(&fields)))?;
+
         while let Some(batch) = rows.next().await? {
             let encoded = encode_rows(&fields, &batch)?.into_iter();
             query.service.output(ResultPart::Rows(

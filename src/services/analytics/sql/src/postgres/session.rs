@@ -1,4 +1,9 @@
 //! An authenticated session: the simple and the extended query protocol.
+//!
+//! [`Session::run`] reads one message at a time. Both protocols run a statement in the same two
+//! steps: `open` starts it and creates a portal, and `execute` sends the portal's rows or applies
+//! its command. The simple protocol takes both steps for each statement of a `Query` message. The
+//! extended protocol takes them at `Bind` and at `Execute`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,7 +24,9 @@ use tailwater_service::{Caller, MemoryReservation, reserve_memory};
 use tokio::time::timeout_at;
 
 use super::command::{self, Command, StatementText};
-use super::portal::{EncodedFields, Fields, Portal, PreparedStatement, ResultPart, decode_types};
+use super::portal::{
+    Fields, Portal, PreparedStatement, ResultPart, StatementDescription, decode_types,
+};
 use super::settings::Settings;
 use super::socket::MessageSocket;
 use super::values::{describe_fields, encode_rows};
@@ -83,9 +90,11 @@ impl<'a> Session<'a> {
     /// Handles messages until the client terminates the session. An error is fatal.
     pub(super) async fn run(&mut self) -> QueryResult<()> {
         self.ready().await?;
+
         // After an error in the extended protocol, all messages up to the next Sync are ignored.
         let mut awaits_sync = false;
         loop {
+            // Adjust the reservation to what the previous message has added or removed.
             self.reserve(0)?;
             match self.read_message().await? {
                 Request::Terminate(_) => return Ok(()),
@@ -107,6 +116,7 @@ impl<'a> Session<'a> {
                     }
                 }
             }
+
             self.socket.flush_if_full().await?;
             tokio::task::consume_budget().await;
         }
@@ -120,7 +130,9 @@ impl<'a> Session<'a> {
             .map(PreparedStatement::memory_bytes);
         let portals = self.portals.values().map(Portal::memory_bytes);
         let bytes = added_bytes + statements.chain(portals).sum::<usize>();
-        self.memory.take_if(|it| it.units() != bytes);
+
+        // Release the old reservation first, so that the two are not counted together.
+        self.memory.take_if(|memory| memory.units() != bytes);
         if self.memory.is_none() {
             self.memory = Some(reserve_memory(&self.caller.principal(), bytes)?);
         }
@@ -136,6 +148,7 @@ impl<'a> Session<'a> {
         let Some(deadline) = running.map(|query| query.deadline).min() else {
             return self.socket.read_message().await;
         };
+
         let expired = |_| {
             ErrorKind::TimeLimit
                 .error("the result of a query was not fetched within its time limit")
@@ -145,6 +158,8 @@ impl<'a> Session<'a> {
             .map_err(expired)?
     }
 
+    /// Tells the client that the session is ready for a query. Outside a transaction, this closes
+    /// all portals.
     async fn ready(&mut self) -> QueryResult<()> {
         if self.transaction == TransactionStatus::Idle {
             self.portals.clear();
@@ -153,19 +168,19 @@ impl<'a> Session<'a> {
         self.socket.flush().await
     }
 
+    /// Sends an error to the client, and fails the open transaction. A protocol error is returned
+    /// instead, which ends the session.
     async fn report(&mut self, error: QueryError) -> QueryResult<()> {
         if error.kind == ErrorKind::Protocol {
             return Err(error);
         }
+
         self.portals.clear();
         self.transaction = self.transaction.to_error_state();
-        self.socket.queue_error(
-            "ERROR",
-            &error,
-            error
-                .position
-                .map(|position| self.current.character_at(position)),
-        )?;
+        let position = error
+            .position
+            .map(|position| self.current.character_at(position));
+        self.socket.queue_error("ERROR", &error, position)?;
         self.socket.flush().await
     }
 
@@ -177,6 +192,7 @@ impl<'a> Session<'a> {
         )))
     }
 
+    /// Splits a message into statements. The position of an error then refers to the whole message.
     fn split(&mut self, sql: &str) -> QueryResult<Vec<StatementText>> {
         self.current = StatementText {
             sql: sql.into(),
@@ -224,15 +240,12 @@ impl<'a> Session<'a> {
                     .remove(&name)
                     .ok_or_else(|| unknown("portal", &name))?;
                 self.check_described_types(&mut portal)?;
-                self.execute(
-                    &mut portal,
-                    if execute.max_rows > 0 {
-                        execute.max_rows as usize
-                    } else {
-                        usize::MAX
-                    },
-                )
-                .await?;
+                let rows_max = if execute.max_rows > 0 {
+                    execute.max_rows as usize
+                } else {
+                    usize::MAX
+                };
+                self.execute(&mut portal, rows_max).await?;
                 self.portals.insert(name, portal);
                 Ok(())
             }
@@ -249,13 +262,18 @@ impl<'a> Session<'a> {
         }
     }
 
+    /// Handles `Parse`.
     fn prepare(&mut self, parse: Parse) -> QueryResult<()> {
         let Ok([text]) = <[_; 1]>::try_from(self.split(&parse.query)?) else {
             return Err(ErrorKind::Syntax
                 .error("cannot insert multiple commands into a prepared statement"));
         };
+
         let name = parse.name.unwrap_or_default();
         let statement = PreparedStatement::new(text, &parse.type_oids);
+
+        // The new statement replaces any statement of the same name, which does not count towards
+        // the limits.
         self.statements.remove(&name);
         let bytes: usize = self
             .statements
@@ -271,6 +289,7 @@ impl<'a> Session<'a> {
                 "a session can have {STATEMENTS_MAX} prepared statements of {STATEMENTS_BYTES_MAX} bytes in total, with names of up to {NAME_BYTES_MAX} bytes"
             )));
         }
+
         self.reserve(statement.memory_bytes())?;
         self.statements.insert(name, statement);
         self.socket.queue(ParseComplete::new())
@@ -283,6 +302,7 @@ impl<'a> Session<'a> {
             .ok_or_else(|| unknown("prepared statement", name))
     }
 
+    /// Handles `Bind`.
     async fn bind(&mut self, mut bind: Bind) -> QueryResult<()> {
         let name = bind.portal_name.take().unwrap_or_default();
         let statement_name = bind.statement_name.take().unwrap_or_default();
@@ -290,6 +310,7 @@ impl<'a> Session<'a> {
         if self.portals.len() >= PORTALS_MAX || name.len() > NAME_BYTES_MAX {
             return Err(ErrorKind::Busy.error(format!("a session can have {PORTALS_MAX} open portals, with names of up to {NAME_BYTES_MAX} bytes")));
         }
+
         let portal = self.open(self.statement(&statement_name)?, bind).await?;
         self.reserve(portal.memory_bytes())?;
         self.portals.insert(
@@ -302,6 +323,8 @@ impl<'a> Session<'a> {
         self.socket.queue(BindComplete::new())
     }
 
+    /// Handles `Describe` for a prepared statement: sends the types of its parameters, and its
+    /// fields.
     async fn describe_statement(&mut self, name: String) -> QueryResult<()> {
         let mut statement = self.statement(&name)?;
         self.current = statement.text.clone();
@@ -311,13 +334,14 @@ impl<'a> Session<'a> {
                     self.caller.clone(),
                     Task::DescribeStatement(statement.task(None)),
                 );
-                let (oids, fields): (_, EncodedFields) = self.socket.interruptible(work).await?;
-                statement.parameter_types = decode_types(oids);
-                Some(fields.decode())
+                let description: StatementDescription = self.socket.interruptible(work).await?;
+                statement.parameter_types = decode_types(description.parameter_oids);
+                Some(description.fields.decode())
             }
             Command::Show(setting) => self.show(setting, &[])?.fields,
             _ => None,
         };
+
         let oids = statement
             .parameter_types
             .iter()
@@ -328,6 +352,7 @@ impl<'a> Session<'a> {
         self.send_description(fields.as_ref(), Some(name))
     }
 
+    /// Sends the fields of a result, and remembers their types in the prepared statement.
     fn send_description(
         &mut self,
         fields: Option<&Fields>,
@@ -359,6 +384,7 @@ impl<'a> Session<'a> {
         }
     }
 
+    /// Returns a portal with the single row of `SHOW`.
     fn show(&self, setting: &str, format_codes: &[i16]) -> QueryResult<Portal> {
         let batch = RecordBatch::try_from_iter([(
             setting,
@@ -376,6 +402,7 @@ impl<'a> Session<'a> {
     async fn open(&mut self, statement: PreparedStatement, bind: Bind) -> QueryResult<Portal> {
         let text = statement.text.clone();
         self.current = text.clone();
+
         if self.transaction == TransactionStatus::Error
             && !matches!(
                 text.command,
@@ -386,6 +413,7 @@ impl<'a> Session<'a> {
                 "current transaction is aborted, commands ignored until end of transaction block",
             ));
         }
+
         let expected = statement.parameter_types.len();
         let given = bind.parameters.len();
         if expected != given {
@@ -393,18 +421,15 @@ impl<'a> Session<'a> {
                 "the statement has {expected} parameters, but {given} were given"
             )));
         }
+
         let portal = match &text.command {
             Command::Show(setting) => self.show(setting, &bind.result_column_format_codes)?,
             Command::Query => {
                 let task = Task::ExecuteStatement(statement.task(Some(bind)));
-                let mut running = self
-                    .socket
-                    .interruptible(self.engine.start(
-                        self.caller.clone(),
-                        self.settings.options,
-                        task,
-                    ))
-                    .await?;
+                let starting = self
+                    .engine
+                    .start(self.caller.clone(), self.settings.options, task);
+                let mut running = self.socket.interruptible(starting).await?;
                 let Some(ResultPart::Fields(fields)) =
                     self.socket.interruptible(running.next()).await?
                 else {
@@ -421,6 +446,7 @@ impl<'a> Session<'a> {
         Ok(Portal { text, ..portal })
     }
 
+    /// Sends up to `rows_max` rows of a portal, or applies its command and sends the command tag.
     async fn execute(&mut self, portal: &mut Portal, rows_max: usize) -> QueryResult<()> {
         let tag = match &portal.text.command {
             Command::Empty => return self.socket.queue(EmptyQueryResponse::new()),
@@ -431,8 +457,8 @@ impl<'a> Session<'a> {
             }
             end @ (Command::Commit | Command::Rollback) => {
                 self.portals.clear();
-                let has_failed = std::mem::replace(&mut self.transaction, TransactionStatus::Idle)
-                    == TransactionStatus::Error;
+                let has_failed = self.transaction == TransactionStatus::Error;
+                self.transaction = TransactionStatus::Idle;
                 if has_failed || *end == Command::Rollback {
                     "ROLLBACK"
                 } else {
@@ -483,6 +509,7 @@ impl<'a> Session<'a> {
         self.socket.queue(CommandComplete::new(tag.to_owned()))
     }
 
+    /// Sends rows until the result ends, or suspends the portal after `rows_max` rows.
     async fn send_rows(&mut self, portal: &mut Portal, rows_max: usize) -> QueryResult<()> {
         let mut sent = 0;
         while sent < rows_max {
@@ -492,6 +519,8 @@ impl<'a> Session<'a> {
                 sent += 1;
                 continue;
             }
+
+            // The buffered rows are sent. Get more from the query, unless it has ended.
             let Some(running) = &mut portal.running else {
                 return self
                     .socket
@@ -504,6 +533,8 @@ impl<'a> Session<'a> {
                     .collect();
                 continue;
             }
+
+            // The query has just ended.
             let skipped = running.statistics().records_skipped;
             portal.running = None;
             if skipped > 0 {

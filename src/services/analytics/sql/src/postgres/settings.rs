@@ -46,25 +46,23 @@ impl Settings {
     /// Applies the startup parameter `options`, which has the form `-c name=value ...`.
     pub(super) fn new(startup: &BTreeMap<String, String>) -> QueryResult<Self> {
         let mut settings = Self::default();
-        let words = startup
-            .get("options")
-            .into_iter()
-            .flat_map(|options| options.split_whitespace());
-        for (name, value) in words.filter_map(|word| {
-            word.trim_start_matches("-c")
-                .trim_start_matches("--")
-                .split_once('=')
-        }) {
-            settings.set(name, Some(value))?;
+        let options = startup.get("options").map_or("", String::as_str);
+        for word in options.split_whitespace() {
+            let assignment = word.trim_start_matches("-c").trim_start_matches("--");
+            if let Some((name, value)) = assignment.split_once('=') {
+                settings.set(name, Some(value))?;
+            }
         }
         settings.initial = settings.options;
         Ok(settings)
     }
 
+    /// Sends the fixed settings to the client, which expects them after authentication.
     pub(super) fn report(&self, socket: &mut MessageSocket) -> QueryResult<()> {
-        FIXED.into_iter().try_for_each(|(name, value)| {
-            socket.queue(ParameterStatus::new(name.to_owned(), value.to_owned()))
-        })
+        for (name, value) in FIXED {
+            socket.queue(ParameterStatus::new(name.to_owned(), value.to_owned()))?;
+        }
+        Ok(())
     }
 
     /// Returns a setting that is the same in all sessions, for the function `current_setting`.
@@ -79,12 +77,8 @@ impl Settings {
 
     pub(crate) fn get(&self, name: &str) -> QueryResult<String> {
         match name {
-            "skip_invalid" => Ok(if self.options.skips_invalid {
-                "on"
-            } else {
-                "off"
-            }
-            .to_owned()),
+            "skip_invalid" if self.options.skips_invalid => Ok("on".to_owned()),
+            "skip_invalid" => Ok("off".to_owned()),
             "statement_timeout" => Ok(format!(
                 "{}ms",
                 self.options.timeout.unwrap_or_default().as_millis()
@@ -111,9 +105,11 @@ impl Settings {
             ("application_name" | "extra_float_digits", _) => {}
             _ => {
                 let fixed = fixed_value(name)?;
-                return Ok(value
-                    .filter(|value| !value.eq_ignore_ascii_case(fixed))
-                    .map(|_| format!("{name} is always {fixed}")));
+                if let Some(value) = value
+                    && !value.eq_ignore_ascii_case(fixed)
+                {
+                    return Ok(Some(format!("{name} is always {fixed}")));
+                }
             }
         }
         Ok(None)
@@ -129,6 +125,7 @@ fn fixed_value(name: &str) -> Result<&'static str, QueryError> {
     })
 }
 
+/// Parses a whole number with the unit `ms` (the default), `s`, `min` or `h`.
 fn parse_duration(text: &str) -> Option<Duration> {
     let number = text.trim_end_matches(char::is_alphabetic);
     let unit_ms = match &text[number.len()..] {

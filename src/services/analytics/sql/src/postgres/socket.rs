@@ -1,4 +1,7 @@
 //! A connection as a sequence of messages, with limits on their size and on time.
+//!
+//! A message is a tag byte, a 32-bit length that includes itself, and a body. The packets before
+//! the startup message have no tag. Responses are queued in a buffer until they are flushed.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -22,6 +25,8 @@ use crate::error::{ErrorKind, QueryError, QueryResult};
 const STARTUP_BYTES_MAX: usize = 10_000;
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 const BUFFER_BYTES: usize = 64 << 10;
+/// The room that the input buffer has at least before each read.
+const READ_BYTES_MIN: usize = 4096;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const IDLE_TIMEOUT: Duration = Duration::from_hours(1);
 
@@ -86,20 +91,25 @@ impl MessageSocket {
 
     pub(super) async fn read_password_frame(&mut self) -> QueryResult<BytesMut> {
         let frame = self.read_frame(1, 4..=STARTUP_BYTES_MAX).await?;
-        (frame[0] == b'p')
-            .then_some(frame)
-            .ok_or_else(|| protocol_error("expected a password"))
+        if frame[0] != b'p' {
+            return Err(protocol_error("expected a password"));
+        }
+        Ok(frame)
     }
 
+    /// Reads the next message of an authenticated session.
     pub(super) async fn read_message(&mut self) -> QueryResult<PgWireFrontendMessage> {
         let was_idle = self.input.is_empty();
         let frame = timeout(IDLE_TIMEOUT, self.read_frame(1, 4..=MESSAGE_BYTES_MAX)).await;
         let mut frame =
             frame.map_err(|_| protocol_error("the connection was idle for an hour"))??;
+
         if was_idle {
-            // A cancel request that came too late must not affect the next query.
+            // Discard a cancel request that came too late, so that it does not affect the next
+            // query.
             self.cancel.notified().now_or_never();
         }
+
         let malformed = || protocol_error("malformed or unsupported message");
         check_body(frame[0], &frame[5..]).ok_or_else(malformed)?;
         let mut context = DecodeContext::new(ProtocolVersion::PROTOCOL3_0);
@@ -110,7 +120,8 @@ impl MessageSocket {
             .ok_or_else(malformed)
     }
 
-    /// Reads a frame whose length follows `tag_bytes` bytes.
+    /// Reads a whole frame, which starts with `tag_bytes` bytes and then its length. The length
+    /// must be within `lengths`.
     async fn read_frame(
         &mut self,
         tag_bytes: usize,
@@ -126,23 +137,26 @@ impl MessageSocket {
                 lengths.end()
             )));
         }
+
         while self.input.len() < tag_bytes + length {
             self.fill().await?;
         }
         Ok(self.input.split_to(tag_bytes + length))
     }
 
+    /// Reads more bytes into the input buffer. It is cancel safe.
     async fn fill(&mut self) -> QueryResult<()> {
-        self.input.reserve(4096);
-        match self
+        self.input.reserve(READ_BYTES_MIN);
+        let mut room = (&mut self.input).limit(BUFFER_BYTES);
+        let read_bytes = self
             .stream
-            .read_buf(&mut (&mut self.input).limit(BUFFER_BYTES))
+            .read_buf(&mut room)
             .await
-            .map_err(protocol_error)?
-        {
-            0 => Err(protocol_error("the client has closed the connection")),
-            _ => Ok(()),
+            .map_err(protocol_error)?;
+        if read_bytes == 0 {
+            return Err(protocol_error("the client has closed the connection"));
         }
+        Ok(())
     }
 
     /// Waits for `work`, unless the client cancels it or leaves. Pipelined messages are read ahead to detect that, up
@@ -163,7 +177,7 @@ impl MessageSocket {
         }
     }
 
-    /// Adds a message to the output buffer.
+    /// Adds a message to the output buffer. If encoding fails, nothing is added.
     pub(super) fn queue(&mut self, message: impl Message) -> QueryResult<()> {
         let length = self.output.len();
         message
@@ -184,7 +198,9 @@ impl MessageSocket {
             error.kind.codes().1.to_owned(),
             error.message.replace('\0', "\\0"),
         );
-        // By this name of a function in PostgreSQL, drivers know to prepare a statement again.
+
+        // Drivers prepare a statement again if the error names this function of PostgreSQL as its
+        // source.
         info.routine =
             (error.kind == ErrorKind::ResultChanged).then(|| "RevalidateCachedQuery".to_owned());
         info.position = position.map(|position| position.to_string());
@@ -208,6 +224,7 @@ impl MessageSocket {
             .await
             .map_err(|_| protocol_error("the client does not read"))?
             .map_err(protocol_error)?;
+
         // An idle connection should not keep the memory of a large row.
         self.output = BytesMut::new();
         Ok(())
@@ -222,28 +239,40 @@ impl MessageSocket {
     }
 }
 
-/// Checks that a message has all of its fields, because pgwire's decoders panic at a truncated one.
+/// Checks that a message has exactly its fields, because pgwire's decoders panic on a truncated
+/// message. The layouts are in "Message Formats" in PostgreSQL's manual.
 fn check_body(tag: u8, mut body: &[u8]) -> Option<()> {
-    fn string(body: &[u8]) -> Option<&[u8]> {
+    /// Skips a string that ends with a zero byte.
+    fn skip_string(body: &[u8]) -> Option<&[u8]> {
         body.get(body.iter().position(|byte| *byte == 0)? + 1..)
     }
-    fn array(mut body: &[u8], element_bytes: usize) -> Option<&[u8]> {
+
+    /// Skips a 16-bit count and that many elements.
+    fn skip_array(mut body: &[u8], element_bytes: usize) -> Option<&[u8]> {
         let count = usize::from(body.try_get_u16().ok()?);
         body.get(count * element_bytes..)
     }
+
     let rest = match tag {
+        // Sync, Flush and Terminate are empty.
         b'S' | b'H' | b'X' => body,
-        b'Q' => string(body)?,
-        b'P' => array(string(string(body)?)?, 4)?,
-        b'D' | b'C' => string(body.get(1..)?)?,
-        b'E' => string(body)?.get(4..)?,
+        // Query: the SQL.
+        b'Q' => skip_string(body)?,
+        // Parse: the statement's name, the SQL and the parameter types.
+        b'P' => skip_array(skip_string(skip_string(body)?)?, 4)?,
+        // Describe and Close: the kind of target, and its name.
+        b'D' | b'C' => skip_string(body.get(1..)?)?,
+        // Execute: the portal's name and the row limit.
+        b'E' => skip_string(body)?.get(4..)?,
+        // Bind: two names, the parameter formats, the parameters and the result formats.
         b'B' => {
-            body = array(string(string(body)?)?, 2)?;
+            body = skip_array(skip_string(skip_string(body)?)?, 2)?;
             for _ in 0..body.try_get_u16().ok()? {
+                // A null has the length -1.
                 let length = body.try_get_i32().ok()?;
                 body = body.get(length.max(0) as usize..)?;
             }
-            array(body, 2)?
+            skip_array(body, 2)?
         }
         _ => return None,
     };

@@ -1,6 +1,18 @@
-//! `a ASOF JOIN b MATCH_CONDITION (a.time >= b.time) ON a.key = b.key`: a left join with the last row that is not later.
+//! `a ASOF JOIN b MATCH_CONDITION (a.time >= b.time) ON a.key = b.key`: a left join with the last
+//! right row that is not later.
 //!
-//! The rows of both sides are sorted together by key and time, and a window function carries each right row forward.
+//! DataFusion cannot plan this join, so [`mark`] first disguises it as a left join, and
+//! [`replace_marked`] later replaces that join in the plan. The replacement sorts the rows of both
+//! sides together by key and time. A window function carries each right row forward, and then only
+//! the left rows are kept:
+//!
+//! ```text
+//!   side   time  left  right  carried
+//!   right  1           x      x
+//!   left   2     a            x        =>  (a, x)
+//!   right  3           y      y
+//!   left   3     b            y        =>  (b, y)
+//! ```
 
 use std::sync::Arc;
 
@@ -20,6 +32,20 @@ use crate::error::{ErrorKind, QueryResult};
 
 const USAGE: &str = "expected a ASOF JOIN b MATCH_CONDITION (a.time >= b.time) ON a.key = b.key, with only equalities after ON";
 const IS_RIGHT: &str = "#is_right";
+
+/// A side of the join. Its number is the value of the column [`IS_RIGHT`].
+#[derive(Clone, Copy, PartialEq)]
+enum Side {
+    Left = 0,
+    Right = 1,
+}
+
+/// A comparison between the two sides, whose operands have the same type.
+struct Comparison {
+    left: Expr,
+    operator: Operator,
+    right: Expr,
+}
 
 /// Replaces an as-of join with a left join that [`replace_marked`] recognizes.
 pub(super) fn mark(join: &mut ast::Join) -> QueryResult<()> {
@@ -61,119 +87,153 @@ pub(crate) fn replace_marked(plan: LogicalPlan) -> Result<LogicalPlan> {
     Ok(replaced.data)
 }
 
-/// Returns the operands of a comparison from the left and the right side, with one type, and the operator between them.
-fn split(
-    comparison: &Expr,
-    sides: [&DFSchema; 2],
-    allowed: &[Operator],
-) -> Result<([Expr; 2], Operator)> {
+/// Splits a condition into an operand from each side. Its operator, read from left to right, must be one of `allowed`.
+fn split(condition: &Expr, join: &Join, allowed: &[Operator]) -> Result<Comparison> {
     let usage = || plan_datafusion_err!("{USAGE}");
     let Expr::BinaryExpr(BinaryExpr {
         left: first,
         op,
         right: second,
-    }) = comparison
+    }) = condition
     else {
         return Err(usage());
     };
-    let (left, right) =
-        find_valid_equijoin_key_pair(first, second, sides[0], sides[1])?.ok_or_else(usage)?;
-    let op = if left == **first {
+    let left_schema = join.left.schema();
+    let right_schema = join.right.schema();
+
+    // The condition may name the right side first.
+    let (left, right) = find_valid_equijoin_key_pair(first, second, left_schema, right_schema)?
+        .ok_or_else(usage)?;
+    let operator = if left == **first {
         Some(*op)
     } else {
         op.swap()
     };
-    let common = comparison_coercion(&left.get_type(sides[0])?, &right.get_type(sides[1])?)
+
+    let common = comparison_coercion(&left.get_type(left_schema)?, &right.get_type(right_schema)?)
         .ok_or_else(usage)?;
-    Ok((
-        [
-            left.cast_to(&common, sides[0])?,
-            right.cast_to(&common, sides[1])?,
-        ],
-        op.filter(|it| allowed.contains(it)).ok_or_else(usage)?,
-    ))
+    Ok(Comparison {
+        left: left.cast_to(&common, left_schema)?,
+        right: right.cast_to(&common, right_schema)?,
+        operator: operator
+            .filter(|operator| allowed.contains(operator))
+            .ok_or_else(usage)?,
+    })
 }
 
+/// Returns the name of the column for a comparison's operands. Comparison 0 is of the times, and the others are of the keys.
+fn operand_name(index: usize) -> String {
+    format!("#operand{index}")
+}
+
+/// Returns the name that a column of one side has in the union of both sides.
+fn column_name(side: Side, index: usize) -> String {
+    format!("#column{}_{index}", side as usize)
+}
+
+/// Returns the name of the column that carries a column of the right side forward.
+fn carried_name(index: usize) -> String {
+    format!("#column2_{index}")
+}
+
+/// Returns one side's rows with the columns of the union: the operands, the side, and the columns of both sides, of which the other side's are null.
+fn padded(join: &Join, side: Side, comparisons: &[Comparison]) -> Result<LogicalPlanBuilder> {
+    let mut exprs = Vec::new();
+    for (index, comparison) in comparisons.iter().enumerate() {
+        let operand = if side == Side::Left {
+            &comparison.left
+        } else {
+            &comparison.right
+        };
+        exprs.push(operand.clone().alias(operand_name(index)));
+    }
+    exprs.push(lit(side as i64).alias(IS_RIGHT));
+
+    for (origin, input) in [(Side::Left, &join.left), (Side::Right, &join.right)] {
+        for (index, (qualifier, field)) in input.schema().iter().enumerate() {
+            let value = if origin == side {
+                Expr::from((qualifier, field))
+            } else {
+                lit(ScalarValue::try_from(field.data_type())?)
+            };
+            exprs.push(value.alias(column_name(origin, index)));
+        }
+    }
+
+    let input = if side == Side::Left {
+        &join.left
+    } else {
+        &join.right
+    };
+    LogicalPlanBuilder::from(Arc::clone(input)).project(exprs)
+}
+
+/// Returns, for each column of the right side, the window function that carries it forward.
+fn carried_columns(right: &DFSchema, comparisons: &[Comparison]) -> Result<Vec<Expr>> {
+    // Left rows without a time form partitions of their own, so they match nothing.
+    let time = ident(operand_name(0));
+    let mut partition = Vec::from_iter((1..comparisons.len()).map(operand_name).map(ident));
+    partition.push(time.clone().is_null());
+
+    // At the same time, a right row matches `>=` and so comes first. With `>`, it comes last.
+    let is_strict = comparisons[0].operator == Operator::Gt;
+    let mut order = vec![time.sort(true, true), ident(IS_RIGHT).sort(is_strict, true)];
+
+    // Of several right rows with the same time, the last record wins.
+    if let Some(index) = right.index_of_column_by_name(None, tailwater_table::OFFSET) {
+        order.push(ident(column_name(Side::Right, index)).sort(true, true));
+    }
+
+    let mut columns = Vec::new();
+    for index in 0..right.fields().len() {
+        let call = last_flagged().call(vec![
+            ident(column_name(Side::Right, index)),
+            ident(IS_RIGHT),
+        ]);
+        let window = call
+            .partition_by(partition.clone())
+            .order_by(order.clone())
+            .build()?;
+        columns.push(window.alias(carried_name(index)));
+    }
+    Ok(columns)
+}
+
+/// Builds the plan that replaces a marked join.
 fn replace(join: &Join, condition: &Expr, keys: &[&Expr]) -> Result<LogicalPlan> {
-    let inputs = [&join.left, &join.right];
-    let sides = [&**join.left.schema(), &**join.right.schema()];
-    let (times, operator) = split(condition, sides, &[Operator::Gt, Operator::GtEq])?;
-    if times[0].get_type(sides[0])?.is_string() {
+    let times = split(condition, join, &[Operator::Gt, Operator::GtEq])?;
+    if times.left.get_type(join.left.schema())?.is_string() {
         return plan_err!("the times in MATCH_CONDITION are text; cast them to timestamptz");
     }
-    let compared: Vec<_> = [Ok(times)]
-        .into_iter()
-        .chain(
-            keys.iter()
-                .map(|it| Ok(split(it, sides, &[Operator::Eq])?.0)),
-        )
-        .collect::<Result<_>>()?;
-    let operand = |index: usize| format!("#operand{index}");
-    let column = |side: usize, index: usize| format!("#column{side}_{index}");
-    let padded = |side: usize| {
-        let mut exprs = Vec::from_iter(
-            compared
-                .iter()
-                .zip(0..)
-                .map(|(pair, index)| pair[side].clone().alias(operand(index))),
-        );
-        exprs.push(lit(side as i64).alias(IS_RIGHT));
-        for (origin, schema) in sides.iter().enumerate() {
-            for (index, field) in schema.iter().enumerate() {
-                let value = if origin == side {
-                    field.into()
-                } else {
-                    lit(ScalarValue::try_from(field.1.data_type())?)
-                };
-                exprs.push(value.alias(column(origin, index)));
-            }
-        }
-        LogicalPlanBuilder::from(Arc::clone(inputs[side])).project(exprs)
-    };
-    let can_match = (0..compared.len())
-        .map(|it| ident(operand(it)).is_not_null())
+    let mut comparisons = vec![times];
+    for key in keys {
+        comparisons.push(split(key, join, &[Operator::Eq])?);
+    }
+
+    // A right row whose time or key is null matches nothing.
+    let can_match = (0..comparisons.len())
+        .map(|index| ident(operand_name(index)).is_not_null())
         .fold(lit(true), Expr::and);
-    let mut order = vec![
-        ident(operand(0)).sort(true, true),
-        ident(IS_RIGHT).sort(operator == Operator::Gt, true),
-    ];
-    // Of right rows with one time, the last record wins.
-    order.extend(
-        sides[1]
-            .index_of_column_by_name(None, tailwater_table::OFFSET)
-            .map(|it| ident(column(1, it)).sort(true, true)),
-    );
-    let carry = |index| {
-        let call = last_flagged().call(vec![ident(column(1, index)), ident(IS_RIGHT)]);
-        Ok(call
-            .partition_by(
-                (1..compared.len())
-                    .map(operand)
-                    .map(ident)
-                    .chain([ident(operand(0)).is_null()])
-                    .collect(),
-            )
-            .order_by(order.clone())
-            .build()?
-            .alias(column(2, index)))
-    };
-    let named = |side: usize, origin| {
-        sides[side]
-            .columns()
-            .into_iter()
-            .zip(0..)
-            .map(move |(it, index)| {
-                ident(column(origin, index)).alias_qualified(it.relation, it.name)
-            })
-    };
-    padded(0)?
-        .union(padded(1)?.filter(can_match)?.build()?)?
-        .window(
-            (0..sides[1].fields().len())
-                .map(carry)
-                .collect::<Result<Vec<_>>>()?,
-        )?
-        .filter(ident(IS_RIGHT).eq(lit(0_i64)))?
-        .project(named(0, 0).chain(named(1, 2)))?
+    let left_rows = padded(join, Side::Left, &comparisons)?;
+    let right_rows = padded(join, Side::Right, &comparisons)?
+        .filter(can_match)?
+        .build()?;
+
+    // Give the left columns and the carried columns the names that the join's columns had.
+    let mut outputs = Vec::new();
+    for (index, column) in join.left.schema().columns().into_iter().enumerate() {
+        outputs.push(
+            ident(column_name(Side::Left, index)).alias_qualified(column.relation, column.name),
+        );
+    }
+    for (index, column) in join.right.schema().columns().into_iter().enumerate() {
+        outputs.push(ident(carried_name(index)).alias_qualified(column.relation, column.name));
+    }
+
+    left_rows
+        .union(right_rows)?
+        .window(carried_columns(join.right.schema(), &comparisons)?)?
+        .filter(ident(IS_RIGHT).eq(lit(Side::Left as i64)))?
+        .project(outputs)?
         .build()
 }

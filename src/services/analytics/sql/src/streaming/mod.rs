@@ -1,5 +1,8 @@
-//! The SQL for event streams, which batch queries and views share: `table_functions` and `as_of` joins. Both are rewritten to
-//! ordinary SQL with the functions of `tailwater-dataflow`, so the two cannot disagree.
+//! The SQL for event streams, which batch queries and views share: `table_functions` and `as_of`
+//! joins.
+//!
+//! Both are rewritten to ordinary SQL that calls the functions of `tailwater-dataflow`, so a batch
+//! query and a view cannot disagree about them.
 
 pub(crate) mod as_of;
 pub(crate) mod table_functions;
@@ -13,10 +16,10 @@ use crate::error::{QueryError, QueryResult};
 
 /// Rewrites a statement before its tables are registered.
 pub(crate) fn rewrite(statement: &mut Statement, catalog: &TopicCatalog) -> QueryResult<()> {
-    statement
-        .visit(&mut Rewriter(catalog))
-        .break_value()
-        .map_or(Ok(()), Err)
+    match statement.visit(&mut Rewriter(catalog)) {
+        ControlFlow::Continue(()) => Ok(()),
+        ControlFlow::Break(error) => Err(error),
+    }
 }
 
 /// Converts a result for a visitor.
@@ -30,14 +33,12 @@ impl VisitorMut for Rewriter<'_> {
     type Break = QueryError;
 
     fn pre_visit_select(&mut self, select: &mut Select) -> ControlFlow<QueryError> {
-        flow(
-            select
-                .from
-                .iter_mut()
-                .flat_map(|it| &mut it.joins)
-                .try_for_each(as_of::mark)
-                .and_then(|()| table_functions::aggregate_session_end(select)),
-        )
+        for from in &mut select.from {
+            for join in &mut from.joins {
+                flow(as_of::mark(join))?;
+            }
+        }
+        flow(table_functions::aggregate_session_end(select))
     }
 
     fn pre_visit_table_factor(&mut self, table: &mut TableFactor) -> ControlFlow<QueryError> {

@@ -1,4 +1,8 @@
-//! `tumble`, `hop`, `session` and `gapfill`.
+//! The table functions `tumble`, `hop`, `session` and `gapfill` (docs/views.md).
+//!
+//! [`expand`] replaces each call with a subquery, which it generates as text. The first three add
+//! the columns `window_start` and `window_end` to their source, and `gapfill` adds a row for each
+//! missing step of time.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -23,7 +27,7 @@ pub(crate) struct WindowCall {
     /// A name, `latest(..)`, another such call or a subquery.
     pub(crate) source: Expr,
     pub(crate) time: Expr,
-    /// The slide and the size for `hop`, and otherwise one.
+    /// The slide and the size for `hop`, and a single length for the other functions.
     pub(crate) intervals: Vec<Expr>,
     pub(crate) keys: Vec<Expr>,
     alias: Option<TableAlias>,
@@ -38,10 +42,11 @@ fn column_name(expr: &Expr) -> Option<String> {
 }
 
 pub(crate) fn comma_separated(items: impl IntoIterator<Item = impl ToString>) -> String {
-    Vec::from_iter(items.into_iter().map(|it| it.to_string())).join(", ")
+    Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(", ")
 }
 
 impl WindowCall {
+    /// Returns `None` for any other table, and fails if the arguments are wrong.
     pub(crate) fn parse(table: &mut TableFactor) -> QueryResult<Option<Self>> {
         let TableFactor::Table {
             name,
@@ -53,33 +58,40 @@ impl WindowCall {
             return Ok(None);
         };
         let name = name.to_string().to_lowercase();
-        let count = list.args.len();
-        let (usage, intervals, has_keys) = match name.as_str() {
+        let (usage, interval_count, has_keys) = match name.as_str() {
             "tumble" => ("time, size", 1, false),
             "hop" => ("time, slide, size", 2, false),
             "session" => ("time, gap [, key ...]", 1, true),
             "gapfill" => ("time_column, step [, key_column ...]", 1, true),
             _ => return Ok(None),
         };
-        let mut all = Vec::from_iter(operands(&mut list.args).into_iter().map(|it| it.clone()));
-        let has_columns = |all: &[Expr]| {
-            all[3..]
-                .iter()
-                .chain([&all[1]])
-                .all(|it| column_name(it).is_some())
-        };
-        if all.len() != count
-            || count < 2 + intervals
-            || count > 2 + intervals && !has_keys
-            || name == "gapfill" && !has_columns(&all)
-        {
-            return Err(ErrorKind::Syntax.error(format!(
+        let usage_error = || {
+            ErrorKind::Syntax.error(format!(
                 "expected {name}(table, {usage}), with lengths such as interval '1 minute'"
-            )));
+            ))
+        };
+
+        // The arguments are the source, the time, the intervals and the keys, all without names.
+        let mut all = Vec::from_iter(
+            operands(&mut list.args)
+                .into_iter()
+                .map(|operand| operand.clone()),
+        );
+        let required = 2 + interval_count;
+        if all.len() != list.args.len() || all.len() < required || all.len() > required && !has_keys
+        {
+            return Err(usage_error());
         }
-        let keys = all.split_off(2 + intervals);
+        let keys = all.split_off(required);
         let intervals = all.split_off(2);
         let time = all.remove(1);
+
+        // `gapfill` generates rows, so its time and keys must be columns that it can fill.
+        let is_column = |expr: &Expr| column_name(expr).is_some();
+        if name == "gapfill" && !(is_column(&time) && keys.iter().all(is_column)) {
+            return Err(usage_error());
+        }
+
         let source = match all.remove(0) {
             Expr::Value(name) => Expr::Identifier(Ident::with_quote(
                 '"',
@@ -97,11 +109,13 @@ impl WindowCall {
         }))
     }
 
+    /// Returns the SQL for an interval's length in microseconds.
     fn length(&self, index: usize) -> String {
         format!(r##""#length"(({})::interval)"##, self.intervals[index])
     }
 
-    /// Returns the query that replaces the call. `columns` selects those of the source.
+    /// Returns the query that replaces the call. `columns` is the select list for the source's
+    /// columns.
     fn query(&self, columns: &str) -> String {
         let source = &self.source;
         let length = self.length(self.intervals.len() - 1);
@@ -111,11 +125,13 @@ impl WindowCall {
         } else {
             format!("PARTITION BY {}", comma_separated(&self.keys))
         };
+
         let fixed = |start: String| {
             format!(
                 r##"SELECT *, "#window_end"({START}, {length}) AS {END} FROM (SELECT {columns}, {start} AS {START} FROM {source})"##
             )
         };
+
         match self.name.as_str() {
             "tumble" => fixed(format!(r##""#window_start"({time}, {length})"##)),
             "hop" => fixed(format!(
@@ -123,6 +139,8 @@ impl WindowCall {
                 self.length(0)
             )),
             "session" => {
+                // A session's start is found by scanning forwards, and its last time by scanning
+                // backwards.
                 let bound = |direction| {
                     format!(
                         r##""#session_bound"({time}, {length}) OVER ({partition} ORDER BY {time} {direction})"##
@@ -135,8 +153,10 @@ impl WindowCall {
                 )
             }
             _ => {
+                // For `gapfill`, pair each time with the previous time of its key, and add the
+                // times between them.
                 let name = &self.time;
-                let keys = String::from_iter(self.keys.iter().map(|it| format!("{it}, ")));
+                let keys = String::from_iter(self.keys.iter().map(|key| format!("{key}, ")));
                 let pairs = format!(
                     r##"SELECT {keys}{time} AS "#time", lag({time}) OVER ({partition} ORDER BY {time}) AS "#previous" FROM {source}"##
                 );
@@ -153,86 +173,96 @@ pub(super) fn expand(table: &mut TableFactor, catalog: &TopicCatalog) -> QueryRe
     let Some(call) = WindowCall::parse(table)? else {
         return Ok(());
     };
-    // New bounds replace those of a windowed view. The planner reports an unknown table, which may also be a WITH query.
-    let name = column_name(&call.source);
-    let source = name
-        .as_ref()
-        .and_then(|it| block_in_place(|| Handle::current().block_on(catalog.table(it))).ok());
-    let replaced = comma_separated([START, END].into_iter().filter(|bound| {
-        source
-            .as_ref()
-            .is_some_and(|it| it.columns.arrow().index_of(bound).is_ok())
-    }));
-    let query = call.query(&if replaced.is_empty() {
-        "*".to_owned()
+
+    // If the source is a windowed view, the new bounds replace its own. Ignore an unknown table here: it may be a WITH query, and otherwise the planner reports it.
+    let source_name = column_name(&call.source);
+    let mut replaced = Vec::new();
+    if let Some(name) = &source_name
+        && let Ok(source) = block_in_place(|| Handle::current().block_on(catalog.table(name)))
+    {
+        let columns = source.columns.arrow();
+        replaced.extend(
+            [START, END]
+                .into_iter()
+                .filter(|bound| columns.index_of(bound).is_ok()),
+        );
+    }
+    let query = if replaced.is_empty() {
+        call.query("*")
     } else {
-        format!("* EXCLUDE ({replaced})")
-    });
-    let alias = call.alias.map_or_else(
-        || Ident::with_quote('"', name.unwrap_or(call.name)).to_string(),
-        |it| it.to_string(),
-    );
-    *table = parse_generated(&format!("({query}) {alias}"), |it| it.parse_table_factor())?;
+        call.query(&format!("* EXCLUDE ({})", comma_separated(replaced)))
+    };
+
+    let alias = match call.alias {
+        Some(alias) => alias.to_string(),
+        None => Ident::with_quote('"', source_name.unwrap_or(call.name)).to_string(),
+    };
+    *table = parse_generated(&format!("({query}) {alias}"), |parser| {
+        parser.parse_table_factor()
+    })?;
     Ok(())
 }
 
-/// Computes `window_end` from the last time in each group, if the groups are exactly the sessions. As a column, it changes in
-/// every row of a session that grows.
+/// Computes `window_end` as an aggregate of each group's last time, if the groups are exactly the
+/// sessions. As a column, `window_end` would change in every row of a session whenever the session
+/// grows.
 pub(super) fn aggregate_session_end(select: &mut Select) -> QueryResult<()> {
-    let ([from], GroupByExpr::Expressions(groups, _), None, None) = (
-        &mut select.from[..],
-        &mut select.group_by,
-        &select.selection,
-        &select.qualify,
-    ) else {
+    // The query must read a single call of `session`, without filtering its rows.
+    let [from] = &mut select.from[..] else {
         return Ok(());
     };
-    let Some(call) = WindowCall::parse(&mut from.relation)?
-        .filter(|it| it.name == "session" && from.joins.is_empty())
-    else {
+    let GroupByExpr::Expressions(groups, _) = &mut select.group_by else {
         return Ok(());
     };
-    let expected: Option<BTreeSet<_>> = call
+    if select.selection.is_some() || select.qualify.is_some() {
+        return Ok(());
+    }
+    let Some(call) = WindowCall::parse(&mut from.relation)? else {
+        return Ok(());
+    };
+    if call.name != "session" || !from.joins.is_empty() {
+        return Ok(());
+    }
+
+    // It must group by exactly the session's keys and bounds.
+    let Some(mut expected) = call
         .keys
         .iter()
         .map(column_name)
-        .chain([START, END].map(|it| Some(it.to_owned())))
-        .collect();
-    if expected.is_none()
-        || expected != groups.iter().map(column_name).collect()
-        || call.time.to_string().contains("window_")
-    {
+        .collect::<Option<BTreeSet<_>>>()
+    else {
+        return Ok(());
+    };
+    expected.extend([START.to_owned(), END.to_owned()]);
+    let grouped: Option<BTreeSet<_>> = groups.iter().map(column_name).collect();
+    if grouped != Some(expected) || call.time.to_string().contains("window_") {
         return Ok(());
     }
+
+    // Remove `window_end` from the groups, and replace each use of it with the aggregate.
+    let sql = format!(
+        r##""#window_end"(max(({})::timestamptz), {})"##,
+        call.time,
+        call.length(0)
+    );
+    let end = parse_generated(&sql, |parser| parser.parse_expr())?;
     let is_end = |expr: &Expr| column_name(expr).as_deref() == Some(END);
-    let end = parse_generated(
-        &format!(
-            r##""#window_end"(max(({})::timestamptz), {})"##,
-            call.time,
-            call.length(0)
-        ),
-        |it| it.parse_expr(),
-    )?;
     let replace = |expr: &mut Expr| {
         if is_end(expr) {
             expr.clone_from(&end);
         }
         ControlFlow::<()>::Continue(())
     };
-    groups.retain(|it| !is_end(it));
-    for item in select
-        .projection
-        .iter_mut()
-        .filter(|it| matches!(it, SelectItem::UnnamedExpr(expr) if is_end(expr)))
-    {
-        *item = SelectItem::ExprWithAlias {
-            expr: end.clone(),
-            alias: Ident::new(END),
-        };
+    groups.retain(|group| !is_end(group));
+    for item in &mut select.projection {
+        if matches!(item, SelectItem::UnnamedExpr(expr) if is_end(expr)) {
+            *item = SelectItem::ExprWithAlias {
+                expr: end.clone(),
+                alias: Ident::new(END),
+            };
+        }
     }
-    let _ = (
-        visit_expressions_mut(&mut select.projection, replace),
-        visit_expressions_mut(&mut select.having, replace),
-    );
+    let _ = visit_expressions_mut(&mut select.projection, replace);
+    let _ = visit_expressions_mut(&mut select.having, replace);
     Ok(())
 }

@@ -41,6 +41,7 @@ impl TableFunctionImpl for SearchFunction {
             .ok_or_else(usage)?;
         let argument = |index: usize| arguments.get(index).and_then(Option::as_deref);
         let topic = argument(0).ok_or_else(usage)?;
+
         let request = SearchRequest {
             topic: topic.to_owned(),
             query: argument(1).unwrap_or_default().to_owned(),
@@ -59,7 +60,8 @@ impl TableFunctionImpl for SearchFunction {
     }
 }
 
-/// Returns the text of each argument that is not null, or `None` if one is not a constant.
+/// Returns the text of each argument, with `None` for a null. Returns `None` if any argument is not
+/// a constant.
 fn constants(arguments: &[Expr]) -> Option<Vec<Option<String>>> {
     arguments
         .iter()

@@ -1,4 +1,8 @@
 //! Topics as tables, and the table functions `latest` and `search`.
+//!
+//! DataFusion scans a [`TopicTable`] in three steps: `pushdown` turns the filters into offset
+//! ranges, `scan` divides the ranges among parallel readers, and each `reader` fetches its records
+//! and decodes them.
 
 mod functions;
 mod pushdown;
@@ -41,7 +45,7 @@ pub(crate) struct TopicTable {
     pub(crate) topic: Arc<TopicSnapshot>,
     pub(crate) types: Arc<TopicTypes>,
     pub(crate) columns: TableSchema,
-    /// The offsets below which `types` hold all records.
+    /// For each partition, the offset below which all records are known to fit `types`.
     pub(crate) examined: Offsets,
     pub(crate) references: Arc<FieldReferences>,
     pub(crate) selection: RecordSelection,
@@ -88,6 +92,7 @@ impl TableProvider for TopicTable {
             RecordSelection::Search(_) => Vec::new(),
             _ => pushdown::offset_ranges(self, session, filters).await?,
         };
+
         let spec = ScanSpec {
             table: self.clone(),
             schema: project_schema(&schema, projection)?,

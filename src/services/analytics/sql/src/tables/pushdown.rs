@@ -1,4 +1,8 @@
 //! Conversion of filters on partition, offset and timestamp into the offset ranges to read.
+//!
+//! A filter on `_partition` alone is evaluated for each partition. A filter on `_offset` gives a
+//! range directly. A lower bound on `_timestamp` is turned into a start offset by asking the
+//! broker.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -45,6 +49,7 @@ pub(super) async fn offset_ranges(
             .map(|filter| bounds(filter, column))
             .fold(UNBOUNDED, intersection)
     };
+
     let offsets = combined(OFFSET);
     let partitions = table.topic.partitions.iter();
     let mut ranges: OffsetRanges = partitions
@@ -53,7 +58,9 @@ pub(super) async fn offset_ranges(
     for filter in filters.iter().filter(|filter| is_partition_filter(filter)) {
         retain_partitions(&mut ranges, session, filter)?;
     }
-    // An upper bound is of no use: timestamps are not ordered, so an older record can follow at any offset.
+
+    // Skip to the first record at or after the earliest wanted time. An upper bound is of no use:
+    // timestamps are not ordered, so an older record can follow at any offset.
     let from_ms = combined(TIMESTAMP).start;
     if from_ms > 0 && !ranges.is_empty() {
         let lookups: Vec<_> = ranges
@@ -74,10 +81,12 @@ pub(super) async fn offset_ranges(
             range.start = range.start.max(start);
         }
     }
+
     ranges.retain(|(_, range)| !range.is_empty());
     Ok(ranges)
 }
 
+/// Returns whether a filter can be evaluated from the partition number alone.
 fn is_partition_filter(filter: &Expr) -> bool {
     let needs_more = filter.exists(|expr| {
         Ok(match expr {
@@ -100,6 +109,8 @@ fn is_partition_filter(filter: &Expr) -> bool {
     matches!(needs_more, Ok(false)) && !filter.is_volatile()
 }
 
+/// Evaluates a filter on a batch of the partition numbers, and keeps the ranges for which it is
+/// true.
 fn retain_partitions(
     ranges: &mut OffsetRanges,
     session: &dyn Session,
@@ -113,6 +124,7 @@ fn retain_partitions(
         .evaluate(&batch)?
         .cast_to(&DataType::Boolean, None)?
         .into_array(batch.num_rows())?;
+
     let mut matches = matches.as_boolean().iter();
     ranges.retain(|_| matches.next() == Some(Some(true)));
     Ok(())
@@ -146,11 +158,14 @@ fn comparison(filter: &Expr, column: &str) -> Option<Range<i64>> {
     let Expr::BinaryExpr(BinaryExpr { left, op, right }) = filter else {
         return None;
     };
-    let (operator, value) = match (is_column(left, column), is_column(right, column)) {
-        (true, _) => (*op, constant(right)?),
-        (_, true) => (op.swap()?, constant(left)?),
-        _ => return None,
+    let (operator, value) = if is_column(left, column) {
+        (*op, constant(right)?)
+    } else if is_column(right, column) {
+        (op.swap()?, constant(left)?)
+    } else {
+        return None;
     };
+
     let next = value.saturating_add(1);
     match operator {
         Operator::Eq => Some(value..next),
@@ -162,8 +177,11 @@ fn comparison(filter: &Expr, column: &str) -> Option<Range<i64>> {
     }
 }
 
+/// Returns whether `expr` is the column `name`. For the timestamp, a rounded form of the column
+/// counts too.
 fn is_column(expr: &Expr, name: &str) -> bool {
-    let is_time = |it: &DataType| matches!(it, DataType::Timestamp(..) | DataType::Date32);
+    let is_time =
+        |data_type: &DataType| matches!(data_type, DataType::Timestamp(..) | DataType::Date32);
     match expr {
         Expr::Column(column) => column.name == name,
         // These can only round down, so a lower bound on their result also holds for the column.
@@ -197,6 +215,7 @@ fn intersection(a: Range<i64>, b: Range<i64>) -> Range<i64> {
     a.start.max(b.start)..a.end.min(b.end)
 }
 
+/// Returns the smallest range that contains both ranges.
 fn hull(a: Range<i64>, b: Range<i64>) -> Range<i64> {
     a.start.min(b.start)..a.end.max(b.end)
 }

@@ -1,4 +1,7 @@
-//! One reader of a scan: it fetches records and decodes them into batches.
+//! One reader of a scan, which fetches records and decodes them into batches.
+//!
+//! [`read`] selects the records: all of them, the latest of each key, or the hits of a search. A
+//! `RangeFetcher` fetches them, and a `RowWriter` decodes them and sends the batches to DataFusion.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -27,6 +30,8 @@ use crate::worker::{SearchHit, WorkerMessage};
 
 /// The memory that `latest` needs for a key besides its record: hash table slots and allocation headers.
 const KEY_OVERHEAD_BYTES: usize = 256;
+/// The factor by which the range of offsets grows if the previous range had too few records for the limit.
+const WINDOW_GROWTH: u64 = 16;
 
 /// Sends the table's rows in `ranges` to `output`.
 pub(super) async fn read(
@@ -53,7 +58,8 @@ async fn read_all(
 ) -> QueryResult<()> {
     let mut fetcher = RangeFetcher::connect(table).await?;
     for (partition, mut range) in ranges {
-        // With a limit, the first fetches ask for little. The window grows in case most offsets have no record.
+        // With a limit, first fetch only as many offsets as rows are needed. The window grows in
+        // case most offsets have no record.
         let mut window = rows.remaining as u64;
         while !range.is_empty() && rows.remaining > 0 {
             let end = range.end.min(range.start.saturating_add_unsigned(window));
@@ -68,8 +74,9 @@ async fn read_all(
                 }
                 rows.flush().await?;
             }
+
             range.start = end;
-            window = window.saturating_mul(16);
+            window = window.saturating_mul(WINDOW_GROWTH);
         }
     }
     Ok(())
@@ -85,52 +92,56 @@ async fn read_latest(
     let mut fetcher = RangeFetcher::connect(table).await?;
     let memory = table.query.reservation("latest");
     let mut bytes = 0;
-    let entry_bytes = |record: &Record| memory_bytes(record) + KEY_OVERHEAD_BYTES;
     let mut latest = HashMap::<Bytes, (i32, Record)>::new();
     let mut changes = ChangeDecoder::new(&table.topic.name, table.query.registry.clone(), false);
-    let mut truncated = Vec::new();
+    let mut truncated_partitions = Vec::new();
     for (partition, range) in ranges {
+        // Within the partition, each record replaces the earlier record of its key.
         let mut in_partition = HashMap::<Bytes, Record>::new();
         fetcher.assign(partition, range);
         while let Some(records) = fetcher.next().await? {
             for record in records.into_iter().map(detach) {
-                let Some(key) = record.key.clone() else {
-                    if changes.is_truncate(&record)? {
-                        bytes -= std::mem::take(&mut in_partition)
-                            .values()
-                            .map(entry_bytes)
-                            .sum::<usize>();
-                        truncated.push(partition);
-                        truncated.dedup();
+                if let Some(key) = record.key.clone() {
+                    bytes += entry_bytes(&record);
+                    if let Some(replaced) = in_partition.insert(key, record) {
+                        bytes -= entry_bytes(&replaced);
                     }
-                    continue;
-                };
-                bytes += entry_bytes(&record);
-                bytes -= in_partition
-                    .insert(key, record)
-                    .as_ref()
-                    .map_or(0, entry_bytes);
+                } else if changes.is_truncate(&record)? {
+                    // A captured TRUNCATE deletes all keys so far.
+                    let deleted = std::mem::take(&mut in_partition);
+                    bytes -= deleted.values().map(entry_bytes).sum::<usize>();
+                    truncated_partitions.push(partition);
+                    truncated_partitions.dedup();
+                }
             }
             memory.try_resize(bytes)?;
         }
+
+        // Between partitions, the newer timestamp wins.
         for (key, record) in in_partition {
-            if latest
+            let is_newest = latest
                 .get(&key)
-                .is_none_or(|(_, other)| other.timestamp <= record.timestamp)
-            {
+                .is_none_or(|(_, other)| other.timestamp <= record.timestamp);
+            if is_newest {
                 latest.insert(key, (partition, record));
             }
         }
     }
-    if truncated
-        .iter()
-        .any(|partition| latest.values().any(|it| it.0 != *partition))
-    {
-        return Err(ErrorKind::InvalidRecord.error(format!(
-            "cannot read latest('{}'): {UNORDERED_TRUNCATE}",
-            table.topic.name
-        )));
+
+    // Partitions have no common order, so it is unknown whether a TRUNCATE deletes the keys of another partition.
+    for truncated in truncated_partitions {
+        if latest
+            .values()
+            .any(|(partition, _)| *partition != truncated)
+        {
+            return Err(ErrorKind::InvalidRecord.error(format!(
+                "cannot read latest('{}'): {UNORDERED_TRUNCATE}",
+                table.topic.name
+            )));
+        }
     }
+
+    // Decode the records that are not tombstones, in the order of the topic.
     let mut current: Vec<_> = latest
         .into_values()
         .filter(|(_, record)| record.value.is_some())
@@ -154,6 +165,7 @@ async fn read_latest(
     Ok(())
 }
 
+/// Reads the hits of a search, which the service performs.
 async fn read_matches(
     query: &QueryContext,
     request: SearchRequest,
@@ -165,6 +177,7 @@ async fn read_matches(
     let hits: Vec<ScoredRecord> = hits.into_iter().map(Into::into).collect();
     let memory = query.reservation("search");
     account(query, &memory, hits.iter().map(|hit| &hit.record))?;
+
     for hit in &hits {
         if rows.append(hit.partition, &hit.record, Some(hit.score))? {
             rows.flush().await?;
@@ -186,6 +199,11 @@ fn memory_bytes(record: &Record) -> usize {
         + record.headers.iter().map(header_bytes).sum::<usize>()
 }
 
+/// Returns the memory that `latest` needs to keep a record.
+fn entry_bytes(record: &Record) -> usize {
+    memory_bytes(record) + KEY_OVERHEAD_BYTES
+}
+
 /// Adds fetched records to the statistics, and resizes `memory` to hold them.
 fn account<'a>(
     query: &QueryContext,
@@ -193,9 +211,13 @@ fn account<'a>(
     records: impl ExactSizeIterator<Item = &'a Record>,
 ) -> QueryResult<()> {
     let count = records.len();
-    let (payload, held) = records.fold((0, 0), |(payload, held), record| {
-        (payload + payload_bytes(record), held + memory_bytes(record))
-    });
+    let mut payload = 0;
+    let mut held = 0;
+    for record in records {
+        payload += payload_bytes(record);
+        held += memory_bytes(record);
+    }
+
     let mut statistics = lock(&query.statistics);
     statistics.records_read += count as u64;
     statistics.bytes_read += payload as u64;
@@ -206,7 +228,7 @@ fn account<'a>(
 struct RangeFetcher<'a> {
     query: &'a QueryContext,
     reader: TopicReader,
-    /// The topic, if it is a view's.
+    /// The name of the topic, if a view writes it.
     view: Option<&'a str>,
     position: i64,
     memory: MemoryReservation,
@@ -234,11 +256,17 @@ impl<'a> RangeFetcher<'a> {
             self.memory.free();
             return Ok(None);
         };
+
         lock(&self.query.statistics).offsets_read += chunk.next_offset.abs_diff(self.position);
         self.position = chunk.next_offset;
         account(self.query, &self.memory, chunk.records.iter())?;
+
+        // In a view's topic, a record that another producer has written is invalid.
         if let Some(view) = self.view {
-            for foreign in chunk.records.extract_if(.., |it| !is_written_by(view, it)) {
+            for foreign in chunk
+                .records
+                .extract_if(.., |record| !is_written_by(view, record))
+            {
                 if !self.query.skips_invalid {
                     return Err(ErrorKind::InvalidRecord.error(format!("invalid record in topic {view}, offset {}: {FOREIGN_RECORD}, or use --skip-invalid", foreign.offset)));
                 }
@@ -256,7 +284,7 @@ struct RowWriter<'a> {
     /// The position of `_score` in the output, and its values.
     score_index: Option<usize>,
     scores: Vec<f32>,
-    /// The rows until the limit.
+    /// The number of rows that the limit still allows.
     remaining: usize,
     output: Sender<Result<RecordBatch>>,
 }
@@ -271,6 +299,7 @@ impl<'a> RowWriter<'a> {
             references,
             ..
         } = &spec.table;
+
         let is_score = |index: &usize| *index == columns.arrow().fields().len();
         let mut projection: Vec<_> = spec
             .projection
@@ -278,23 +307,30 @@ impl<'a> RowWriter<'a> {
             .copied()
             .filter(|index| !is_score(index))
             .collect();
-        // Which records are skipped must not depend on the columns that a query happens to use.
+        // When skipping invalid records, decode all columns, so that the skipped records do not
+        // depend on the columns that the query uses. `flush` drops the extra columns.
         if query.skips_invalid {
             projection.extend(
-                (0..columns.arrow().fields().len()).filter(|it| !spec.projection.contains(it)),
+                (0..columns.arrow().fields().len())
+                    .filter(|index| !spec.projection.contains(index)),
             );
         }
+
         let mut builder = BatchBuilder::new(
             columns,
             Some(&projection),
             &topic.name,
             query.registry.clone(),
         );
+
+        // Have the builder report a new field only if the query could see it: through `*`, or by a
+        // name that is not a column.
         builder.skip_unknown_fields(!references.has_wildcard);
         if references.has_wildcard {
             builder.check_fields(types);
         }
         builder.watch_fields(types, references.names_missing_from(&spec.table));
+
         Self {
             spec,
             builder,
@@ -311,12 +347,15 @@ impl<'a> RowWriter<'a> {
         if self.remaining == 0 {
             return Ok(false);
         }
+
         match self.builder.append(partition, record) {
             Ok(()) => {
                 self.remaining -= 1;
                 self.scores.extend(score);
             }
             Err(AppendError::Source(error)) => return Err(error.into()),
+            // The record is a misfit. Failing the scan makes the query restart with wider types.
+            // The client sees this error only if the query has already sent rows.
             Err(reason @ (AppendError::Mismatch(_) | AppendError::UnknownField(_)))
                 if self.needs_wider_types(record)? =>
             {
@@ -334,7 +373,9 @@ impl<'a> RowWriter<'a> {
                 });
                 return Err(error);
             }
-            // The table has as many columns as it can have. The field is still in `_value`.
+            // The table cannot have more columns, so ignore unknown fields from now on and try
+            // again. The field is still in `_value`. The guard turns skipping on, and is false if
+            // it was on already.
             Err(AppendError::UnknownField(_)) if !self.builder.skip_unknown_fields(true) => {
                 return self.append(partition, record, score);
             }
@@ -347,9 +388,11 @@ impl<'a> RowWriter<'a> {
                 )));
             }
         }
+
         Ok(self.builder.len() >= BATCH_ROWS || self.builder.is_full())
     }
 
+    /// Returns whether `record` would change the table's columns.
     fn needs_wider_types(&self, record: &Record) -> QueryResult<bool> {
         let table = &self.spec.table;
         if table.stored.is_some() {
@@ -368,15 +411,18 @@ impl<'a> RowWriter<'a> {
             return Ok(());
         }
         let (_, mut columns, rows) = self.builder.finish().into_parts();
-        // Sorts and joins keep batches, and are charged for their capacity.
-        columns
-            .iter_mut()
-            .for_each(datafusion::arrow::array::Array::shrink_to_fit);
+
+        // Release spare capacity, because sorts and joins keep batches and are charged for it.
+        for column in &mut columns {
+            datafusion::arrow::array::Array::shrink_to_fit(column);
+        }
+
         let scores = std::mem::take(&mut self.scores);
         if let Some(index) = self.score_index {
             columns.insert(index, Arc::new(Float32Array::from(scores)));
         }
         columns.truncate(self.spec.projection.len());
+
         let options = RecordBatchOptions::new().with_row_count(Some(rows));
         let batch =
             RecordBatch::try_new_with_options(Arc::clone(&self.spec.schema), columns, &options)?;

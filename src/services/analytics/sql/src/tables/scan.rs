@@ -55,6 +55,9 @@ impl TopicScanExec {
             .iter()
             .map(|(_, range)| range.end.abs_diff(range.start))
             .fold(0, u64::saturating_add);
+
+        // Use several readers only for a plain scan without a limit, as far as memory and threads
+        // allow.
         let is_parallel = matches!(spec.table.selection, RecordSelection::All)
             && spec.limit.is_none()
             && query.readers.load(Ordering::Relaxed) < PARALLEL_READERS_MAX;
@@ -63,15 +66,15 @@ impl TopicScanExec {
         } else {
             1
         };
-        let readers = split(
-            ranges,
-            offsets.div_ceil((offsets / OFFSETS_PER_READER_MIN).clamp(1, readers_max as u64)),
-        );
+        let reader_count = (offsets / OFFSETS_PER_READER_MIN).clamp(1, readers_max as u64);
+        let readers = split(ranges, offsets.div_ceil(reader_count));
+
         if query.readers.fetch_add(readers.len(), Ordering::Relaxed) >= READERS_MAX {
             return Err(ErrorKind::TooComplex
                 .error("the query is too complex: it has too many scans of topics"));
         }
         lock(&query.statistics).offsets_total += offsets;
+
         let properties = PlanProperties::new(
             EquivalenceProperties::new(Arc::clone(&spec.schema)),
             Partitioning::UnknownPartitioning(readers.len()),
@@ -129,7 +132,10 @@ impl DisplayAs for TopicScanExec {
             self.offsets,
             self.readers.len()
         )?;
-        limit.map_or(Ok(()), |limit| write!(f, ", limit={limit}"))
+        if let Some(limit) = limit {
+            write!(f, ", limit={limit}")?;
+        }
+        Ok(())
     }
 }
 
@@ -165,6 +171,7 @@ impl ExecutionPlan for TopicScanExec {
     fn execute(&self, reader: usize, _: Arc<TaskContext>) -> Result<SendableRecordBatchStream> {
         let spec = Arc::clone(&self.spec);
         let ranges = self.readers[reader].clone();
+
         // The reader starts at the first poll, and waits while two batches are queued.
         let started = async move {
             let mut stream = RecordBatchReceiverStream::builder(Arc::clone(&spec.schema), 2);

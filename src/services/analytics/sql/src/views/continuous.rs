@@ -1,4 +1,8 @@
 //! A query that processes records as they arrive.
+//!
+//! [`ContinuousQuery::process`] decodes some records and passes them to the dataflow as one *step*,
+//! which either succeeds or changes nothing. The size of a step doubles after a success. After a
+//! failure it shrinks to a quarter, until the record at fault is alone and can be rejected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,18 +49,36 @@ pub(super) fn watermark_policy(spec: &ViewSpec) -> WatermarkPolicy {
 pub(super) struct ContinuousQuery {
     pub(super) dataflow: Dataflow,
     pub(super) schema: SchemaRef,
-    /// Each with whether its topic is a view's.
-    builders: Vec<(BatchBuilder, bool)>,
-    /// The records of the next step. It shrinks after a failure, until the record at fault is alone.
+    /// The decoder of each input of the dataflow.
+    decoders: Vec<InputDecoder>,
+    /// The most records in the next step.
     step_records: usize,
     changes: ChangeDecoder,
     references: Arc<FieldReferences>,
     /// The message about a placeholder that the result may depend on, until the caller takes it.
     pub(super) omitted_value: Option<String>,
-    /// The last TRUNCATE that has removed all keys, with its offset. The record itself is then processed like any other.
+    /// The partition and offset of the last TRUNCATE that has removed all keys. Its record is then
+    /// processed like any other.
     truncated: Option<(PartitionId, i64)>,
 }
 
+struct InputDecoder {
+    builder: BatchBuilder,
+    /// Whether a view writes the topic.
+    is_view: bool,
+}
+
+/// Why decoding the records of a step has stopped.
+enum Decoded {
+    /// The builder has the rows of the step.
+    Rows,
+    /// The first record, at this offset, is a TRUNCATE that has not been applied completely.
+    Truncate(i64),
+    /// The first record is invalid, for this reason.
+    Rejected(String),
+}
+
+/// Describes a scanned table to the dataflow. Returns `None` if a continuous query cannot read it.
 fn source(scan: &TableScan) -> Option<SourceTable> {
     let provider = source_as_provider(&scan.source).ok()?;
     let table = provider.downcast_ref::<TopicTable>()?;
@@ -65,17 +87,12 @@ fn source(scan: &TableScan) -> Option<SourceTable> {
         RecordSelection::Search(_) => return None,
         _ if stored.is_view => (!stored.is_append_only, stored.key.clone()),
         RecordSelection::All => (false, None),
-        // Keys with different schemas can have the same text.
-        RecordSelection::Latest => (
-            true,
-            table
-                .columns
-                .arrow()
-                .index_of("_key")
-                .ok()
-                .filter(|_| !stored.has_key_schema)
-                .map(|it| vec![it]),
-        ),
+        // `_key` is not unique if the keys have schemas, because keys with different schemas can have the same text.
+        RecordSelection::Latest if stored.has_key_schema => (true, None),
+        RecordSelection::Latest => {
+            let key_index = table.columns.arrow().index_of("_key").ok();
+            (true, key_index.map(|index| vec![index]))
+        }
     };
     Some(SourceTable {
         topic: table.topic.name.to_string(),
@@ -97,16 +114,18 @@ fn check_expressions(plan: &LogicalPlan, is_optimized: bool) -> Result<()> {
         Expr::ScalarSubquery(_) | Expr::InSubquery(_) | Expr::Exists(_) if is_optimized => {
             plan_err!("a continuous query cannot have this subquery; use a join")
         }
+        // The optimizer has replaced every valid length with a constant.
         Expr::ScalarFunction(call) if is_optimized && call.name() == "#length" => {
             plan_err!("the length of a window must be a positive constant interval without months")
         }
         _ => check_constant_operands(expr).map(|()| TreeNodeRecursion::Continue),
     };
-    plan.apply_with_subqueries(|node| node.apply_expressions(|it| it.apply(check)))
+    plan.apply_with_subqueries(|node| node.apply_expressions(|expr| expr.apply(check)))
         .map(drop)
 }
 
 impl ContinuousQuery {
+    /// Plans `sql` with the columns that `plan` has fixed, and compiles it to a dataflow.
     pub(super) async fn compile(
         sql: &str,
         plan: &ViewPlan,
@@ -119,12 +138,16 @@ impl ContinuousQuery {
                 ErrorKind::Unsupported.error("a continuous query must be a SELECT from topics")
             );
         }
+
+        // Check the plan before the optimizer replaces calls such as `now()` with constants, and
+        // again afterwards.
         let logical = planner.plan(&[]).await?;
         let state = planner.state();
         check_expressions(&logical, false)?;
         let logical = state.optimize(&logical)?;
         let mut properties = state.execution_props().clone();
         check_expressions(&logical, true)?;
+
         properties.config_options = Some(Arc::clone(state.config_options()));
         let dataflow = Dataflow::compile(
             &logical,
@@ -134,7 +157,8 @@ impl ContinuousQuery {
                 guard: corrections::guard,
             },
         )?;
-        let mut builders = Vec::new();
+
+        let mut decoders = Vec::new();
         for (topic, columns) in &dataflow.inputs {
             let mut builder = BatchBuilder::new(
                 &plan.tables[topic].columns()?,
@@ -143,12 +167,16 @@ impl ContinuousQuery {
                 query.registry.clone(),
             );
             builder.fix_columns();
-            builders.push((builder, plan.tables[topic].is_view));
+            decoders.push(InputDecoder {
+                builder,
+                is_view: plan.tables[topic].is_view,
+            });
         }
+
         Ok(Self {
             dataflow,
             schema: Arc::clone(logical.schema().inner()),
-            builders,
+            decoders,
             step_records: 1,
             changes: ChangeDecoder::new("", query.registry.clone(), false),
             truncated: None,
@@ -157,18 +185,67 @@ impl ContinuousQuery {
         })
     }
 
+    /// Returns the dataflow's ID of a partition: the index of its topic among the inputs, and its number.
     fn partition(&self, (topic, partition): &InputPartition) -> PartitionId {
-        (
-            self.dataflow
-                .inputs
-                .iter()
-                .position(|it| it.0 == **topic)
-                .expect("only inputs are read"),
-            *partition,
-        )
+        let index = self
+            .dataflow
+            .inputs
+            .iter()
+            .position(|(name, _)| *name == **topic);
+        (index.expect("only inputs are read"), *partition)
+    }
+
+    /// Returns the builder of a partition's topic.
+    fn builder(&mut self, (input_index, _): PartitionId) -> &mut BatchBuilder {
+        &mut self.decoders[input_index].builder
+    }
+
+    /// Decodes the first `records` into their topic's builder. Stops before a TRUNCATE or an invalid record, so that a later step starts with it.
+    fn decode(&mut self, input: &InputPartition, records: &[Record]) -> QueryResult<Decoded> {
+        let (topic, partition_number) = input;
+        let partition @ (input_index, _) = self.partition(input);
+        let InputDecoder { builder, is_view } = &mut self.decoders[input_index];
+        let is_table = !*is_view && self.dataflow.tables.contains(&**topic);
+
+        for record in records.iter().take(self.step_records) {
+            // Only a table can have the change events of a capture that need special handling.
+            if is_table {
+                let is_applied = self.truncated == Some((partition, record.offset));
+                if !is_applied && self.changes.is_truncate(record)? {
+                    if builder.is_empty() {
+                        return Ok(Decoded::Truncate(record.offset));
+                    }
+                    break;
+                }
+                if self.omitted_value.is_none() {
+                    let unchanged = self.changes.unchanged_fields(record)?;
+                    self.omitted_value = self.references.omitted_value(&unchanged);
+                }
+            }
+
+            let appended = if *is_view && !is_written_by(topic, record) {
+                Err(AppendError::Rejected(FOREIGN_RECORD.to_owned()))
+            } else {
+                builder.append(*partition_number, record)
+            };
+            match appended {
+                Ok(()) if builder.is_full() => break,
+                Ok(()) => {}
+                Err(AppendError::Source(error)) => return Err(error.into()),
+                Err(_) if !builder.is_empty() => break,
+                Err(AppendError::Mismatch(reason)) => {
+                    return Ok(Decoded::Rejected(format!(
+                        "{reason}. The types were fixed at the start: to widen them, create the view or query again"
+                    )));
+                }
+                Err(reason) => return Ok(Decoded::Rejected(reason.to_string())),
+            }
+        }
+        Ok(Decoded::Rows)
     }
 
     /// Processes some of the first `records`, and passes the result's changes to `emit`.
+    /// `Processed::Records(0)` asks the caller to call again with the same records.
     pub(super) fn process(
         &mut self,
         store: &mut StateStore,
@@ -176,43 +253,14 @@ impl ContinuousQuery {
         records: &[Record],
         emit: impl FnOnce(&mut StateStore, Changes) -> tailwater_dataflow::Result<()>,
     ) -> QueryResult<Processed> {
-        let partition = self.partition(input);
-        let (builder, is_view) = &mut self.builders[partition.0];
-        let is_table = !*is_view && self.dataflow.tables.contains(&*input.0);
-        for record in records.iter().take(self.step_records) {
-            if is_table
-                && self.truncated != Some((partition, record.offset))
-                && self.changes.is_truncate(record)?
-            {
-                if builder.is_empty() {
-                    return self.truncate(store, input, record.offset, emit);
-                }
-                break;
-            }
-            if is_table && self.omitted_value.is_none() {
-                self.omitted_value = self
-                    .references
-                    .omitted_value(&self.changes.unchanged_fields(record)?);
-            }
-            let appended = if *is_view && !is_written_by(&input.0, record) {
-                Err(AppendError::Rejected(FOREIGN_RECORD.to_owned()))
-            } else {
-                builder.append(input.1, record)
-            };
-            match appended {
-                Ok(()) if !builder.is_full() => {}
-                Err(AppendError::Source(error)) => return Err(error.into()),
-                Err(AppendError::Mismatch(reason)) if builder.is_empty() => {
-                    return Ok(Processed::Rejected(format!(
-                        "{reason}. The types were fixed at the start: to widen them, create the view or query again"
-                    )));
-                }
-                Err(reason) if builder.is_empty() => {
-                    return Ok(Processed::Rejected(reason.to_string()));
-                }
-                _ => break,
-            }
+        match self.decode(input, records)? {
+            Decoded::Rows => {}
+            Decoded::Truncate(offset) => return self.truncate(store, input, offset, emit),
+            Decoded::Rejected(reason) => return Ok(Processed::Rejected(reason)),
         }
+
+        let partition = self.partition(input);
+        let builder = self.builder(partition);
         let count = builder.len();
         let rows = builder.finish();
         let outcome = self.dataflow.step(
@@ -231,16 +279,20 @@ impl ContinuousQuery {
         } else {
             count.div_ceil(4)
         };
+
+        let (topic, partition_number) = input;
         Ok(match outcome {
             Ok(()) => Processed::Records(count),
             Err(error @ DataflowError::Storage(_)) => return Err(error.into()),
+            // Any of the records may be at fault, so retry with fewer.
             Err(_) if count > 1 => Processed::Records(0),
-            Err(error)
-                if records[0].value.is_none() && self.dataflow.tables.contains(&*input.0) =>
-            {
+            // Skipping a tombstone would leave its row in the table.
+            Err(error) if records[0].value.is_none() && self.dataflow.tables.contains(&**topic) => {
                 let offset = records[0].offset;
                 let reason = QueryError::from(error);
-                return Err(ErrorKind::InvalidValue.error(format!("cannot apply the deletion in {}-{} at offset {offset}, which must not be skipped: {reason}", input.0, input.1)));
+                return Err(ErrorKind::InvalidValue.error(format!(
+                    "cannot apply the deletion in {topic}-{partition_number} at offset {offset}, which must not be skipped: {reason}"
+                )));
             }
             Err(DataflowError::Late) => Processed::Late,
             Err(error) => Processed::Rejected(QueryError::from(error).message),
@@ -257,29 +309,46 @@ impl ContinuousQuery {
     ) -> QueryResult<Processed> {
         let partition = self.partition(input);
         let truncated_keys = self.step_records;
-        let rows = &self.builders[partition.0].0.finish();
-        match self.dataflow.step(store, Some(Input { partition, records: &[], rows, truncated_keys, is_truncate: false }), emit) {
-        Ok(()) if self.dataflow.is_truncating => self.step_records = STEP_RECORDS_MAX.min(2 * truncated_keys),
-        Ok(()) => self.truncated = Some((partition, offset)),
-        Err(error @ DataflowError::Storage(_)) => return Err(error.into()),
-        Err(_) if truncated_keys > 1 => self.step_records = truncated_keys.div_ceil(4),
-        Err(error) => return Err(ErrorKind::InvalidValue.error(format!("cannot apply the TRUNCATE in {}-{} at offset {offset}, which must not be skipped: {}", input.0, input.1, QueryError::from(error)))),
-    }
+        let rows = &self.builder(partition).finish();
+        let step = Input {
+            partition,
+            records: &[],
+            rows,
+            truncated_keys,
+            is_truncate: false,
+        };
+
+        match self.dataflow.step(store, Some(step), emit) {
+            // Keys remain, so remove more of them in the next step.
+            Ok(()) if self.dataflow.is_truncating => {
+                self.step_records = STEP_RECORDS_MAX.min(2 * truncated_keys)
+            }
+            Ok(()) => self.truncated = Some((partition, offset)),
+            Err(error @ DataflowError::Storage(_)) => return Err(error.into()),
+            Err(_) if truncated_keys > 1 => self.step_records = truncated_keys.div_ceil(4),
+            Err(error) => {
+                let (topic, partition_number) = input;
+                let reason = QueryError::from(error);
+                return Err(ErrorKind::InvalidValue.error(format!(
+                    "cannot apply the TRUNCATE in {topic}-{partition_number} at offset {offset}, which must not be skipped: {reason}"
+                )));
+            }
+        }
         Ok(Processed::Records(0))
     }
 
-    /// Advances the watermarks, and pauses the partitions that are ahead. Returns the number of idle ones.
+    /// Advances the watermarks, and pauses the partitions that are ahead. Returns the number of
+    /// idle partitions.
     pub(super) fn advance(
         &mut self,
         store: &mut StateStore,
         inputs: &mut Inputs,
         policy: WatermarkPolicy,
     ) -> QueryResult<Option<usize>> {
-        let ahead = self.dataflow.partitions_ahead(
-            &Vec::from_iter(inputs.lagging().map(|it| self.partition(it))),
-            policy,
-        );
-        inputs.pause(|it| ahead.contains(&self.partition(it)));
+        let lagging = Vec::from_iter(inputs.lagging().map(|input| self.partition(input)));
+        let ahead = self.dataflow.partitions_ahead(&lagging, policy);
+        inputs.pause(|input| ahead.contains(&self.partition(input)));
+
         let is_read = inputs
             .completion()
             .map(|(input, is_read)| (self.partition(input), is_read))

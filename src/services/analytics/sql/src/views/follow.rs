@@ -1,18 +1,22 @@
-//! A query whose changes go to its client. Its state is in the worker's memory, and nothing is committed.
+//! A followed query, whose changes go to its client.
+//!
+//! Each change is a row of the result, with `+` or `-` in the additional column `_change`. The
+//! query's state is in the worker's memory, and no offsets are committed.
 
 use std::sync::Arc;
+use tailwater_client::Record;
 
 use datafusion::arrow::array::{ArrayRef, RecordBatch, StringArray, UInt32Array};
 use datafusion::arrow::compute::take_arrays;
 use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef};
 use tailwater_analytics_api::{QueryRequest, ViewSpec};
 use tailwater_dataflow::{Changes, StateStore, failed_rows};
-use tailwater_jobs::{Inputs, Processed};
+use tailwater_jobs::{InputPartition, Inputs, Processed};
 use tailwater_service::lock;
 use tailwater_source::TopicSnapshot;
 
 use super::ViewPlan;
-use super::continuous::watermark_policy;
+use super::continuous::{ContinuousQuery, watermark_policy};
 use crate::error::{ErrorKind, QueryResult};
 use crate::http::ResultWriter;
 use crate::query::{BATCH_ROWS, QueryContext};
@@ -27,14 +31,14 @@ struct ChangeWriter<'a> {
 impl ChangeWriter<'_> {
     /// Sends a row for each deleted copy, and then for each inserted one.
     fn write(&mut self, changes: &Changes) -> tailwater_dataflow::Result<()> {
+        // A row's weight is the number of its copies that were inserted, or deleted if it is negative.
         let mut order = Vec::from_iter(changes.weights.iter().zip(0_u32..));
-        order.sort_by_key(|it| *it.0 > 0);
+        order.sort_by_key(|(weight, _)| **weight > 0);
         let mut copies = order.into_iter().flat_map(|(weight, row)| {
-            std::iter::repeat_n(
-                (if *weight > 0 { "+" } else { "-" }, row),
-                weight.unsigned_abs() as usize,
-            )
+            let sign = if *weight > 0 { "+" } else { "-" };
+            std::iter::repeat_n((sign, row), weight.unsigned_abs() as usize)
         });
+
         loop {
             let (signs, rows): (Vec<_>, Vec<_>) =
                 copies.by_ref().take(BATCH_ROWS.min(self.rows_left)).unzip();
@@ -43,15 +47,16 @@ impl ChangeWriter<'_> {
             }
             self.rows_left -= rows.len();
             lock(&self.query.statistics).rows += rows.len() as u64;
-            let columns = [
-                vec![Arc::new(StringArray::from(signs)) as ArrayRef],
-                take_arrays(changes.rows.columns(), &UInt32Array::from(rows), None)?,
-            ];
+
+            let mut columns = vec![Arc::new(StringArray::from(signs)) as ArrayRef];
+            columns.extend(take_arrays(
+                changes.rows.columns(),
+                &UInt32Array::from(rows),
+                None,
+            )?);
+            let batch = RecordBatch::try_new(Arc::clone(&self.schema), columns)?;
             self.result
-                .write(&RecordBatch::try_new(
-                    Arc::clone(&self.schema),
-                    columns.concat(),
-                )?)
+                .write(&batch)
                 .map_err(datafusion::error::DataFusionError::from)?;
         }
     }
@@ -69,65 +74,92 @@ pub(crate) async fn write_changes(
         let topic = TopicSnapshot::load(&mut query.connect().await?, name).await?;
         inputs.add(&topic, topic.start_offsets()).await?;
     }
-    let fields = continuous
-        .schema
-        .fields()
-        .iter()
-        .map(|it| Field::new(it.name(), it.data_type().clone(), true));
-    let schema = Arc::new(Schema::new(Vec::from_iter(
-        [Field::new("_change", DataType::Utf8, false)]
-            .into_iter()
-            .chain(fields),
-    )));
+
+    let mut fields = vec![Field::new("_change", DataType::Utf8, false)];
+    for field in continuous.schema.fields() {
+        fields.push(Field::new(field.name(), field.data_type().clone(), true));
+    }
+    let schema = Arc::new(Schema::new(fields));
     let mut writer = ChangeWriter {
         result: ResultWriter::new(request, query, &schema)?,
         schema,
         query,
-        rows_left: request.max_rows.map_or(usize::MAX, |it| it as usize),
+        rows_left: request.max_rows.map_or(usize::MAX, |rows| rows as usize),
     };
+
+    // A step without input emits the rows that the result has before any record arrives.
     continuous
         .dataflow
         .step(&mut store, None, |_, changes| writer.write(&changes))?;
+
     while writer.rows_left > 0 {
         for (input, records, next_offset) in Box::pin(inputs.poll()).await? {
-            let mut rest = &records[..];
-            while let Some(first) = rest.first().filter(|_| writer.rows_left > 0) {
-                let mut emitted = None;
-                let reason = match continuous.process(&mut store, &input, rest, |_, changes| {
-                    emitted = Some(changes);
-                    Ok(())
-                })? {
-                    Processed::Records(count) => {
-                        if let Some(reason) = continuous.omitted_value.take() {
-                            return Err(ErrorKind::InvalidRecord.error(reason));
-                        }
-                        emitted.iter().try_for_each(|it| writer.write(it))?;
-                        lock(&query.statistics).records_read += count as u64;
-                        rest = &rest[count..];
-                        continue;
-                    }
-                    Processed::Rejected(reason) => reason,
-                    Processed::Late => "it is more than an hour late".to_owned(),
-                };
-                if !query.skips_invalid {
-                    return Err(ErrorKind::InvalidRecord.error(format!("cannot process {}-{} at offset {}: {reason}. To skip such records, use --skip-invalid", input.0, input.1, first.offset)));
-                }
-                lock(&query.statistics).records_skipped += 1;
-                rest = &rest[1..];
-            }
+            process_records(&mut continuous, &mut store, &input, &records, &mut writer)?;
             inputs.advance(&input, next_offset);
         }
+
         continuous.advance(
             &mut store,
             &mut inputs,
             watermark_policy(&ViewSpec::default()),
         )?;
         store.commit()?;
+
+        // A row whose computation fails may be retracted by a later record, so report it only once the query has caught up.
         if let Some((_, reason)) = failed_rows(&store)?
-            .filter(|_| !query.skips_invalid && inputs.lagging().next().is_none())
+            && !query.skips_invalid
+            && inputs.lagging().next().is_none()
         {
             return Err(ErrorKind::InvalidValue.error(reason));
         }
     }
     writer.result.finish()
+}
+
+/// Processes the fetched records of one partition and sends their changes, until the row limit is reached.
+fn process_records(
+    continuous: &mut ContinuousQuery,
+    store: &mut StateStore,
+    input: &InputPartition,
+    mut records: &[Record],
+    writer: &mut ChangeWriter<'_>,
+) -> QueryResult<()> {
+    let query = writer.query;
+    while writer.rows_left > 0
+        && let Some(first) = records.first()
+    {
+        // Send the changes only after the step has succeeded.
+        let mut emitted = None;
+        let processed = continuous.process(store, input, records, |_, changes| {
+            emitted = Some(changes);
+            Ok(())
+        })?;
+        let reason = match processed {
+            Processed::Records(count) => {
+                if let Some(reason) = continuous.omitted_value.take() {
+                    return Err(ErrorKind::InvalidRecord.error(reason));
+                }
+                if let Some(changes) = &emitted {
+                    writer.write(changes)?;
+                }
+                lock(&query.statistics).records_read += count as u64;
+                records = &records[count..];
+                continue;
+            }
+            Processed::Rejected(reason) => reason,
+            Processed::Late => "it is more than an hour late".to_owned(),
+        };
+
+        // The first record cannot be processed.
+        if !query.skips_invalid {
+            let (topic, partition) = input;
+            return Err(ErrorKind::InvalidRecord.error(format!(
+                "cannot process {topic}-{partition} at offset {}: {reason}. To skip such records, use --skip-invalid",
+                first.offset
+            )));
+        }
+        lock(&query.statistics).records_skipped += 1;
+        records = &records[1..];
+    }
+    Ok(())
 }

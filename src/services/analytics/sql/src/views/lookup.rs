@@ -1,4 +1,7 @@
 //! Lookups by key in a view's committed state, in its worker.
+//!
+//! [`Lookup::respond`] casts each requested key to the types of the key columns, encodes it as
+//! `rows` does, and reads the row from a snapshot of the store.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +14,7 @@ use tailwater_dataflow::{RowCodec, StateReader};
 use tailwater_service::now_ms;
 
 use super::StoredTable;
-use super::rows::{ROW, split};
+use super::rows::{ROW, StoredRow};
 use crate::dialect::{NUMERIC, Value, cast};
 use crate::error::{ErrorKind, QueryError, QueryResult};
 use crate::streaming::table_functions::comma_separated;
@@ -21,40 +24,60 @@ const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 pub(super) struct Lookup {
     columns: SchemaRef,
-    key: Option<(Schema, RowCodec)>,
+    /// `None` if the view has no key.
+    key: Option<KeyColumns>,
     state: StateReader,
+}
+
+/// The key columns of a view, and the codec that turns their values into a key of the store.
+struct KeyColumns {
+    columns: Schema,
+    codec: RowCodec,
+}
+
+/// The condition that a row's time column is not older than a given time.
+struct Freshness<'a> {
+    column: &'a str,
+    oldest_ms: i64,
 }
 
 fn invalid(reason: impl ToString) -> QueryError {
     ErrorKind::InvalidValue.error(reason)
 }
 
-/// Returns a key's value for each of the key `columns`.
+/// Returns a key's value for each of the key `columns`. A key is an object with the columns' names,
+/// an array in their order, or a single value.
 fn parts<'a>(key: &'a RawValue, columns: &Schema) -> QueryResult<Vec<&'a RawValue>> {
-    let names = columns.fields().iter().map(|it| it.name());
+    let names = columns.fields().iter().map(|field| field.name());
     let parts = match serde_json::from_str::<BTreeMap<String, _>>(key.get()) {
-        Ok(mut members) => names
-            .clone()
-            .map(|it| members.remove(it))
-            .collect::<Option<Vec<_>>>()
-            .filter(|_| members.is_empty()),
+        Ok(mut members) => {
+            let values: Option<Vec<_>> = names.clone().map(|name| members.remove(name)).collect();
+            if members.is_empty() { values } else { None }
+        }
         Err(_) => Some(serde_json::from_str(key.get()).unwrap_or_else(|_| vec![key])),
     };
-    parts.filter(|it| it.len() == names.len()).ok_or_else(|| {
-        invalid(format!(
-            "a key needs a value for each of these columns: ({})",
-            comma_separated(names)
-        ))
-    })
+
+    parts
+        .filter(|parts| parts.len() == names.len())
+        .ok_or_else(|| {
+            invalid(format!(
+                "a key needs a value for each of these columns: ({})",
+                comma_separated(names)
+            ))
+        })
 }
 
+/// Casts one part of a key to its column's type.
 fn convert(json: &RawValue, column: &Field) -> QueryResult<Value> {
+    // A string stands for its content, and any other value but null for its text.
     let text = serde_json::from_str(json.get()).unwrap_or_else(|_| Some(json.get().to_owned()));
     let given = match text {
         None => return Ok(Value::Null),
         Some(_) if *column.data_type() == tailwater_table::JSON => Value::Text(json.get().into()),
         Some(text) => Value::Text(text.into()),
     };
+
+    // Reject a decimal that the cast has rounded, because it would find the row of another key.
     let value = cast(given.clone(), column.data_type())?;
     if column.data_type().is_decimal() && cast(given, &NUMERIC).is_ok_and(|exact| exact != value) {
         Err(invalid(format!(
@@ -66,39 +89,40 @@ fn convert(json: &RawValue, column: &Field) -> QueryResult<Value> {
     }
 }
 
+/// Returns a timestamp column of a JSON row in Unix milliseconds, or `None` if it is null.
 fn time_ms(row: &[u8], column: &str) -> Option<i64> {
     let members: BTreeMap<String, &RawValue> = serde_json::from_slice(row).ok()?;
-    Some(
-        string_to_datetime(&chrono::Utc, members.get(column)?.get().trim_matches('"'))
-            .ok()?
-            .timestamp_millis(),
-    )
+    let text = members.get(column)?.get().trim_matches('"');
+    let time = string_to_datetime(&chrono::Utc, text).ok()?;
+    Some(time.timestamp_millis())
 }
 
 impl Lookup {
     pub(super) fn new(table: &StoredTable, state: StateReader) -> QueryResult<Self> {
         let columns = Arc::clone(table.columns()?.arrow());
-        let key = table
-            .key
-            .as_ref()
-            .map(|it| columns.project(it))
-            .transpose()?;
+        let mut key = None;
+        if let Some(indexes) = &table.key {
+            let columns = columns.project(indexes)?;
+            let codec = RowCodec::new(&columns)?;
+            key = Some(KeyColumns { columns, codec });
+        }
         Ok(Self {
-            key: key
-                .map(|it| RowCodec::new(&it).map(|codec| (it, codec)))
-                .transpose()?,
             columns,
+            key,
             state,
         })
     }
 
+    /// Returns the timestamp column with this name, or without a name the view's only timestamp
+    /// column.
     fn time_column(&self, named: Option<&String>) -> QueryResult<&str> {
         let times = self
             .columns
             .fields()
             .iter()
-            .filter(|it| matches!(it.data_type(), DataType::Timestamp(..)));
-        match Vec::from_iter(times.filter(|it| named.is_none_or(|name| it.name() == name)))[..] {
+            .filter(|field| matches!(field.data_type(), DataType::Timestamp(..)));
+        match Vec::from_iter(times.filter(|field| named.is_none_or(|name| field.name() == name)))[..]
+        {
             [only] => Ok(only.name()),
             _ => Err(invalid(
                 "a maximum age needs a timestamp column in the view, such as max(_timestamp); if there are several, name one as the time column",
@@ -110,7 +134,7 @@ impl Lookup {
     pub(super) fn respond(&self, request: &str) -> QueryResult<String> {
         let request: LookupRequest = serde_json::from_str(request)
             .map_err(|error| invalid(format!("invalid lookup: {error}")))?;
-        let (columns, codec) = self.key.as_ref().ok_or_else(|| {
+        let KeyColumns { columns, codec } = self.key.as_ref().ok_or_else(|| {
             invalid(
                 "the view has no key: select all columns of its GROUP BY, or _key from latest() of a topic without a key schema",
             )
@@ -118,40 +142,50 @@ impl Lookup {
         if request.keys.len() > KEYS_MAX {
             return Err(invalid(format!("a lookup is limited to {KEYS_MAX} keys")));
         }
+
+        // Build an array for each key column.
         let keys: Vec<_> = request
             .keys
             .iter()
-            .map(|it| parts(it, columns))
+            .map(|key| parts(key, columns))
             .collect::<QueryResult<_>>()?;
         let mut arrays = Vec::new();
         for (index, column) in columns.fields().iter().enumerate() {
-            arrays.push(Value::to_array(
-                &keys
-                    .iter()
-                    .map(|it| convert(it[index], column))
-                    .collect::<QueryResult<Vec<_>>>()?,
-                column.data_type(),
-            )?);
+            let values: Vec<_> = keys
+                .iter()
+                .map(|key| convert(key[index], column))
+                .collect::<QueryResult<_>>()?;
+            arrays.push(Value::to_array(&values, column.data_type())?);
         }
-        let oldest = request
-            .max_age_ms
-            .map(|age| {
-                self.time_column(request.time_column.as_ref())
-                    .map(|it| (it, now_ms().cast_signed().saturating_sub_unsigned(age)))
-            })
-            .transpose()?;
+
+        let mut freshness = None;
+        if let Some(age_ms) = request.max_age_ms {
+            freshness = Some(Freshness {
+                column: self.time_column(request.time_column.as_ref())?,
+                oldest_ms: now_ms().cast_signed().saturating_sub_unsigned(age_ms),
+            });
+        }
+        let is_fresh = |row: &&[u8]| {
+            freshness
+                .as_ref()
+                .is_none_or(|fresh| time_ms(row, fresh.column) >= Some(fresh.oldest_ms))
+        };
+
+        // Read all rows from one snapshot. A row that is missing or too old is null.
         let encoded = codec.encode(&arrays)?;
         let read = self.state.snapshot()?;
         let mut rows = String::new();
         for index in 0..keys.len() {
             let stored = read(&[&[ROW], encoded.get(index)].concat())?;
-            let row = stored.as_deref().map(|it| split(it).1).filter(|row| {
-                oldest.is_none_or(|(column, oldest)| time_ms(row, column) >= Some(oldest))
-            });
-            rows.extend([
-                if index > 0 { "," } else { "" },
-                &String::from_utf8_lossy(row.unwrap_or(b"null")),
-            ]);
+            let row = stored
+                .as_deref()
+                .map(|stored| StoredRow::parse(stored).value)
+                .filter(is_fresh);
+            if index > 0 {
+                rows.push(',');
+            }
+            rows += &String::from_utf8_lossy(row.unwrap_or(b"null"));
+
             if rows.len() > RESPONSE_BYTES_MAX {
                 return Err(invalid(format!(
                     "the rows exceed {} MiB; look up fewer keys",

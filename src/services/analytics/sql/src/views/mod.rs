@@ -1,8 +1,10 @@
 //! Materialized views and followed queries (docs/views.md).
 //!
-//! `statement` and `service` run in the service's process, and the rest in workers. A `plan` fixes the columns of a view's
-//! tables. A `continuous` query decodes their records for `tailwater-dataflow`. `follow` sends its changes to a client, and a
-//! view's `processor` turns them into `rows` of a topic, in which `lookup` finds keys.
+//! `statement` and `service` run in the service's process, and the other modules run in workers. A
+//! `plan` fixes the columns of a view's tables, and a `continuous` query decodes their records for
+//! `tailwater-dataflow`. The query's changes then go to one of two places: `follow` sends them to a
+//! client, or a view's `processor` writes them as `rows` of the view's topic. `lookup` finds such
+//! rows by key.
 
 mod continuous;
 pub(crate) mod flink;
@@ -18,16 +20,17 @@ use tailwater_analytics_api::{JobOutput, JobSpec, ViewSpec};
 
 pub(crate) use self::plan::{StoredTable, ViewPlan};
 
-/// The header with the view's name that each of its records has.
+/// The header in which each record of a view has the view's name.
 const VIEW_HEADER: &str = "tailwater.view";
 pub(crate) const FOREIGN_RECORD: &str =
     "another producer has written to the view's topic; create the view again";
 
+/// Returns whether a record has the header of `view`.
 pub(crate) fn is_written_by(view: &str, record: &tailwater_client::Record) -> bool {
     record
         .headers
         .iter()
-        .any(|it| it.key == VIEW_HEADER && it.value.as_deref() == Some(view.as_bytes()))
+        .any(|header| header.key == VIEW_HEADER && header.value.as_deref() == Some(view.as_bytes()))
 }
 
 fn settings(spec: &JobSpec) -> &ViewSpec {

@@ -1,4 +1,8 @@
-//! What is fixed when a view is created. Batch queries infer columns each time, but a view's state depends on their types.
+//! What is fixed when a view is created.
+//!
+//! A batch query infers its tables' columns each time, but a view's state depends on their types.
+//! So [`write_plan`] infers them once, and the resulting [`ViewPlan`] is stored with the view's
+//! job.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,8 +28,9 @@ pub(crate) struct StoredTable {
     /// Arrow's IPC schema, in Base64.
     schema: String,
     pub(crate) is_view: bool,
-    /// The key columns of a view, and whether it never deletes a row.
+    /// The indexes of a view's key columns.
     pub(crate) key: Option<Vec<usize>>,
+    /// Whether a view never deletes a row.
     pub(crate) is_append_only: bool,
     pub(super) has_key_schema: bool,
     pub(super) has_value_schema: bool,
@@ -67,13 +72,14 @@ impl StoredTable {
                 }
                 other => other.clone(),
             };
+
+            // Check that the column can be read back from the view's JSON records.
             let single = Arc::new(Schema::new(vec![Field::new(&column.name, data_type, true)]));
-            if single
+            let has_binary = single
                 .flattened_fields()
                 .iter()
-                .any(|it| it.data_type().is_binary())
-                || TableSchema::stored(Arc::clone(&single), true).is_err()
-            {
+                .any(|part| part.data_type().is_binary());
+            if has_binary || TableSchema::stored(Arc::clone(&single), true).is_err() {
                 return Err(ErrorKind::Unsupported.error(format!(
                     "a view cannot store column {} of type {}; convert it to text or a number, as with extract(epoch FROM ..) or encode(.., 'hex')",
                     column.name,
@@ -82,6 +88,7 @@ impl StoredTable {
             }
             fields.push(single.field(0).clone());
         }
+
         Ok(Self {
             schema: encode(&Schema::new(fields)),
             is_view: true,
@@ -91,20 +98,24 @@ impl StoredTable {
         })
     }
 
-    /// Returns whether the topic looks like one of change events, which Flink would read differently: without applying a TRUNCATE to
-    /// a table, and without decoding decimals.
+    /// Returns whether the topic seems to hold change events. Flink would read these differently:
+    /// it neither applies a TRUNCATE to a table nor decodes decimals.
     pub(super) fn has_change_events(&self, is_table: bool) -> QueryResult<bool> {
         let is_envelope = |fields: &datafusion::arrow::datatypes::Fields| {
             ["op", "source", "after"]
                 .iter()
-                .all(|it| fields.find(it).is_some())
+                .all(|name| fields.find(name).is_some())
         };
         let columns = self.columns()?;
         let fields = columns.arrow().fields();
-        let is_wrapped = matches!(fields.find("payload").map(|it| it.1.data_type()), Some(DataType::Struct(it)) if is_envelope(it));
+        let is_wrapped = match fields.find("payload").map(|(_, field)| field.data_type()) {
+            Some(DataType::Struct(payload)) => is_envelope(payload),
+            _ => false,
+        };
         Ok(!self.is_view && (is_wrapped || is_table && is_envelope(fields)))
     }
 
+    /// Decodes the stored columns.
     pub(crate) fn columns(&self) -> QueryResult<TableSchema> {
         let bytes = BASE64_STANDARD.decode(&self.schema).unwrap_or_default();
         let schema =
@@ -123,7 +134,7 @@ pub(crate) struct ViewPlan {
     /// The value of `current_user`.
     pub(super) user: String,
     pub(super) tables: BTreeMap<String, StoredTable>,
-    /// Those of the tables that the optimized query reads.
+    /// The tables that the optimized query reads.
     pub(super) inputs: Vec<String>,
     pub(super) result: StoredTable,
 }
@@ -134,6 +145,7 @@ impl ViewPlan {
         sql: &str,
         query: &Arc<QueryContext>,
     ) -> QueryResult<(Self, ContinuousQuery)> {
+        // Plan it as a batch query, which loads its tables.
         let catalog = Arc::new(TopicCatalog::new(Arc::clone(query)));
         let planned = catalog
             .retry_with_wider_types(async || {
@@ -143,11 +155,15 @@ impl ViewPlan {
                     .await
             })
             .await;
+
+        // The types cannot widen later, so look beyond the samples now.
         let tables = catalog.examine_all().await?;
         if let Err(mut error) = planned {
-            if let Some(empty) = tables.iter().find(|it| {
-                error.kind == ErrorKind::UnknownColumn && it.columns.value_column_count() == 0
-            }) {
+            if error.kind == ErrorKind::UnknownColumn
+                && let Some(empty) = tables
+                    .iter()
+                    .find(|table| table.columns.value_column_count() == 0)
+            {
                 error.message += &format!(
                     " Topic {} has no columns yet: produce a record or register a schema first, or use _value->>'field'.",
                     empty.topic.name
@@ -155,17 +171,23 @@ impl ViewPlan {
             }
             return Err(error);
         }
+
         let mut plan = Self {
             user: query.user.clone(),
             tables: tables
                 .iter()
-                .map(|it| (it.topic.name.to_string(), StoredTable::of(it)))
+                .map(|table| (table.topic.name.to_string(), StoredTable::of(table)))
                 .collect(),
             ..Self::default()
         };
         let compiled = Box::pin(ContinuousQuery::compile(sql, &plan, query)).await?;
-        plan.inputs
-            .extend(compiled.dataflow.inputs.iter().map(|it| it.0.clone()));
+        plan.inputs.extend(
+            compiled
+                .dataflow
+                .inputs
+                .iter()
+                .map(|(topic, _)| topic.clone()),
+        );
         Ok((plan, compiled))
     }
 

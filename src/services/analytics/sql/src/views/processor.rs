@@ -1,4 +1,9 @@
-//! A running view. Its store is a cache of its state topic: it is committed after each transaction, so it is never ahead.
+//! A running view, as the processor of a job.
+//!
+//! The job framework feeds records to the [`View`], and commits its output, its state changes and
+//! its input offsets in one Kafka transaction. The view's store, a local file, is only a cache of
+//! the state topic. It is committed after each transaction, so it is never ahead of the topic, and
+//! a restart replays only the state records that it lacks.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,9 +29,12 @@ use crate::error::QueryError;
 use crate::query::QueryContext;
 use crate::worker::ServiceChannel;
 
+/// The memory limit for planning the query.
 const PLANNING_BYTES: usize = 64 << 20;
+/// The store's key for a hash of the dataflow's layout, which detects state from another plan.
 const LAYOUT_KEY: &[u8] = b"layout";
-/// The offset of the last cached record, and when it was cached. It is only in the file.
+/// The store's key for the offset of the last cached record and the time when it was cached. This
+/// entry is not written to the state topic.
 const POSITION_KEY: &[u8] = b"position";
 /// An older cache is rebuilt, because compaction may have removed tombstones that it needs.
 const CACHE_AGE_MAX_MS: u64 = 12 * 3600 * 1000;
@@ -39,6 +47,7 @@ struct View {
     store: StateStore,
     file: PathBuf,
     file_bytes_max: u64,
+    /// The offset in the state topic of the last record that the store has.
     cached_offset: i64,
 }
 
@@ -46,7 +55,8 @@ fn failed(error: DataflowError) -> JobError {
     QueryError::from(error).into()
 }
 
-/// Opens the cache, or an empty one in place of one that is corrupt or old. Returns it with the offset of its last record.
+/// Opens the cache, and replaces it with an empty cache if it is corrupt or old. Returns it with
+/// the offset of its last record.
 fn open_cache(file: &Path) -> Result<(StateStore, i64), DataflowError> {
     if let Ok(store) = StateStore::open(file)
         && let Ok(Some((offset, cached_ms))) = store.load(POSITION_KEY)
@@ -54,6 +64,7 @@ fn open_cache(file: &Path) -> Result<(StateStore, i64), DataflowError> {
     {
         return Ok((store, offset));
     }
+
     let emptied = if file.exists() {
         fs::remove_file(file)
     } else {
@@ -72,6 +83,7 @@ pub fn open_view(context: &ProcessorContext) -> Result<Box<dyn Processor>, JobEr
     let service = Arc::new(ServiceChannel::new(Arc::clone(&context.channel)));
     let spec = settings(&setup.spec);
     let plan = ViewPlan::parse(&setup.plan)?;
+
     let session = Arc::new(QueryContext::new(
         plan.user.clone(),
         (context.kafka.clone(), context.registry.clone()),
@@ -81,6 +93,7 @@ pub fn open_view(context: &ProcessorContext) -> Result<Box<dyn Processor>, JobEr
     let query = block_in_place(|| {
         Handle::current().block_on(ContinuousQuery::compile(&spec.sql, &plan, &session))
     })?;
+
     let (store, cached_offset) = open_cache(&setup.state_file).map_err(failed)?;
     let rows = RowWriter::new(&setup.spec.name, &plan.result)?;
     Ok(Box::new(View {
@@ -97,9 +110,10 @@ pub fn open_view(context: &ProcessorContext) -> Result<Box<dyn Processor>, JobEr
 
 impl View {
     fn file_bytes(&self) -> u64 {
-        fs::metadata(&self.file).map_or(0, |it| it.len())
+        fs::metadata(&self.file).map_or(0, |metadata| metadata.len())
     }
 
+    /// Commits the store with its position, and fails if the file has outgrown its limit.
     fn commit_cache(&mut self) -> Result<(), JobError> {
         self.store
             .save(POSITION_KEY.into(), Some((self.cached_offset, now_ms())))
@@ -142,18 +156,28 @@ impl Processor for View {
 
     fn start(&mut self, outputs: &mut Outputs) -> Result<Option<RequestHandler>, JobError> {
         self.commit_cache()?;
+
+        // State is usable only with the operators that have written it.
         let layout = digest(&SHA256, self.query.dataflow.layout().as_bytes());
         match self.store.get(LAYOUT_KEY).map_err(failed)? {
-            None => self.store.put(LAYOUT_KEY.into(), Some(layout.as_ref().into())).map_err(failed)?,
+            None => {
+                let layout = Some(layout.as_ref().into());
+                self.store.put(LAYOUT_KEY.into(), layout).map_err(failed)?;
+            }
             Some(stored) if stored == layout.as_ref() => {}
-            Some(_) => return Err(JobError::Fatal("this version plans the query differently, and cannot use the view's state; delete the view and create it again".to_owned())),
+            Some(_) => {
+                let reason = "this version plans the query differently, and cannot use the view's state; delete the view and create it again";
+                return Err(JobError::Fatal(reason.to_owned()));
+            }
         }
+
         self.query
             .dataflow
             .step(&mut self.store, None, |store, changes| {
                 self.rows.write(store, changes, outputs)
             })
             .map_err(failed)?;
+
         let lookup = Lookup::new(&self.result, self.store.reader())?;
         Ok(Some(Box::new(move |request| Ok(lookup.respond(request)?))))
     }
@@ -190,13 +214,22 @@ impl Processor for View {
             .take()
             .or(status.warning.take())
             .or(self.query.dataflow.warning.take().map(str::to_owned));
-        (status.failed_rows, status.error) = failed_rows(&self.store)
-            .map_err(failed)?
-            .map_or((0, None), |(count, reason)| (count, Some(reason)));
+        match failed_rows(&self.store).map_err(failed)? {
+            Some((count, reason)) => {
+                status.failed_rows = count;
+                status.error = Some(reason);
+            }
+            None => {
+                status.failed_rows = 0;
+                status.error = None;
+            }
+        }
+
+        // Add the changed rows and the changed state to the transaction.
         self.rows.flush(&self.store, outputs).map_err(failed)?;
-        self.store
-            .pending()
-            .for_each(|(key, value)| outputs.push_state(key.into(), value.map(Into::into)));
+        for (key, value) in self.store.pending() {
+            outputs.push_state(key.into(), value.map(Into::into));
+        }
         Ok(())
     }
 

@@ -1,10 +1,14 @@
-//! The records of a view's topic. A value is a row as a JSON object, and a key identifies it:
+//! The records of a view's topic.
+//!
+//! A record's value is a row as a JSON object. Its key identifies the row, and is:
 //!
 //! - an object with the key columns, if the view has any;
 //! - otherwise a sequence number, if rows are never deleted;
 //! - otherwise the row's hash and the number of the copy.
 //!
-//! A step changes only the store, so it can be undone. The records follow from the difference to the last commit.
+//! [`RowWriter::write`] applies a step's changes to the store, where they can be undone.
+//! [`RowWriter::flush`] then derives the records from the difference to the last commit. Only the
+//! rows with a sequence number become records at once.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,56 +25,86 @@ use super::{StoredTable, VIEW_HEADER};
 use crate::error::QueryResult;
 use crate::formats::to_json_text;
 
-/// The first bytes of the store's keys for rows by their key, and for counts by hash.
+/// The first byte of the store's key for a row, which the row's encoded key columns follow.
 pub(super) const ROW: u8 = b'r';
+/// The first byte of the store's key for a row's number of copies, which the row's hash follows.
 const COUNT: u8 = b'n';
+/// The store's key for the next sequence number.
 const SEQUENCE_KEY: &[u8] = b"sequence";
-/// The limit on the records of one step, and the size at which those of several should be committed.
+/// The limit on the size of one step's records.
 const STEP_BYTES_MAX: usize = 128 << 20;
+/// The size of buffered records at which the job should commit.
 const BUFFER_BYTES: usize = 16 << 20;
 const RECORD_OVERHEAD_BYTES: usize = 256;
-/// It is as long as any key that is not made of columns.
+/// A stand-in for size checks, which is as long as any key that is not made of columns.
 const LONGEST_KEY: [u8; 64] = [0; 64];
 
+/// The writer that turns a dataflow's changes into the records of a view's topic.
 pub(super) struct RowWriter {
     topic: String,
     header: Header,
     schema: SchemaRef,
-    key: Option<(Vec<usize>, RowCodec)>,
+    key: Option<ViewKey>,
     is_append_only: bool,
     /// The rows whose counts have changed since the last commit.
     by_hash: HashMap<u128, Bytes>,
     buffered_bytes: usize,
 }
 
-/// Splits a stored row into the record's key and value.
-pub(super) fn split(stored: &[u8]) -> (&[u8], &[u8]) {
-    let (key, rest) = stored.split_at(stored.iter().position(|it| *it == b'\n').unwrap_or(0));
-    (key, rest.trim_ascii_start())
+/// The key of a view.
+struct ViewKey {
+    /// The indexes of the key columns.
+    columns: Vec<usize>,
+    codec: RowCodec,
 }
 
+/// The record of a row, which the store keeps as its key, a line break and its value.
+pub(super) struct StoredRow<'a> {
+    key: &'a [u8],
+    pub(super) value: &'a [u8],
+}
+
+impl<'a> StoredRow<'a> {
+    pub(super) fn parse(stored: &'a [u8]) -> Self {
+        let key_end = stored.iter().position(|byte| *byte == b'\n').unwrap_or(0);
+        let (key, rest) = stored.split_at(key_end);
+        Self {
+            key,
+            value: rest.trim_ascii_start(),
+        }
+    }
+}
+
+/// Encodes each row as a JSON object.
 fn objects(rows: RecordBatch) -> Result<StringArray> {
-    Ok(
-        to_json_text(&(Arc::new(StructArray::from(rows)) as ArrayRef))?
-            .as_string()
-            .clone(),
-    )
+    let structs: ArrayRef = Arc::new(StructArray::from(rows));
+    Ok(to_json_text(&structs)?.as_string().clone())
 }
 
+/// Decodes a counter of the store. A missing counter is 0.
 fn number(stored: Option<&[u8]>) -> i64 {
     stored
-        .and_then(|it| it.try_into().ok())
+        .and_then(|bytes| bytes.try_into().ok())
         .map_or(0, i64::from_be_bytes)
+}
+
+/// Adds to a counter of the store, and deletes it at 0. Returns its previous value.
+fn add_to_counter(store: &mut StateStore, key: Vec<u8>, amount: i64) -> Result<i64> {
+    let old = number(store.get(&key)?.as_deref());
+    let new = old + amount;
+    store.put(key, (new != 0).then(|| new.to_be_bytes().into()))?;
+    Ok(old)
 }
 
 impl RowWriter {
     pub(super) fn new(topic: &str, table: &StoredTable) -> QueryResult<Self> {
         let schema = Arc::clone(table.columns()?.arrow());
-        let key = table
-            .key
-            .clone()
-            .map(|key| RowCodec::new(&schema.project(&key)?).map(|codec| (key, codec)))
-            .transpose()?;
+        let mut key = None;
+        if let Some(columns) = table.key.clone() {
+            let codec = RowCodec::new(&schema.project(&columns)?)?;
+            key = Some(ViewKey { columns, codec });
+        }
+
         let header = Header {
             key: VIEW_HEADER.into(),
             value: Some(topic.to_owned().into()),
@@ -107,34 +141,33 @@ impl RowWriter {
         weights: &[i64],
         outputs: &Outputs,
     ) -> Result<usize> {
-        let key = |row| keys.map_or(&LONGEST_KEY[..], |it| it.value(row).as_bytes());
+        let key = |row| keys.map_or(&LONGEST_KEY[..], |keys| keys.value(row).as_bytes());
         let size = |row| RECORD_OVERHEAD_BYTES + key(row).len() + values.value(row).len();
-        if let Some(row) = (0..weights.len())
-            .filter(|it| weights[*it] > 0)
-            .max_by_key(|it| size(*it))
-        {
+
+        // If the topic accepts the largest inserted row, it accepts them all.
+        let inserted = (0..weights.len()).filter(|row| weights[*row] > 0);
+        if let Some(row) = inserted.max_by_key(|row| size(*row)) {
+            let record = self.record(key(row).to_vec(), Some(values.value(row).to_owned().into()));
             outputs
-                .check(
-                    &self.topic,
-                    &self.record(key(row).to_vec(), Some(values.value(row).to_owned().into())),
-                )
+                .check(&self.topic, &record)
                 .map_err(DataflowError::Limit)?;
         }
-        let bytes = weights
-            .iter()
-            .zip(0..)
-            .map(|(weight, row)| size(row).saturating_mul(weight.unsigned_abs() as usize))
-            .fold(0, usize::saturating_add);
-        Some(bytes)
-            .filter(|it| *it <= STEP_BYTES_MAX)
-            .ok_or_else(|| {
-                DataflowError::Limit(format!(
-                    "it changes more than {} MiB of the view at once",
-                    STEP_BYTES_MAX >> 20
-                ))
-            })
+
+        let mut bytes: usize = 0;
+        for (row, weight) in weights.iter().enumerate() {
+            bytes = bytes.saturating_add(size(row).saturating_mul(weight.unsigned_abs() as usize));
+        }
+        if bytes > STEP_BYTES_MAX {
+            return Err(DataflowError::Limit(format!(
+                "it changes more than {} MiB of the view at once",
+                STEP_BYTES_MAX >> 20
+            )));
+        }
+        Ok(bytes)
     }
 
+    /// Applies the changes of one step. A row's weight is the number of its copies that were
+    /// inserted, or deleted if it is negative.
     pub(super) fn write(
         &mut self,
         store: &mut StateStore,
@@ -144,60 +177,81 @@ impl RowWriter {
         let Changes { rows, weights } =
             Changes::new(&self.schema, changes.rows.columns(), changes.weights)?;
         let values = objects(rows.clone())?;
-        if let Some((columns, codec)) = &self.key {
+        if let Some(ViewKey { columns, codec }) = &self.key {
             let keys = rows.project(columns)?;
             let encoded = codec.encode(keys.columns())?;
             let keys = objects(keys)?;
-            let mut net = HashMap::new();
             self.check(Some(&keys), &values, &weights, outputs)?;
-            weights.iter().zip(0..).for_each(|(weight, row)| {
-                net.entry((encoded.get(row), values.value(row)))
-                    .or_insert((0, row))
-                    .0 += weight
-            });
-            // Deletions come first, because the same key may be inserted.
-            let mut net = Vec::from_iter(net.into_values().filter(|it| it.0 != 0));
+
+            // Sum the weights of equal rows, and keep the index of one of them.
+            let mut net = HashMap::new();
+            for (row, weight) in weights.iter().enumerate() {
+                let (sum, _) = net
+                    .entry((encoded.get(row), values.value(row)))
+                    .or_insert((0, row));
+                *sum += weight;
+            }
+
+            // Sort the deletions first, because a row with the same key may be inserted.
+            let mut net = Vec::from_iter(net.into_values().filter(|(weight, _)| *weight != 0));
             net.sort_unstable();
-            return net.into_iter().try_for_each(|(weight, row)| {
-                store.put(
-                    [&[ROW], encoded.get(row)].concat(),
-                    (weight > 0).then(|| [keys.value(row), values.value(row)].join("\n").into()),
-                )
-            });
-        }
-        self.buffered_bytes += self.check(None, &values, &weights, outputs)?;
-        let mut add = |key: Vec<u8>, weight: i64| {
-            let old = number(store.get(&key)?.as_deref());
-            store
-                .put(
-                    key,
-                    (old + weight != 0).then(|| (old + weight).to_be_bytes().into()),
-                )
-                .map(|()| old)
-        };
-        let values = values
-            .iter()
-            .flatten()
-            .map(|it| Bytes::from(it.to_owned()))
-            .zip(&weights);
-        if self.is_append_only && !weights.is_empty() {
-            let copies =
-                values.flat_map(|(value, weight)| std::iter::repeat_n(value, *weight as usize));
-            for (value, sequence) in copies.zip(add(SEQUENCE_KEY.into(), weights.iter().sum())?..) {
-                outputs.push(
-                    &self.topic,
-                    0,
-                    self.record(sequence.to_string(), Some(value)),
-                );
+            for (weight, row) in net {
+                let stored =
+                    (weight > 0).then(|| [keys.value(row), values.value(row)].join("\n").into());
+                store.put([&[ROW], encoded.get(row)].concat(), stored)?;
             }
             return Ok(());
         }
-        for (value, weight) in values {
+
+        self.buffered_bytes += self.check(None, &values, &weights, outputs)?;
+        if self.is_append_only {
+            self.append_rows(store, &values, &weights, outputs)
+        } else {
+            self.count_rows(store, &values, &weights)
+        }
+    }
+
+    /// Outputs each copy of each row, with the next sequence number as its key.
+    fn append_rows(
+        &self,
+        store: &mut StateStore,
+        values: &StringArray,
+        weights: &[i64],
+        outputs: &mut Outputs,
+    ) -> Result<()> {
+        if weights.is_empty() {
+            return Ok(());
+        }
+
+        let mut sequence = add_to_counter(store, SEQUENCE_KEY.into(), weights.iter().sum())?;
+        for (value, weight) in values.iter().flatten().zip(weights) {
+            let value = Bytes::from(value.to_owned());
+            for copy in std::iter::repeat_n(value, *weight as usize) {
+                outputs.push(
+                    &self.topic,
+                    0,
+                    self.record(sequence.to_string(), Some(copy)),
+                );
+                sequence += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates the number of copies of each row, which the store keeps by the row's hash.
+    fn count_rows(
+        &mut self,
+        store: &mut StateStore,
+        values: &StringArray,
+        weights: &[i64],
+    ) -> Result<()> {
+        for (value, weight) in values.iter().flatten().zip(weights) {
+            let value = Bytes::from(value.to_owned());
             let hash: [u8; 16] = *digest(&SHA256, &value)
                 .as_ref()
                 .first_chunk()
                 .expect("SHA-256 has 32 bytes");
-            add([&[COUNT], &hash[..]].concat(), *weight)?;
+            add_to_counter(store, [&[COUNT], &hash[..]].concat(), *weight)?;
             self.by_hash.insert(u128::from_be_bytes(hash), value);
         }
         Ok(())
@@ -205,34 +259,36 @@ impl RowWriter {
 
     /// Adds the records for the rows that have changed since the last commit.
     pub(super) fn flush(&mut self, store: &StateStore, outputs: &mut Outputs) -> Result<()> {
-        for (key, new) in store.pending().filter(|it| matches!(it.0[0], ROW | COUNT)) {
+        for (key, new) in store
+            .pending()
+            .filter(|(key, _)| matches!(key[0], ROW | COUNT))
+        {
             let old = store.get_committed(key)?;
-            if let (COUNT, Ok(hash)) = (key[0], key[1..].try_into().map(u128::from_be_bytes)) {
+            if key[0] == COUNT
+                && let Ok(hash) = key[1..].try_into().map(u128::from_be_bytes)
+            {
+                // Write the copies that were added, or tombstones for the copies that were removed.
                 let old = number(old.as_deref());
                 let new = number(new);
                 assert!(new >= 0, "only an existing row is deleted");
                 for copy in old.min(new)..old.max(new) {
+                    let value = (new > old).then(|| self.by_hash[&hash].clone());
                     outputs.push(
                         &self.topic,
                         0,
-                        self.record(
-                            format!("{hash:032x}-{copy}"),
-                            (new > old).then(|| self.by_hash[&hash].clone()),
-                        ),
+                        self.record(format!("{hash:032x}-{copy}"), value),
                     );
                 }
-            } else if let Some((key, value)) = new
-                .or(old.as_deref())
-                .filter(|_| old.as_deref() != new)
-                .map(split)
+            } else if old.as_deref() != new
+                && let Some(stored) = new.or(old.as_deref())
             {
-                outputs.push(
-                    &self.topic,
-                    0,
-                    self.record(key.to_vec(), new.map(|_| value.to_vec().into())),
-                );
+                // Write the new row, or a tombstone with the key of the deleted row.
+                let row = StoredRow::parse(stored);
+                let value = new.is_some().then(|| row.value.to_vec().into());
+                outputs.push(&self.topic, 0, self.record(row.key.to_vec(), value));
             }
         }
+
         self.by_hash = HashMap::new();
         self.buffered_bytes = 0;
         Ok(())

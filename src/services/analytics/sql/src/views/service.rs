@@ -1,4 +1,7 @@
-//! Views in the service's process: their job type, and their routes besides those of all jobs.
+//! Views in the service's process: their job type, and the routes for lookups and exports.
+//!
+//! A view runs on one service instance. A lookup that arrives there goes to the view's worker, and
+//! any other instance forwards the lookup to it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,14 +26,15 @@ use crate::worker::Task;
 
 /// A plan is part of a record of the jobs topic.
 const PLAN_BYTES_MAX: usize = 512 << 10;
-/// Maximum lookups in progress, in total and of one user. Further ones wait.
+/// The maximum number of lookups in progress, in total and for one user. Further lookups wait.
 const LOOKUPS_MAX: usize = 256;
 const LOOKUPS_PER_USER_MAX: usize = 16;
 
 pub(crate) struct Views {
     engine: Arc<QueryEngine>,
-    /// For local and for forwarded lookups. With one budget, two instances could wait for each other.
-    lookups: [Budget; 2],
+    local_lookups: Budget,
+    /// Forwarded lookups have their own budget. With a shared budget, two instances could wait for each other.
+    forwarded_lookups: Budget,
 }
 
 #[async_trait]
@@ -49,27 +53,32 @@ impl ProcessorType for Views {
         old: Option<&JobSpec>,
         caller: &Caller,
     ) -> Result<Prepared, JobError> {
+        // A change to an existing view keeps its inputs, and is not planned again.
         if let Some(old) = old {
             spec.topic.clone_from(&old.topic);
             return Ok(Prepared::default());
         }
+
         let plan: ViewPlan = self
             .engine
             .run(caller.clone(), Task::PlanView(settings(spec).sql.clone()))
             .await?;
         spec.topic = plan.inputs.join(",");
-        match json!(plan).to_string() {
-            plan if plan.len() <= PLAN_BYTES_MAX => Ok(Prepared {
-                plan,
-                records: Vec::new(),
-            }),
-            _ => Err(JobError::Invalid(
+
+        let plan = json!(plan).to_string();
+        if plan.len() > PLAN_BYTES_MAX {
+            return Err(JobError::Invalid(
                 "the view's topics have too many columns".to_owned(),
-            )),
+            ));
         }
+        Ok(Prepared {
+            plan,
+            records: Vec::new(),
+        })
     }
 }
 
+/// Fails with a message for the user if a view's rows are incomplete.
 fn check_valid(view: &PlacedJob) -> Result<(), String> {
     let name = &view.job.spec.name;
     if view.is_invalid {
@@ -86,33 +95,32 @@ pub(crate) async fn table_of(
     jobs: &JobDirectory,
     topic_id: Uuid,
 ) -> QueryResult<Option<StoredTable>> {
-    let Some(placed) = find(jobs, |it| it.topic_id == Some(topic_id)).await? else {
+    let Some(placed) = find(jobs, |view| view.topic_id == Some(topic_id)).await? else {
         return Ok(None);
     };
     check_valid(&placed)
-        .map_err(|it| ErrorKind::TopicChanged.error(it + ", or pause it to read them"))?;
+        .map_err(|message| ErrorKind::TopicChanged.error(message + ", or pause it to read them"))?;
     Ok(Some(ViewPlan::parse(&placed.plan)?.result))
 }
 
+/// Finds a view in the directory of jobs.
 async fn find(
     jobs: &JobDirectory,
     is_wanted: impl Fn(&PlacedJob) -> bool,
 ) -> Result<Option<PlacedJob>, JobError> {
     let known = || jobs.jobs(JobKind::View).into_iter().find(&is_wanted);
-    match known() {
-        // Another instance may have just created it.
-        None => jobs.sync().await.map(|()| known()),
-        found => Ok(found),
+    if let Some(view) = known() {
+        return Ok(Some(view));
     }
+
+    // Another instance may have just created the view.
+    jobs.sync().await?;
+    Ok(known())
 }
 
 async fn check_read(caller: &Caller, topic: &str) -> Result<(), JobError> {
-    if !caller
-        .topic_operations(&[topic])
-        .await?
-        .concat()
-        .contains(&Operation::Read)
-    {
+    let operations = caller.topic_operations(&[topic]).await?.concat();
+    if !operations.contains(&Operation::Read) {
         caller.audit_denial("read", "topic", topic);
         return Err(JobError::Forbidden(format!(
             "you need Read on topic {topic}"
@@ -125,7 +133,8 @@ impl Views {
     pub(crate) fn new(engine: Arc<QueryEngine>) -> Self {
         Self {
             engine,
-            lookups: [(); 2].map(|()| Budget::with_share(LOOKUPS_MAX, LOOKUPS_PER_USER_MAX)),
+            local_lookups: Budget::with_share(LOOKUPS_MAX, LOOKUPS_PER_USER_MAX),
+            forwarded_lookups: Budget::with_share(LOOKUPS_MAX, LOOKUPS_PER_USER_MAX),
         }
     }
 
@@ -136,14 +145,17 @@ impl Views {
             .with_state(self)
     }
 
+    /// Returns a view, if the caller may read its topic.
     async fn readable(&self, caller: &Caller, name: &str) -> Result<PlacedJob, JobError> {
         check_read(caller, name).await?;
-        find(&self.engine.config.jobs, |it| it.job.spec.name == name)
+        find(&self.engine.config.jobs, |view| view.job.spec.name == name)
             .await?
             .ok_or_else(|| JobError::NotFound(format!("view {name} does not exist")))
     }
 }
 
+/// Handles `GET /v1/views/{name}/lookup`, by turning its parameters into the body of a `POST` for
+/// one key.
 async fn lookup_one(
     views: State<Arc<Views>>,
     caller: Extension<Caller>,
@@ -164,10 +176,12 @@ async fn lookup_one(
             }
         }
     }
+
     request["keys"] = json!([key]);
     lookup(views, caller, name, request.to_string()).await
 }
 
+/// Handles `POST /v1/views/{name}/lookup`.
 async fn lookup(
     State(views): State<Arc<Views>>,
     Extension(caller): Extension<Caller>,
@@ -178,9 +192,13 @@ async fn lookup(
     let placed = views.readable(&caller, &name).await?;
     let principal = caller.principal();
     check_valid(&placed).map_err(JobError::Unavailable)?;
-    let permit = views.lookups[usize::from(placed.is_local)]
-        .acquire(&principal, 1)
-        .await;
+
+    let budget = if placed.is_local {
+        &views.local_lookups
+    } else {
+        &views.forwarded_lookups
+    };
+    let permit = budget.acquire(&principal, 1).await;
     let body = if placed.is_local {
         format!(
             "{{\"rows\":{},\"lag\":{}}}",
@@ -194,17 +212,15 @@ async fn lookup(
             .peers
             .client(&placed.job, &caller, request.forwarded)?;
         let forward = move || {
-            (
-                client.lookup(
-                    &name,
-                    &LookupRequest {
-                        forwarded: true,
-                        ..request
-                    },
-                ),
-                permit,
+            // The call continues if the HTTP request is cancelled, so it keeps the permit.
+            let _permit = permit;
+            client.lookup(
+                &name,
+                &LookupRequest {
+                    forwarded: true,
+                    ..request
+                },
             )
-                .0
         };
         match tokio::task::spawn_blocking(forward)
             .await
@@ -219,6 +235,8 @@ async fn lookup(
             Err(error) => return Err(JobError::Unavailable(error.to_string())),
         }
     };
+
+    // The body counts against the user's memory until it has been sent.
     let memory = reserve_memory(&principal, body.len())?;
     Ok((
         [(header::CONTENT_TYPE, "application/json")],
@@ -227,6 +245,8 @@ async fn lookup(
         .into_response())
 }
 
+/// Handles `GET /v1/views/{name}/flink`. The statements show the columns of the view's inputs, so
+/// the caller must be allowed to read these too.
 async fn export(
     State(views): State<Arc<Views>>,
     Extension(caller): Extension<Caller>,
@@ -237,10 +257,7 @@ async fn export(
     for topic in plan.tables.keys() {
         check_read(&caller, topic).await?;
     }
-    Ok(Json(
-        views
-            .engine
-            .run(caller, Task::ExportView(placed.job.spec.into(), plan))
-            .await?,
-    ))
+
+    let task = Task::ExportView(placed.job.spec.into(), plan);
+    Ok(Json(views.engine.run(caller, task).await?))
 }

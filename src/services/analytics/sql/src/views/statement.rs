@@ -1,6 +1,7 @@
 //! `CREATE MATERIALIZED VIEW` and `DROP MATERIALIZED VIEW`.
 //!
-//! They are recognized from tokens, because the parser may only run in a worker.
+//! The service recognizes these statements from their tokens, because the parser may run only in a
+//! worker. It keeps the view's query as text, and creates or deletes the view's job.
 
 use datafusion::sql::sqlparser::tokenizer::{Location, Token};
 use serde_json::json;
@@ -11,6 +12,15 @@ use tailwater_service::Caller;
 use crate::dialect::Interval;
 use crate::error::{ErrorKind, QueryError, QueryResult};
 use crate::parser::{is_whitespace, significant_words, tokenize};
+
+/// The options whose values are passed to the job as they are.
+const TEXT_OPTIONS: [&str; 5] = [
+    "late_topic",
+    "start",
+    "on_error",
+    "dead_letter_topic",
+    "credentials_secret",
+];
 
 /// A statement that changes a view.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,19 +36,30 @@ fn usage() -> QueryError {
     ErrorKind::Syntax.error("expected CREATE MATERIALIZED VIEW [IF NOT EXISTS] name [WITH (option = 'value', ...)] AS SELECT ..., or DROP MATERIALIZED VIEW [IF EXISTS] name")
 }
 
+/// Converts the options within `WITH (...)` to the settings of a job.
 fn options(words: &[&str]) -> QueryResult<JobSettings> {
     let mut settings = JobSettings::new();
-    for option in words.split(|it| *it == ",") {
-        match *option {
-            [name @ ("lateness" | "idle_timeout"), "=", value] | [name @ ("lateness" | "idle_timeout"), "=", "interval", value] => {
-                let length = Interval::parse(value).and_then(|it| u64::try_from(it.span_micros() / 1000).ok());
-                settings.insert(format!("{name}_ms"), json!(length.ok_or_else(|| ErrorKind::Syntax.error(format!("{name} needs an interval, such as '5 minutes'")))?))
+    for option in words.split(|word| *word == ",") {
+        let (name, value) = match *option {
+            [name @ ("lateness" | "idle_timeout"), "=", value]
+            | [name @ ("lateness" | "idle_timeout"), "=", "interval", value] => {
+                (format!("{name}_ms"), json!(interval_ms(name, value)?))
             }
-            [name @ "start_over", "=", value @ ("true" | "false")] => settings.insert(name.to_owned(), json!(value == "true")),
-            [name @ ("late_topic" | "start" | "on_error" | "dead_letter_topic" | "credentials_secret"), "=", value] => settings.insert(name.to_owned(), json!(value)),
-            _ => return Err(ErrorKind::Syntax.error("expected option = 'value', with lateness, idle_timeout, late_topic, start, start_over, on_error, dead_letter_topic or credentials_secret")),
+            [name @ "start_over", "=", value @ ("true" | "false")] => {
+                (name.to_owned(), json!(value == "true"))
+            }
+            [name, "=", value] if TEXT_OPTIONS.contains(&name) => (name.to_owned(), json!(value)),
+            _ => {
+                return Err(ErrorKind::Syntax.error(
+                    "expected option = 'value', with lateness, idle_timeout, late_topic, start, start_over, on_error, \
+                    dead_letter_topic or credentials_secret",
+                ));
+            }
         };
+        settings.insert(name, value);
     }
+
+    // Naming a dead-letter topic implies using it.
     if settings.contains_key("dead_letter_topic") {
         settings
             .entry("on_error".to_owned())
@@ -47,6 +68,16 @@ fn options(words: &[&str]) -> QueryResult<JobSettings> {
     Ok(settings)
 }
 
+/// Parses the value of the option `name` as an interval that is not negative, in milliseconds.
+fn interval_ms(name: &str, value: &str) -> QueryResult<u64> {
+    let length_ms = Interval::parse(value)
+        .and_then(|interval| u64::try_from(interval.span_micros() / 1000).ok());
+    length_ms.ok_or_else(|| {
+        ErrorKind::Syntax.error(format!("{name} needs an interval, such as '5 minutes'"))
+    })
+}
+
+/// Returns the text from a token's position to the end.
 fn text_from(sql: &str, start: Location) -> String {
     sql.split_inclusive('\n')
         .skip(start.line as usize - 1)
@@ -56,15 +87,18 @@ fn text_from(sql: &str, start: Location) -> String {
 }
 
 impl ViewStatement {
-    /// Returns `None` for any other statement.
+    /// Parses a statement that creates or drops a view. Returns `None` for any other statement.
     pub(crate) fn parse(sql: &str) -> QueryResult<Option<Self>> {
         if !sql.to_ascii_lowercase().contains("materialized") {
             return Ok(None);
         }
+
+        // Keep one token for each word, so that a word's index also finds its position.
         let mut tokens = tokenize(sql)?;
-        tokens.retain(|it| !is_whitespace(it) && it.token != Token::SemiColon);
+        tokens.retain(|token| !is_whitespace(token) && token.token != Token::SemiColon);
         let words = significant_words(&tokens);
         let words = Vec::from_iter(words.iter().map(String::as_str));
+
         if let ["create", "or", "replace", "materialized", ..]
         | ["alter" | "refresh" | "show", "materialized", ..] = words[..]
         {
@@ -79,47 +113,56 @@ impl ViewStatement {
         else {
             return Ok(None);
         };
-        let after_condition = rest.strip_prefix(if verb == "create" {
-            &["if", "not", "exists"][..]
+
+        // Read `[IF [NOT] EXISTS] [public.]name`.
+        let condition: &[&str] = if verb == "create" {
+            &["if", "not", "exists"]
         } else {
             &["if", "exists"]
-        });
-        let rest = after_condition.unwrap_or(rest);
-        let (name, rest) = rest
-            .strip_prefix(&["public", "."])
-            .unwrap_or(rest)
-            .split_first()
-            .ok_or_else(usage)?;
-        let (mut settings, query) =
-            match (verb, rest, rest.windows(2).position(|it| it == [")", "as"])) {
-                ("drop", [], _) => {
-                    return Ok(Some(Self {
-                        name: (*name).to_owned(),
-                        created: None,
-                        is_conditional: after_condition.is_some(),
-                    }));
-                }
-                ("create", ["as", query @ ..], _) => (JobSettings::new(), query),
-                ("create", ["with", "(", ..], Some(end)) => {
-                    (options(&rest[2..end])?, &rest[end + 2..])
-                }
-                _ => return Err(usage()),
-            };
-        let start = tokens
-            .get(tokens.len() - query.len())
-            .ok_or_else(usage)?
-            .span
-            .start;
+        };
+        let is_conditional = rest.starts_with(condition);
+        let rest = rest.strip_prefix(condition).unwrap_or(rest);
+        let rest = rest.strip_prefix(&["public", "."]).unwrap_or(rest);
+        let (&name, rest) = rest.split_first().ok_or_else(usage)?;
+
+        if verb == "drop" {
+            if !rest.is_empty() {
+                return Err(usage());
+            }
+            return Ok(Some(Self {
+                name: name.to_owned(),
+                created: None,
+                is_conditional,
+            }));
+        }
+
+        // Read `[WITH (options)] AS`.
+        let (mut settings, query) = match rest {
+            ["as", query @ ..] => (JobSettings::new(), query),
+            ["with", "(", ..] => {
+                let end = rest
+                    .windows(2)
+                    .position(|pair| pair == [")", "as"])
+                    .ok_or_else(usage)?;
+                (options(&rest[2..end])?, &rest[end + 2..])
+            }
+            _ => return Err(usage()),
+        };
+
+        // Take the query from the original text, because the words have lost their quotes and capitals.
+        let first_token = tokens.get(tokens.len() - query.len()).ok_or_else(usage)?;
+        let text = text_from(sql, first_token.span.start);
         settings.insert(
             "sql".to_owned(),
-            json!(text_from(sql, start).trim_end().trim_end_matches(';')),
+            json!(text.trim_end().trim_end_matches(';')),
         );
+
         let spec = JobSpec::from_settings(JobKind::View, name, settings)
             .map_err(|error| ErrorKind::Syntax.error(error))?;
         Ok(Some(Self {
-            name: (*name).to_owned(),
+            name: name.to_owned(),
             created: Some(spec.into()),
-            is_conditional: after_condition.is_some(),
+            is_conditional,
         }))
     }
 
@@ -130,20 +173,21 @@ impl ViewStatement {
         caller: &Caller,
     ) -> QueryResult<&'static str> {
         let Some(spec) = &self.created else {
-            return match jobs.delete(caller, JobKind::View, &self.name).await {
-                Err(error) if !(self.is_conditional && matches!(error, JobError::NotFound(_))) => {
-                    Err(error.into())
-                }
-                _ => Ok("DROP MATERIALIZED VIEW"),
-            };
+            match jobs.delete(caller, JobKind::View, &self.name).await {
+                Err(JobError::NotFound(_)) if self.is_conditional => {}
+                other => other?,
+            }
+            return Ok("DROP MATERIALIZED VIEW");
+        };
+
+        // IF NOT EXISTS excuses a conflict only if a view has the name.
+        let view_exists = || {
+            jobs.jobs(JobKind::View)
+                .iter()
+                .any(|view| view.job.spec.name == self.name)
         };
         match jobs.create(caller, JobSpec::clone(spec)).await {
-            Err(JobError::Conflict(_))
-                if self.is_conditional
-                    && jobs
-                        .jobs(JobKind::View)
-                        .iter()
-                        .any(|it| it.job.spec.name == self.name) => {}
+            Err(JobError::Conflict(_)) if self.is_conditional && view_exists() => {}
             other => other?,
         }
         Ok("CREATE MATERIALIZED VIEW")

@@ -22,7 +22,8 @@ const STACK_BYTES: usize = 16 << 20;
 /// Threads for blocking work, such as resolving names and hashing the password.
 const BLOCKING_THREADS_MAX: usize = 2;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-/// The time for a finished query's remaining tasks to end. One that never yields costs the worker its reuse.
+/// The time that a finished query's remaining tasks get to end. If a task never yields, the worker
+/// is not reused.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Runs the queries that the SQL service sends over the socket on standard input, one at a time. It takes over the whole
@@ -31,19 +32,22 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 /// # Errors
 /// Fails if standard input is not such a socket, `load` fails, or the limits cannot be applied.
 pub fn run_worker(load: SettingsLoader) -> io::Result<()> {
-    // CPU time counts against a query once the channel is open.
+    // Initialize first, because CPU time counts against a query once the channel is open.
     crate::planner::initialize();
     let service = Arc::new(ServiceChannel::new(Arc::new(WorkerChannel::open(
         c"tailwater-sql",
     )?)));
     let mut setup: WorkerSetup = service.channel.receive()?;
-    // RLIMIT_DATA counts whole stacks, also their unused pages.
+
+    // Limit the process's memory, using the first query's settings. RLIMIT_DATA counts whole
+    // stacks, including their unused pages.
     let stack_bytes = (setup.threads + BLOCKING_THREADS_MAX + 1) * STACK_BYTES;
     service.channel.limit_memory(
         setup
             .memory_bytes
             .saturating_add(OVERHEAD_BYTES + stack_bytes),
     )?;
+
     let loaded = load(&setup.login.settings).map_err(io::Error::other)?;
     loop {
         let query = QueryContext {
@@ -61,7 +65,8 @@ pub fn run_worker(load: SettingsLoader) -> io::Result<()> {
     }
 }
 
-/// Runs a task on threads of its own, so that nothing of it outlives it, and reports its progress and its end.
+/// Runs a task, and reports its progress and its end. The task gets its own runtime, so that
+/// nothing it spawns outlives it.
 fn run_query(task: Task, query: &Arc<QueryContext>) -> io::Result<()> {
     let runtime = Builder::new_multi_thread()
         .worker_threads(query.threads)
@@ -69,6 +74,8 @@ fn run_query(task: Task, query: &Arc<QueryContext>) -> io::Result<()> {
         .thread_stack_size(STACK_BYTES)
         .enable_all()
         .build()?;
+
+    // The thread sends the outcome, and closes the channel once the runtime has shut down.
     let (sender, outcomes) = channel();
     let running = Arc::clone(query);
     thread::Builder::new()
@@ -78,6 +85,7 @@ fn run_query(task: Task, query: &Arc<QueryContext>) -> io::Result<()> {
             drop(runtime);
             drop(sender);
         })?;
+
     let send = |message: WorkerMessage| query.service.channel.send(&message);
     let outcome = loop {
         match outcomes.recv_timeout(PROGRESS_INTERVAL) {
@@ -87,6 +95,8 @@ fn run_query(task: Task, query: &Arc<QueryContext>) -> io::Result<()> {
             ended => break ended.map_err(io::Error::other)?,
         }
     };
+
+    // The worker can be reused only if the runtime has shut down.
     let is_idle = matches!(
         outcomes.recv_timeout(SHUTDOWN_TIMEOUT),
         Err(RecvTimeoutError::Disconnected)

@@ -1,7 +1,8 @@
 //! The process that runs a principal's queries.
 //!
-//! SQL can make DataFusion allocate outside its memory pool, overflow the stack, or compute without yielding. In a process
-//! of its own, the kernel limits the first, and killing it ends the last.
+//! SQL can make DataFusion allocate outside its memory pool, overflow the stack, or compute without
+//! yielding. So each query runs in a separate process: the kernel limits its memory, a crash ends
+//! only that query, and the service can kill it.
 
 mod child;
 mod protocol;

@@ -1,6 +1,8 @@
 //! The messages between the service and a worker.
 //!
-//! The service sends a [`WorkerSetup`], and until [`WorkerMessage::Done`] only the replies to the worker's requests.
+//! The service starts a query by sending a [`WorkerSetup`]. The worker then sends
+//! [`WorkerMessage`]s, of which the last is [`WorkerMessage::Done`]. In between, the service sends
+//! only the replies to the worker's requests.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -22,7 +24,7 @@ pub(crate) enum Task {
     Query(QueryRequest),
     /// Outputs a `TableDescription`.
     DescribeTable(String),
-    /// Outputs the types of the parameters and the fields of the result.
+    /// Outputs a `StatementDescription`.
     DescribeStatement(StatementTask),
     /// Outputs `ResultPart`s.
     ExecuteStatement(StatementTask),
@@ -60,6 +62,7 @@ pub(crate) enum WorkerMessage<T = ()> {
     Done {
         statistics: QueryStatistics,
         outcome: QueryResult<()>,
+        /// Whether all tasks of the query have ended, so that the worker can run another.
         is_idle: bool,
     },
 }

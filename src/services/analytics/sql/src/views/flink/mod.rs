@@ -1,4 +1,8 @@
-//! The export of a view as Flink SQL 2.2: tables for its topics here, and its query in `translation`.
+//! The export of a view as Flink SQL 2.2.
+//!
+//! [`write_statements`] generates a `CREATE TABLE` for each topic that the view reads, another for
+//! the result, and an `INSERT` with the view's query, which `translation` converts to Flink's
+//! dialect.
 
 mod translation;
 
@@ -9,7 +13,7 @@ use datafusion::arrow::datatypes::{DataType, Field, FieldRef};
 use datafusion::sql::sqlparser::ast::Ident;
 use tailwater_analytics_api::{JobSpec, StartPosition};
 
-use self::translation::translate;
+use self::translation::{TableSource, translate};
 use super::continuous::{ContinuousQuery, watermark_policy};
 use super::{StoredTable, ViewPlan, settings};
 use crate::error::{ErrorKind, QueryResult};
@@ -17,6 +21,7 @@ use crate::formats::type_name;
 use crate::query::QueryContext;
 use crate::streaming::table_functions::comma_separated;
 
+/// The column that holds a record's key in the topic of a view.
 const RECORD_KEY: &str = "_record_key";
 const TIMESTAMP: &str = "TIMESTAMP_LTZ(3)";
 
@@ -32,10 +37,12 @@ fn quoted(name: &str) -> Ident {
 
 /// Returns an interval literal. Flink's have at most two digits in each field but the days.
 fn interval(millis: u128) -> String {
-    let [days, hours, minutes, seconds] =
-        [86_400_000, 3_600_000, 60_000, 1000].map(|it| millis / it);
+    let seconds = millis / 1000;
+    let minutes = seconds / 60;
+    let hours = minutes / 60;
     format!(
-        "INTERVAL '{days} {:02}:{:02}:{:02}.{:03}' DAY(3) TO SECOND(3)",
+        "INTERVAL '{} {:02}:{:02}:{:02}.{:03}' DAY(3) TO SECOND(3)",
+        hours / 24,
         hours % 24,
         minutes % 60,
         seconds % 60,
@@ -54,7 +61,7 @@ fn flink_type(field: &Field) -> QueryResult<String> {
             "ROW<{}>",
             fields
                 .iter()
-                .map(|it| declaration(it))
+                .map(|member| declaration(member))
                 .collect::<QueryResult<Vec<_>>>()?
                 .join(", ")
         ),
@@ -78,6 +85,7 @@ fn declaration(field: &Field) -> QueryResult<String> {
 /// A `CREATE TABLE` statement for a topic.
 #[derive(Clone)]
 struct KafkaTable {
+    /// The columns, and the watermark.
     elements: Vec<String>,
     options: Vec<(String, String)>,
 }
@@ -114,15 +122,13 @@ impl KafkaTable {
 
     /// Makes a record's key a column. A view's key columns can be null, which those of a primary key cannot.
     fn set_key(&mut self, name: &str, is_upsert: bool) {
-        self.elements.push(format!(
-            "{} STRING{}",
-            quoted(name),
-            if is_upsert {
-                " PRIMARY KEY NOT ENFORCED"
-            } else {
-                ""
-            }
-        ));
+        let constraint = if is_upsert {
+            " PRIMARY KEY NOT ENFORCED"
+        } else {
+            ""
+        };
+        self.elements
+            .push(format!("{} STRING{constraint}", quoted(name)));
         self.set("key.format", "raw");
         self.set("value.fields-include", "EXCEPT_KEY");
         if !is_upsert {
@@ -157,7 +163,7 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// Returns the statements that declare it as `name`.
+    /// Returns the statements that declare the topic as the table `name`.
     fn statements(
         &self,
         name: &str,
@@ -170,6 +176,7 @@ impl Source<'_> {
         } else {
             self.is_latest
         };
+
         if stored.has_key_schema || stored.has_value_schema {
             return untranslatable(format_args!(
                 "topic {topic}, which has a schema in the registry,"
@@ -179,6 +186,7 @@ impl Source<'_> {
         } else if is_upsert && spec.start == StartPosition::Latest {
             return untranslatable("a table that starts at the latest offset");
         }
+
         let mut table = KafkaTable::new(topic, query, is_upsert);
         let mut in_value = Vec::new();
         if is_upsert {
@@ -189,6 +197,9 @@ impl Source<'_> {
             table.set("scan.startup.mode", "earliest-offset");
         }
         table.set("properties.isolation.level", "read_committed");
+
+        // Declare the columns of the record's key and metadata, and collect the columns in its
+        // value.
         for field in &self.fields {
             match (field.name().as_str(), stored.is_view) {
                 ("_key", false) if is_upsert => {}
@@ -207,10 +218,11 @@ impl Source<'_> {
                 (name, _) => in_value.push((name, flink_type(field)?)),
             }
         }
+
         let lateness = interval(watermark_policy(settings(spec)).lateness.as_millis());
         let watermark = self
             .time
-            .map(|it| format!("WATERMARK FOR {0} AS {0} - {lateness}", quoted(it)));
+            .map(|column| format!("WATERMARK FOR {0} AS {0} - {lateness}", quoted(column)));
         let mut raw = self.raw_table(table.clone(), &in_value);
         raw.elements.extend(watermark.clone());
         table.elements.extend(
@@ -220,13 +232,16 @@ impl Source<'_> {
                 .chain(watermark),
         );
         table.set_format("json");
+
         if is_upsert || stored.is_view {
             return Ok(vec![table.statement(name)]);
         }
-        // A tombstone of a stream is a row of nulls. Flink's JSON format skips it, and only its raw format does not.
+
+        // In a stream, a tombstone is a row of nulls. Flink's JSON format skips tombstones and its
+        // raw format does not, so read the topic in both formats and unite them.
         let json_name = format!("json({topic})");
         let raw_name = format!("raw({topic})");
-        let columns = comma_separated(self.fields.iter().map(|it| quoted(it.name())));
+        let columns = comma_separated(self.fields.iter().map(|field| quoted(field.name())));
         let union = format!(
             "CREATE VIEW {} AS\nSELECT {columns} FROM {}\nUNION ALL SELECT {columns} FROM {} WHERE `_value` IS NULL",
             quoted(name),
@@ -240,7 +255,8 @@ impl Source<'_> {
         ])
     }
 
-    /// Adds the undecoded value to a table, and a null for each name and type `in_value`.
+    /// Completes a table that reads a topic's tombstones: adds the undecoded value, and a null for
+    /// each name and type in `in_value`.
     fn raw_table(&self, mut table: KafkaTable, in_value: &[(&str, String)]) -> KafkaTable {
         table.set("value.format", "raw");
         table.elements.push("`_value` STRING".to_owned());
@@ -271,13 +287,13 @@ pub(crate) async fn write_statements(
     let view = settings(spec);
     let mut names = BTreeSet::from(["window_start", "window_end"].map(str::to_owned));
     for table in plan.tables.values() {
+        let columns = table.columns()?;
         names.extend(
-            table
-                .columns()?
+            columns
                 .arrow()
                 .fields()
                 .iter()
-                .map(|it| it.name().clone()),
+                .map(|field| field.name().clone()),
         );
     }
     let inputs = Box::pin(ContinuousQuery::compile(&view.sql, plan, query))
@@ -285,82 +301,95 @@ pub(crate) async fn write_statements(
         .dataflow
         .inputs;
     let translation = translate(&view.sql, names)?;
+
     let idle_ms = watermark_policy(view).idle_timeout.as_millis();
     let mut statements = vec![
         "SET 'table.local-time-zone' = 'UTC'".to_owned(),
         format!("SET 'table.exec.source.idle-timeout' = '{idle_ms} ms'"),
     ];
-    for (name, (topic, is_latest)) in &translation.tables {
-        // Any other name is that of a WITH query.
-        if let Some(stored) = plan.tables.get(topic) {
-            let is_used = |(index, field): &(usize, &FieldRef)| {
-                // A table needs a column, even if the query only counts its rows.
-                field.name() == "_offset"
-                    || translation.names.contains(field.name())
-                    || inputs
-                        .iter()
-                        .any(|it| it.0 == *topic && it.1.contains(index))
-            };
-            let source = Source {
-                topic,
-                stored,
-                is_latest: *is_latest,
-                fields: stored
-                    .columns()?
-                    .arrow()
-                    .fields()
-                    .iter()
-                    .enumerate()
-                    .filter(is_used)
-                    .map(|it| Arc::clone(it.1))
-                    .collect(),
-                time: translation.time_columns.get(topic).map(String::as_str),
-            };
-            statements.extend(source.statements(name, spec, query)?);
+
+    // Declare the topics that the query reads.
+    for (name, TableSource { topic, is_latest }) in &translation.tables {
+        let Some(stored) = plan.tables.get(topic) else {
+            continue; // The name is that of a WITH query.
+        };
+
+        let mut fields = Vec::new();
+        for (index, field) in stored.columns()?.arrow().fields().iter().enumerate() {
+            let is_read = inputs
+                .iter()
+                .any(|(input, columns)| input == topic && columns.contains(&index));
+
+            // Always declare `_offset`, because a table needs a column even if the query only counts its rows.
+            if is_read || translation.names.contains(field.name()) || field.name() == "_offset" {
+                fields.push(Arc::clone(field));
+            }
         }
+        let source = Source {
+            topic,
+            stored,
+            is_latest: *is_latest,
+            fields,
+            time: translation.time_columns.get(topic).map(String::as_str),
+        };
+        statements.extend(source.statements(name, spec, query)?);
     }
+
+    statements.extend(translation.views);
+    statements.extend(sink_statements(
+        spec,
+        &plan.result,
+        &translation.query,
+        query,
+    )?);
+    query.service.output(statements)
+}
+
+/// Returns the statements that declare the result's topic, and insert the rows of `select` into it.
+fn sink_statements(
+    spec: &JobSpec,
+    result: &StoredTable,
+    select: &str,
+    query: &QueryContext,
+) -> QueryResult<[String; 2]> {
     let name = format!("{}_flink", spec.name);
-    let columns = plan.result.columns()?;
-    let key = plan.result.key.as_deref();
-    let mut sink = KafkaTable::new(&name, query, key.is_some());
+    let columns = result.columns()?;
     let fields = columns.arrow().fields();
-    sink.elements = fields
-        .iter()
-        .map(|it| declaration(it))
-        .collect::<QueryResult<_>>()?;
-    sink.set_format(if key.is_some() || plan.result.is_append_only {
+    let key = result.key.as_deref();
+
+    // Without a key, only change events can express a deletion.
+    let mut sink = KafkaTable::new(&name, query, key.is_some());
+    sink.set_format(if key.is_some() || result.is_append_only {
         "json"
     } else {
         "debezium-json"
     });
-    let mut casts: Vec<_> = fields
-        .iter()
-        .map(|it| {
-            Ok(format!(
-                "CAST({} AS {})",
-                quoted(it.name()),
-                flink_type(it)?
-            ))
-        })
-        .collect::<QueryResult<_>>()?;
+
+    let mut casts = Vec::new();
+    for field in fields {
+        sink.elements.push(declaration(field)?);
+        casts.push(format!(
+            "CAST({} AS {})",
+            quoted(field.name()),
+            flink_type(field)?
+        ));
+    }
+
+    // A record's key is a JSON object of the key columns, as in the view's own topic.
     if let Some(key) = key {
-        let members = key
-            .iter()
-            .map(|it| fields[*it].name())
-            .map(|it| format!("'{}' VALUE {}", it.replace('\'', "''"), quoted(it)));
+        let members = key.iter().map(|index| {
+            let column = fields[*index].name();
+            format!("'{}' VALUE {}", column.replace('\'', "''"), quoted(column))
+        });
         casts.push(format!("JSON_OBJECT({})", comma_separated(members)));
         sink.set_key(RECORD_KEY, true);
     }
-    let names = comma_separated(fields.iter().map(|it| quoted(it.name())));
-    statements.extend(translation.views);
-    statements.extend([
-        sink.statement(&name),
-        format!(
-            "INSERT INTO {}\nSELECT {}\nFROM (\n  {}\n) AS `query` ({names})",
-            quoted(&name),
-            casts.join(", "),
-            translation.query
-        ),
-    ]);
-    query.service.output(statements)
+
+    let names = comma_separated(fields.iter().map(|field| quoted(field.name())));
+    let insert = format!(
+        "INSERT INTO {}\nSELECT {}\nFROM (\n  {select}\n) AS `query` ({names})",
+        quoted(&name),
+        casts.join(", ")
+    );
+    Ok([sink.statement(&name), insert])
 }

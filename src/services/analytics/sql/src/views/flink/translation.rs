@@ -1,4 +1,8 @@
-//! Translation of a query to Flink's dialect. Whatever is not known to mean the same there is an error.
+//! Translation of a query to Flink's dialect.
+//!
+//! [`translate`] visits the syntax tree, changes it in place, and prints it. Meanwhile it collects
+//! what the `CREATE TABLE` statements need: the topics, the used names and the event-time columns.
+//! Anything that is not known to mean the same in Flink is an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -16,6 +20,7 @@ use crate::error::{QueryError, QueryResult};
 use crate::streaming::flow;
 use crate::streaming::table_functions::{WindowCall, comma_separated};
 
+/// The functions that have the same name and meaning in Flink.
 const SAME_FUNCTIONS: [&str; 16] = [
     "abs",
     "char_length",
@@ -37,11 +42,12 @@ const SAME_FUNCTIONS: [&str; 16] = [
 /// In Flink, these have the type of their operand, even if it is an integer.
 const FRACTIONAL_FUNCTIONS: [&str; 5] = ["avg", "stddev_pop", "stddev_samp", "var_pop", "var_samp"];
 
+/// A translated query, and what its tables must declare.
 #[derive(Default)]
 pub(super) struct Translation {
     pub(super) query: String,
-    /// The topic of each table, and whether only its latest records count.
-    pub(super) tables: BTreeMap<String, (String, bool)>,
+    /// The source of each table, by its name in the translated query.
+    pub(super) tables: BTreeMap<String, TableSource>,
     /// The column of a topic that needs a watermark.
     pub(super) time_columns: BTreeMap<String, String>,
     /// The `CREATE VIEW` statements of versioned tables.
@@ -53,6 +59,21 @@ pub(super) struct Translation {
     has_sum: bool,
 }
 
+/// The records that a table consists of.
+pub(super) struct TableSource {
+    pub(super) topic: String,
+    /// Whether only the latest record of each key counts.
+    pub(super) is_latest: bool,
+}
+
+/// The names of a plain table in `FROM`.
+struct TableNames {
+    table: String,
+    /// The alias, or else the table's own name.
+    visible: String,
+}
+
+/// Translates `sql`. `columns` has the names of the columns of all its topics.
 pub(super) fn translate(sql: &str, columns: BTreeSet<String>) -> QueryResult<Translation> {
     let mut statement = crate::parser::parse(sql)?;
     let mut translation = Translation {
@@ -60,18 +81,20 @@ pub(super) fn translate(sql: &str, columns: BTreeSet<String>) -> QueryResult<Tra
         ..Translation::default()
     };
     translation.has_sum = statement.to_string().to_lowercase().contains("sum(");
-    // Flink's tables have other columns than ours.
+
+    // Reject `SELECT *`, because Flink's tables have other columns than ours.
     if let Statement::Query(query) = &statement
         && let Some(select) = query.body.as_select()
-        && select.projection.iter().any(|it| {
+        && select.projection.iter().any(|item| {
             matches!(
-                it,
+                item,
                 SelectItem::Wildcard(_) | SelectItem::QualifiedWildcard(..)
             )
         })
     {
         return untranslatable("SELECT *, unlike a list of columns,");
     }
+
     match statement.visit(&mut translation) {
         ControlFlow::Break(error) => Err(error),
         ControlFlow::Continue(()) => Ok(Translation {
@@ -86,47 +109,42 @@ fn verbatim(sql: String) -> Expr {
     Expr::Identifier(Ident::new(sql))
 }
 
+/// Puts a name into Flink's quotes, in the case that it has for PostgreSQL.
 fn requote(name: &mut Ident) {
     *name = quoted(&normalized(name));
 }
 
 fn requote_alias(alias: &mut TableAlias) {
-    alias
-        .columns
-        .iter_mut()
-        .map(|it| &mut it.name)
-        .chain([&mut alias.name])
-        .for_each(requote);
+    requote(&mut alias.name);
+    for column in &mut alias.columns {
+        requote(&mut column.name);
+    }
 }
 
 /// Spells out PostgreSQL's order of nulls, which is the opposite of Flink's.
 fn order_nulls(keys: &mut [OrderByExpr]) {
-    keys.iter_mut().for_each(|it| {
-        it.options.nulls_first = it
-            .options
-            .nulls_first
-            .or(Some(it.options.asc == Some(false)))
-    });
+    for key in keys {
+        let is_descending = key.options.asc == Some(false);
+        key.options.nulls_first.get_or_insert(is_descending);
+    }
 }
 
+/// Translates a constant interval, which must be whole milliseconds, without months, and not negative.
 fn interval_literal(expr: &Expr) -> QueryResult<String> {
-    match Interval::parse(
-        &expr
-            .to_string()
-            .replace("INTERVAL ", "")
-            .replace('\'', "")
-            .to_lowercase(),
-    )
-    .filter(|it| it.months == 0)
-    .map(Interval::span_micros)
-    {
+    let text = expr
+        .to_string()
+        .replace("INTERVAL ", "")
+        .replace('\'', "")
+        .to_lowercase();
+    let fixed = Interval::parse(&text).filter(|parsed| parsed.months == 0);
+    match fixed.map(Interval::span_micros) {
         Some(micros @ 0..) if micros % 1000 == 0 => Ok(interval(micros.unsigned_abs() / 1000)),
         _ => untranslatable(expr),
     }
 }
 
-/// Returns the name of a plain table, and that by which the query knows it.
-fn table_names(table: &TableFactor) -> QueryResult<(String, String)> {
+/// Returns the names of a plain table, and fails for any other item of `FROM`.
+fn table_names(table: &TableFactor) -> QueryResult<TableNames> {
     let TableFactor::Table {
         name,
         alias,
@@ -136,23 +154,24 @@ fn table_names(table: &TableFactor) -> QueryResult<(String, String)> {
     else {
         return untranslatable(format_args!("an as-of join of {table}"));
     };
-    let name = name
+
+    let table = name
         .0
         .last()
-        .and_then(|it| it.as_ident())
+        .and_then(|part| part.as_ident())
         .map(normalized)
         .unwrap_or_default();
-    Ok((
-        name.clone(),
-        alias.as_ref().map_or(name, |it| normalized(&it.name)),
-    ))
+    let visible = alias
+        .as_ref()
+        .map_or_else(|| table.clone(), |alias| normalized(&alias.name));
+    Ok(TableNames { table, visible })
 }
 
 /// Returns the columns in `expr` that are qualified with `table`.
 fn columns_of(expr: &Expr, table: &str) -> Vec<Ident> {
     let mut found = Vec::new();
-    let _ = visit_expressions(expr, |it| {
-        if let Expr::CompoundIdentifier(parts) = it
+    let _ = visit_expressions(expr, |node| {
+        if let Expr::CompoundIdentifier(parts) = node
             && parts.len() == 2
             && parts[0].value == table
         {
@@ -163,6 +182,7 @@ fn columns_of(expr: &Expr, table: &str) -> Vec<Ident> {
     found
 }
 
+/// Returns whether a condition only compares qualified columns.
 fn compares_columns(condition: &Expr) -> bool {
     match condition {
         Expr::BinaryOp {
@@ -183,15 +203,17 @@ fn translate_call(function: &mut Function) -> QueryResult<()> {
         other => other,
     }
     .to_owned();
+
     if let Some(WindowType::WindowSpec(window)) = &mut function.over {
         order_nulls(&mut window.order_by);
     }
-    if let (true, FunctionArguments::List(list)) =
-        (FRACTIONAL_FUNCTIONS.contains(&&*name), &mut function.args)
+
+    if FRACTIONAL_FUNCTIONS.contains(&&*name)
+        && let FunctionArguments::List(list) = &mut function.args
     {
-        operands(&mut list.args)
-            .into_iter()
-            .for_each(|it| *it = verbatim(format!("CAST({it} AS DOUBLE)")));
+        for operand in operands(&mut list.args) {
+            *operand = verbatim(format!("CAST({operand} AS DOUBLE)"));
+        }
     } else if !SAME_FUNCTIONS.contains(&&*name) {
         return untranslatable(format_args!("{name}()"));
     }
@@ -199,19 +221,36 @@ fn translate_call(function: &mut Function) -> QueryResult<()> {
     Ok(())
 }
 
+/// Translates the target type of a cast. Other casts than these round or print differently in Flink.
+fn translate_cast_type(data_type: &DataType) -> QueryResult<DataType> {
+    Ok(match data_type {
+        DataType::Float8 | DataType::DoublePrecision | DataType::Float(ExactNumberInfo::None) => {
+            DataType::DoublePrecision
+        }
+        DataType::Numeric(ExactNumberInfo::None) => {
+            DataType::Decimal(ExactNumberInfo::PrecisionAndScale(38, 18))
+        }
+        DataType::Numeric(size)
+        | DataType::Decimal(size @ ExactNumberInfo::PrecisionAndScale(..)) => {
+            DataType::Decimal(*size)
+        }
+        DataType::Date => DataType::Date,
+        other => return untranslatable(format_args!("a cast to {other}")),
+    })
+}
+
 impl Translation {
+    /// Makes `column` the event time of a topic. In Flink, a table can have only one.
     fn set_time(&mut self, topic: &str, column: String) -> QueryResult<()> {
         self.names.insert(column.clone());
-        if *self
+        let time = self
             .time_columns
             .entry(topic.to_owned())
-            .or_insert(column.clone())
-            == column
-        {
-            Ok(())
-        } else {
-            untranslatable(format_args!("a second event time of topic {topic}"))
+            .or_insert(column.clone());
+        if *time != column {
+            return untranslatable(format_args!("a second event time of topic {topic}"));
         }
+        Ok(())
     }
 
     /// Returns the table function that replaces a call, and its topic.
@@ -221,14 +260,18 @@ impl Translation {
         } else {
             &call.time
         };
-        let (Expr::Identifier(topic), Expr::Identifier(time), false) =
-            (&call.source, time, call.name == "gapfill")
-        else {
-            return untranslatable(format_args!("{}({}, {time}, ..)", call.name, call.source));
+
+        // Flink's window functions take a table and a column, and there is no `gapfill`.
+        let (topic, time) = match (&call.source, time) {
+            (Expr::Identifier(topic), Expr::Identifier(time)) if call.name != "gapfill" => {
+                (normalized(topic), normalized(time))
+            }
+            _ => return untranslatable(format_args!("{}({}, {time}, ..)", call.name, call.source)),
         };
-        let topic = normalized(topic);
-        let time = normalized(time);
-        call.keys.visit(self).break_value().map_or(Ok(()), Err)?;
+
+        if let ControlFlow::Break(error) = call.keys.visit(self) {
+            return Err(error);
+        }
         let keys = if call.keys.is_empty() {
             String::new()
         } else {
@@ -240,6 +283,7 @@ impl Translation {
             .map(interval_literal)
             .collect::<QueryResult<Vec<_>>>()?
             .join(", ");
+
         let sql = format!(
             "TABLE({}(TABLE {}{keys}, DESCRIPTOR({}), {lengths}))",
             call.name.to_uppercase(),
@@ -250,6 +294,7 @@ impl Translation {
         Ok((sql, topic))
     }
 
+    /// Translates an item of `FROM`, and records its topic.
     fn table(&mut self, table: &mut TableFactor) -> QueryResult<()> {
         let window = WindowCall::parse(table)?;
         let plain = table_names(table);
@@ -258,33 +303,46 @@ impl Translation {
             TableFactor::Table {
                 name, alias, args, ..
             } => {
-                let (sql, table, topic) = match (window, args.take()) {
-                    (Some(call), _) => self
-                        .window(call)
-                        .map(|(sql, topic)| (Some(sql), topic.clone(), topic))?,
-                    (None, Some(latest)) => {
-                        let topic = comma_separated(latest.args).replace('\'', "");
-                        (None, format!("latest({topic})"), topic)
-                    }
-                    (None, None) => plain.map(|it| (None, it.0.clone(), it.0))?,
-                };
-                if sql.is_some() {
+                let arguments = args.take();
+                let replacement = if let Some(call) = window {
+                    // The query may qualify columns with the topic's name, so that becomes the alias.
+                    let (sql, topic) = self.window(call)?;
                     alias.get_or_insert(TableAlias {
                         explicit: true,
                         name: quoted(&topic),
                         columns: Vec::new(),
                         at: None,
                     });
-                }
-                *name = vec![sql.map_or_else(|| quoted(&table), Ident::new)].into();
-                self.tables
-                    .insert(table.clone(), (topic.clone(), table != topic));
+                    self.add_table(topic, false);
+                    Ident::new(sql)
+                } else if let Some(latest) = arguments {
+                    // The only other table function in a view is `latest`.
+                    self.add_table(comma_separated(latest.args).replace('\'', ""), true)
+                } else {
+                    self.add_table(plain?.table, false)
+                };
+                *name = vec![replacement].into();
                 alias
             }
             other => return untranslatable(other),
         };
-        alias.iter_mut().for_each(requote_alias);
+
+        if let Some(alias) = alias {
+            requote_alias(alias);
+        }
         Ok(())
+    }
+
+    /// Records that the query reads a topic, and returns the name of its table in Flink.
+    fn add_table(&mut self, topic: String, is_latest: bool) -> Ident {
+        let name = if is_latest {
+            format!("latest({topic})")
+        } else {
+            topic.clone()
+        };
+        let quoted_name = quoted(&name);
+        self.tables.insert(name, TableSource { topic, is_latest });
+        quoted_name
     }
 
     /// Turns an as-of join into a temporal join with a versioned view.
@@ -296,31 +354,54 @@ impl Translation {
         else {
             return Ok(());
         };
-        let (stream, left) = table_names(left)?;
-        let (table, right) = table_names(&join.relation)?;
-        let times = [&left, &right].map(|it| columns_of(match_condition, it).pop());
-        let (
-            JoinConstraint::On(on),
+
+        // The join must have keys, and compare a qualified column of each side with `>=` or `<=`.
+        let TableNames {
+            table: stream,
+            visible: left,
+        } = table_names(left)?;
+        let TableNames {
+            table,
+            visible: right,
+        } = table_names(&join.relation)?;
+        let unsupported =
+            || untranslatable("an as-of join without keys, >= or the tables of its columns");
+        let JoinConstraint::On(on) = constraint else {
+            return unsupported();
+        };
+        if !matches!(
+            match_condition,
             Expr::BinaryOp {
                 op: Op::GtEq | Op::LtEq,
                 ..
-            },
-            [Some(time), Some(version)],
-        ) = (constraint, match_condition, times)
-        else {
-            return untranslatable("an as-of join without keys, >= or the tables of its columns");
+            }
+        ) {
+            return unsupported();
+        }
+        let Some(time) = columns_of(match_condition, &left).pop() else {
+            return unsupported();
+        };
+        let Some(version) = columns_of(match_condition, &right).pop() else {
+            return unsupported();
         };
         if !compares_columns(match_condition) || !compares_columns(on) {
             return untranslatable("an as-of join on expressions");
         }
+
+        // Declare a view with the newest version of each key, which Flink treats as a versioned
+        // table.
         let view = quoted(&format!("{right}_versions"));
         let keys = comma_separated(columns_of(on, &right));
+
         // Flink's deduplication drops a version that arrives after a newer one. An OVER aggregate sorts them first.
         let sorted = format!(
             "(SELECT *, COUNT(*) OVER (PARTITION BY {keys} ORDER BY {version} ROWS BETWEEN 1 PRECEDING AND CURRENT ROW) AS `_sorted` FROM {}) WHERE `_sorted` > 0",
             quoted(&table)
         );
+
         self.views.push(format!("CREATE VIEW {view} AS\nSELECT * FROM (SELECT *, ROW_NUMBER() OVER (PARTITION BY {keys} ORDER BY {version} DESC) AS `_rank` FROM {sorted}) WHERE `_rank` = 1"));
+
+        // Join with that view as of the left row's time.
         if let TableFactor::Table { name, alias, .. } = &mut join.relation {
             *name = vec![Ident::new(format!(
                 "{view} FOR SYSTEM_TIME AS OF {}.{time} AS {}",
@@ -335,87 +416,82 @@ impl Translation {
             .and(self.set_time(&table, version.value))
     }
 
+    /// Translates the aliases, `GROUP BY` and as-of joins of a `SELECT` whose expressions have been
+    /// translated.
     fn select(&mut self, select: &mut Select) -> QueryResult<()> {
         if matches!(select.distinct, Some(Distinct::On(_))) {
             return untranslatable("DISTINCT ON");
         }
+
+        // Flink groups by neither positions nor aliases, so replace these with the item's expression.
         for (item, position) in select.projection.iter_mut().zip(1..) {
             let mut references = vec![format!("{position}")];
             if let SelectItem::ExprWithAlias { alias, .. } = item {
                 requote(alias);
-                references.extend(
-                    self.columns
-                        .insert(alias.value.clone())
-                        .then(|| alias.to_string()),
-                );
+                let is_new_name = self.columns.insert(alias.value.clone());
+                if is_new_name {
+                    references.push(alias.to_string());
+                }
             }
-            // Flink groups by neither positions nor aliases.
-            if let (
-                SelectItem::UnnamedExpr(expr) | SelectItem::ExprWithAlias { expr, .. },
-                GroupByExpr::Expressions(groups, _),
-            ) = (item, &mut select.group_by)
+
+            if let SelectItem::UnnamedExpr(expr) | SelectItem::ExprWithAlias { expr, .. } = item
+                && let GroupByExpr::Expressions(groups, _) = &mut select.group_by
             {
-                groups
-                    .iter_mut()
-                    .filter(|it| references.contains(&it.to_string()))
-                    .for_each(|it| it.clone_from(expr));
+                for group in groups {
+                    if references.contains(&group.to_string()) {
+                        group.clone_from(expr);
+                    }
+                }
             }
         }
-        select.from.iter_mut().try_for_each(|from| {
-            from.joins
-                .iter_mut()
-                .try_for_each(|it| self.temporal_join(&from.relation, it))
-        })
+
+        for from in &mut select.from {
+            for join in &mut from.joins {
+                self.temporal_join(&from.relation, join)?;
+            }
+        }
+        Ok(())
     }
 
+    /// Translates an expression whose operands have been translated.
     fn expr(&mut self, expr: &mut Expr) -> QueryResult<()> {
         let mut mention = |name: &mut Ident| {
             requote(name);
             self.names.insert(name.value.clone());
         };
+
         match expr {
             Expr::Identifier(name) => mention(name),
-            Expr::CompoundIdentifier(parts) => parts.iter_mut().for_each(mention),
+            Expr::CompoundIdentifier(parts) => {
+                for part in parts {
+                    mention(part);
+                }
+            }
             Expr::Function(function) => translate_call(function)?,
             Expr::Interval(_) => *expr = verbatim(interval_literal(expr)?),
-            // A sum of integers is numeric here, and an integer there.
+            // A sum of integers is numeric here and an integer in Flink, so dividing it would round
+            // differently.
             Expr::BinaryOp {
                 left,
                 op: Op::Divide,
                 right,
             } if self.has_sum
-                && ![&**left, &**right]
-                    .iter()
-                    .any(|it| matches!(it, Expr::Cast { .. })) =>
+                && !matches!(**left, Expr::Cast { .. })
+                && !matches!(**right, Expr::Cast { .. }) =>
             {
                 return untranslatable(format_args!(
                     "{left} / {right}, without a cast of an operand to numeric or float8,"
                 ));
             }
-            // Other casts round or print differently.
             Expr::Cast {
                 kind: kind @ (CastKind::Cast | CastKind::DoubleColon),
                 data_type,
                 ..
             } => {
-                (*kind, *data_type) = (
-                    CastKind::Cast,
-                    match data_type {
-                        DataType::Float8
-                        | DataType::DoublePrecision
-                        | DataType::Float(ExactNumberInfo::None) => DataType::DoublePrecision,
-                        DataType::Numeric(ExactNumberInfo::None) => {
-                            DataType::Decimal(ExactNumberInfo::PrecisionAndScale(38, 18))
-                        }
-                        DataType::Numeric(size)
-                        | DataType::Decimal(size @ ExactNumberInfo::PrecisionAndScale(..)) => {
-                            DataType::Decimal(*size)
-                        }
-                        DataType::Date => DataType::Date,
-                        other => return untranslatable(format_args!("a cast to {other}")),
-                    },
-                );
+                *data_type = translate_cast_type(data_type)?;
+                *kind = CastKind::Cast;
             }
+            // These mean the same in both dialects.
             Expr::BinaryOp {
                 op: Op::Plus | Op::Minus | Op::Multiply | Op::Divide | Op::Modulo | Op::StringConcat,
                 ..
@@ -450,12 +526,13 @@ impl VisitorMut for Translation {
     type Break = QueryError;
 
     fn post_visit_query(&mut self, query: &mut Query) -> ControlFlow<QueryError> {
-        query
-            .with
-            .iter_mut()
-            .flat_map(|it| &mut it.cte_tables)
-            .for_each(|it| requote_alias(&mut it.alias));
-        if let Some(OrderByKind::Expressions(keys)) = query.order_by.as_mut().map(|it| &mut it.kind)
+        if let Some(with) = &mut query.with {
+            for cte in &mut with.cte_tables {
+                requote_alias(&mut cte.alias);
+            }
+        }
+        if let Some(order_by) = &mut query.order_by
+            && let OrderByKind::Expressions(keys) = &mut order_by.kind
         {
             order_nulls(keys);
         }
