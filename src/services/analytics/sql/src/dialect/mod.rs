@@ -37,6 +37,8 @@ mod sliding;
 mod strings;
 mod subqueries;
 mod syntax;
+#[cfg(test)]
+mod tests;
 mod time_patterns;
 mod times;
 mod value;

@@ -13,6 +13,8 @@ mod portal;
 mod session;
 mod settings;
 mod socket;
+#[cfg(test)]
+mod tests;
 mod values;
 
 use std::collections::HashMap;

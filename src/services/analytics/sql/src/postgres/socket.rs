@@ -241,7 +241,7 @@ impl MessageSocket {
 
 /// Checks that a message has exactly its fields, because pgwire's decoders panic on a truncated
 /// message. The layouts are in "Message Formats" in PostgreSQL's manual.
-fn check_body(tag: u8, mut body: &[u8]) -> Option<()> {
+pub(super) fn check_body(tag: u8, mut body: &[u8]) -> Option<()> {
     /// Skips a string that ends with a zero byte.
     fn skip_string(body: &[u8]) -> Option<&[u8]> {
         body.get(body.iter().position(|byte| *byte == 0)? + 1..)

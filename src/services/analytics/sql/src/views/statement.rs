@@ -193,3 +193,6 @@ impl ViewStatement {
         Ok("CREATE MATERIALIZED VIEW")
     }
 }
+
+#[cfg(test)]
+mod tests;
