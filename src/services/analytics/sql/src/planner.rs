@@ -284,7 +284,7 @@ impl QueryPlanner {
     ) -> QueryResult<LogicalPlan> {
         dialect::rewrite_statement(&mut statement)?;
         self.bind(&mut statement, parameters)?;
-        plan_rewritten(&self.context, statement).await
+        plan_rewritten(&self.context, Box::new(statement)).await
     }
 
     /// Replaces parameters with calls of constant functions. Unlike DataFusion's placeholders, these have their type
@@ -416,11 +416,11 @@ impl QueryPlanner {
 /// plan.
 pub(crate) async fn plan_rewritten(
     context: &SessionContext,
-    statement: Statement,
+    statement: Box<Statement>,
 ) -> QueryResult<LogicalPlan> {
     let plan = context
         .state()
-        .statement_to_plan(DataFusionStatement::Statement(Box::new(statement)))
+        .statement_to_plan(DataFusionStatement::Statement(statement))
         .await?;
 
     let read_only = SQLOptions::new()

@@ -29,7 +29,7 @@ impl TestSession {
         let mut statement = parser::parse(sql)?;
         corrections::check_clauses(&statement)?;
         rewrite_statement(&mut statement)?;
-        planner::plan_rewritten(&self.0, statement).await
+        planner::plan_rewritten(&self.0, Box::new(statement)).await
     }
 
     /// Runs a query, or else selects an expression. Returns the values in PostgreSQL's text form,
