@@ -1,36 +1,44 @@
 """The options and fixtures of all system tests."""
 import contextlib
 import functools
+import itertools
 import os
 import re
 import shutil
+from pathlib import Path
 
 import pytest
 
-pytest.register_assert_rewrite("system.harness", "system.analytics", "system.cluster", "system.edge", "system.gateways", "system.links", "system.services", "system.tiered")
+pytest.register_assert_rewrite("system.harness", "system.analytics", "system.clients", "system.cluster", "system.deploy", "system.edge", "system.exactly_once", "system.gateways", "system.links", "system.mirroring", "system.services", "system.tiered")
 
-import brokers  # noqa: E402
-
-from system.harness import isolation, network, stores  # noqa: E402
+from system.harness import isolation, network, ports, stores  # noqa: E402
 from system.harness.cluster import Cluster, NamespaceCluster, StableCluster, Standalone  # noqa: E402
+from system.harness.foreground import Foreground  # noqa: E402
 from system.harness.kafka import Kafka  # noqa: E402
 
 BROKERS = {"standalone": Standalone, "cluster": StableCluster, "kafka": Kafka}
 # The directories of the running fixtures, whose logs a failure shows.
 WORK_DIRS = pytest.StashKey[list]()
 LOG_TAIL_LINES = 25
+# A test that has one of these fixtures runs in its own process and namespaces.
+ISOLATING_FIXTURES = {"namespace_cluster", "namespace_work"}
 
 
 def pytest_addoption(parser):
     parser.addoption("--slow", action="store_true", help="also run the slow tests")
     parser.addoption("--kafka", action="store_true", help="also run the tests against Apache Kafka")
     parser.addoption("--set", action="append", default=[], metavar="KEY=VALUE", help="override a setting of all brokers")
+    parser.addoption("--address", metavar="HOST:PORT", help="clients/test_matrix.py, differential/test_responses.py: test this running broker")
+    parser.addoption("--records", type=int, help="commands, exactly_once, mirroring: the number of records in the large tests")
+    parser.addoption("--kills", type=int, default=10, help="exactly_once: the number of kills in each test")
+    parser.addoption("--screenshots", type=Path, metavar="DIR", help="console: save every page in both themes")
+    parser.addoption("--bounds", type=Path, default="counts/bounds-dev.tsv", metavar="FILE", help="counts: the limits per request")
 
 
 def pytest_configure(config):
     config.stash[WORK_DIRS] = []
     if worker := os.environ.get("PYTEST_XDIST_WORKER"):
-        brokers.partition_ports(int(worker.removeprefix("gw")), int(os.environ["PYTEST_XDIST_WORKER_COUNT"]))
+        ports.partition_ports(int(worker.removeprefix("gw")), int(os.environ["PYTEST_XDIST_WORKER_COUNT"]))
 
 
 def pytest_generate_tests(metafunc):
@@ -47,7 +55,7 @@ def pytest_collection_modifyitems(config, items):
     excluded = [name for name in ("slow", "kafka") if not config.getoption(name)]
     deselected = [item for item in items if any(map(item.get_closest_marker, excluded))]
     config.hook.pytest_deselected(items=deselected)
-    items[:] = [isolation.isolated(item) if "namespace_cluster" in item.fixturenames else item for item in items if item not in deselected]
+    items[:] = [isolation.isolated(item) if ISOLATING_FIXTURES & set(item.fixturenames) else item for item in items if item not in deselected]
 
 
 @pytest.hookimpl(wrapper=True)
@@ -77,6 +85,31 @@ def work_dir(pytestconfig, tmp_path_factory):
                 shutil.rmtree(directory, ignore_errors=True)
 
     return create
+
+
+@pytest.fixture
+def work(request, work_dir):
+    """A new directory for one test."""
+    with work_dir(request.node.name) as work:
+        yield work
+
+
+@pytest.fixture
+def started(work):
+    """A function that starts a `Foreground` command from its arguments, with its log in `work`."""
+    numbers = itertools.count(1)
+    return lambda *words, **options: Foreground(work / f"tailwater{next(numbers)}.log", words, **options)
+
+
+@pytest.fixture
+def report(subtests):
+    """A function that records one named check of a scenario as a subtest. The scenario continues after a failure."""
+
+    def report(name, has_passed, details=""):
+        with subtests.test(name):
+            assert has_passed, details
+
+    return report
 
 
 @pytest.fixture(scope="session")
@@ -119,6 +152,17 @@ def namespace_cluster(request, deploy):
     with deploy(request.node.name, NamespaceCluster) as cluster:
         network.create(cluster.work)
         yield cluster
+
+
+@pytest.fixture
+def namespace_work(pytestconfig, tmp_path):
+    """A directory for a test that has its own namespaces and the hosts of `harness.network`, and may mount file systems."""
+    assert isolation.is_inside(), "request this fixture as an argument, so that the test is isolated"
+    # Unlike `work_dir`, this deletes nothing: the directory may have bind mounts of the machine's /dev and /sys.
+    pytestconfig.stash[WORK_DIRS].append(tmp_path)
+    os.umask(0o022)
+    network.create(tmp_path)
+    return tmp_path
 
 
 @pytest.fixture(scope="session")

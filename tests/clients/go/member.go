@@ -13,7 +13,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// member runs one consumer group member. Its output format is documented in groups/lane.py.
+// member runs one consumer group member. Its output format is documented in tests/system/harness/group.py.
 func member(bootstrap, topic, group, protocol, name, session string, instance ...string) error {
 	say := func(line string) { fmt.Fprintf(os.Stdout, "%s %s\n", name, line) }
 	reporter := func(sign string) func(context.Context, *kgo.Client, map[string][]int32) {

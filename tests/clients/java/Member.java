@@ -18,7 +18,7 @@ import org.apache.kafka.common.serialization.StringDeserializer;
 
 /**
  * A consumer group member that prints one line, atomically, per assignment, record and commit, and exits on SIGTERM.
- * The output format is documented in groups/lane.py.
+ * The output format is documented in tests/system/harness/group.py.
  */
 public final class Member {
     /**

@@ -1,4 +1,4 @@
-// A consumer group member using kafkajs. The output format is documented in groups/lane.py.
+// A consumer group member using kafkajs. The output format is documented in tests/system/harness/group.py.
 const fs = require("fs");
 const { Kafka, logLevel } = require("kafkajs");
 

@@ -2,7 +2,7 @@
 import json
 import re
 
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.harness.deployment import unique
 

@@ -1,5 +1,5 @@
 """A client of Kafka Connect's REST API."""
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.harness.deployment import unique
 from system.harness.web import request

@@ -1,7 +1,7 @@
 """Clients of the console's analytics pages. $SCREENSHOTS names a directory for pictures."""
 import os
 
-from visitor import Visitor, field
+from system.harness.visitor import Visitor, field
 
 from system.harness.web import authority
 

@@ -1,6 +1,6 @@
 """The fixture `indexes`."""
 
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 ORDERS = [
     ("o-0", {"customer": "alice", "status": "failed", "price": 5}),

@@ -8,9 +8,9 @@ import tempfile
 import time
 from pathlib import Path
 
-import brokers
+from system.harness.ports import free_port
 import pymysql
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.analytics.captures import PASSWORD, Database
 from system.harness import installation
@@ -34,7 +34,7 @@ class MySql(contextlib.AbstractContextManager):
     """A running `mysql` or `mariadb` with TLS. `root` needs no password, and `cdc` has no privileges."""
 
     def __init__(self, flavor, **settings):
-        self.flavor, self.port, self.directory = flavor, brokers.free_port(), Path(tempfile.mkdtemp())
+        self.flavor, self.port, self.directory = flavor, free_port(), Path(tempfile.mkdtemp())
         self.certificate, key = self.directory / "server.crt", self.directory / "server.key"
         self.run("openssl", *"req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost -addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE".split(),
                  "-keyout", key, "-out", self.certificate)

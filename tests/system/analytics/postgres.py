@@ -6,7 +6,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-import brokers
+from system.harness.ports import free_port
 import psycopg
 
 from system.harness import installation
@@ -16,7 +16,7 @@ class Postgres(contextlib.AbstractContextManager):
     """A running server with TLS. Only `postgres` needs no password."""
 
     def __init__(self, **settings):
-        self.user, self.port, self.directory = "nobody" if os.geteuid() == 0 else None, brokers.free_port(), Path(tempfile.mkdtemp())
+        self.user, self.port, self.directory = "nobody" if os.geteuid() == 0 else None, free_port(), Path(tempfile.mkdtemp())
         if self.user:
             shutil.chown(self.directory, self.user)
         self.run("initdb", "--no-sync", "--auth=trust", "--username=postgres", "--locale=C.UTF-8")
@@ -55,7 +55,7 @@ def debezium(broker, server, database, prefix, worker=()):
     converter = "org.apache.kafka.connect.json.JsonConverter"
     files = {
         "worker.properties": {"bootstrap.servers": broker.bootstrap, "key.converter": converter, "value.converter": converter, "offset.storage.file.filename": "offsets",
-                              "listeners": f"http://127.0.0.1:{brokers.free_port()}", "plugin.discovery": "service_load", **dict(worker)},
+                              "listeners": f"http://127.0.0.1:{free_port()}", "plugin.discovery": "service_load", **dict(worker)},
         "connector.properties": {"name": prefix, "topic.prefix": prefix, "database.hostname": "127.0.0.1", "database.port": server.port, "skipped.operations": "none", **server.debezium_settings(database)},
     }
     for name, settings in files.items():

@@ -3,9 +3,9 @@ import contextlib
 import json
 
 import requests
-from brokers import free_port
+from system.harness.ports import free_port
 from pyiceberg.catalog.rest import RestCatalog
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.harness import stores
 

@@ -1,8 +1,8 @@
 """The analytics service, and waiting for its jobs."""
 import subprocess
 
-import brokers
-from waiting import wait_until
+from system.harness.ports import free_port
+from system.harness.waiting import wait_until
 
 from system.harness.services import ServicesProcess
 from system.harness.web import request
@@ -25,7 +25,7 @@ class AnalyticsService(ServicesProcess):
     def __init__(self, broker, *flags, ca=None):
         super().__init__(broker, self.NAMES, *flags, ca=ca)
         self.console, self.registry, self.url = self.urls.values()
-        self.postgres_port, self.root = brokers.free_port(), broker.root
+        self.postgres_port, self.root = free_port(), broker.root
         self.directory, self.secrets = self.log.with_suffix(""), broker.work / "secrets"
         self.secrets.mkdir(exist_ok=True)
         self.flags += ["--analytics-postgres", f"127.0.0.1:{self.postgres_port}", "--analytics-dir", self.directory, "--analytics-secrets-dir", self.secrets]

@@ -6,7 +6,7 @@ import pytest
 from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroDeserializer
 from confluent_kafka.serialization import SerializationContext
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.analytics.captures import LARGE_TEXT, PASSWORD, comparable
 from system.analytics.lake import UNCHANGED

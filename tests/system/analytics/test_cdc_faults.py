@@ -4,7 +4,7 @@ import random
 import signal
 
 import pytest
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.analytics.captures import LARGE_TEXT
 from system.analytics.processors import signal_workers, suspended

@@ -9,7 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.analytics.captures import comparable
 from system.analytics.mysql import TYPES, MySql, MySqlDatabase, prepare, summary

@@ -5,7 +5,7 @@ import re
 import pyarrow.parquet
 import pytest
 from deltalake import DeltaTable
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.analytics.captures import LARGE_TEXT, TYPES
 from system.analytics.lake import UNCHANGED, Delta, Iceberg, change

@@ -10,7 +10,7 @@ from unittest import mock
 import pyarrow.parquet
 import pytest
 from confluent_kafka import Consumer, TopicPartition
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.harness.deployment import unique
 from system.harness.web import local_url

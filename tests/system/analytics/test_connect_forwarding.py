@@ -6,7 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.analytics.connectors import MASK, Connector, parquet_sink
 from system.analytics.console import sign_in

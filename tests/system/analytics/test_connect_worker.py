@@ -3,7 +3,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.analytics.connectors import MASK, Connector, parquet_sink
 from system.analytics.jobs import orders

@@ -3,8 +3,8 @@ import json
 import re
 
 import pytest
-from browser import Browser
-from visitor import MARKUP, field
+from system.harness.browser import Browser
+from system.harness.visitor import MARKUP, field
 
 from system.analytics.console import Console, query, sign_in
 

@@ -1,7 +1,7 @@
 """The console without --console-messages."""
 
 import pytest
-from visitor import Visitor
+from system.harness.visitor import Visitor
 
 from system.analytics.console import query
 from system.harness.web import authority

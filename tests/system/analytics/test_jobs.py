@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from confluent_kafka.admin import NewPartitions
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.analytics.jobs import UNDECODABLE, orders
 from system.harness.deployment import unique

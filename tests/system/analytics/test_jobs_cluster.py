@@ -1,7 +1,7 @@
 """Jobs on a cluster of three nodes, which are killed in turn."""
 
 import pytest
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.analytics.jobs import UNDECODABLE, orders
 from system.harness.deployment import encoded

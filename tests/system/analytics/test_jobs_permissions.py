@@ -2,7 +2,7 @@
 
 import pytest
 from confluent_kafka import KafkaException
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.analytics.jobs import UNDECODABLE, orders
 from system.harness import web

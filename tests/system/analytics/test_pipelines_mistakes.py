@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from confluent_kafka.admin import NewPartitions
-from visitor import Visitor, field
+from system.harness.visitor import Visitor, field
 
 from system.analytics.connectors import Connector
 from system.analytics.lake import change

@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.analytics.indexes import ORDERS
 from system.harness.process import anonymous_bytes

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from system import TESTS
+from system import ROOT
 from system.harness import installation
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
 
 
-REFERENCE = json.loads((TESTS.parent / "src/services/analytics/embeddings/testdata/reference.json").read_text())
+REFERENCE = json.loads((ROOT / "src/services/analytics/embeddings/testdata/reference.json").read_text())
 MODEL = REFERENCE["model"]
 MODELS = installation.CACHE / "models"
 TICKETS = [

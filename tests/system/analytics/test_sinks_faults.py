@@ -5,7 +5,7 @@ import random
 import threading
 
 import pytest
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.analytics.lake import Delta, Iceberg, Lake, Parquet, UNCHANGED, change
 from system.harness.proxy import Proxy

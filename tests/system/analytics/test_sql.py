@@ -8,7 +8,7 @@ import time
 
 import pyarrow.parquet
 import pytest
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.analytics.queries import ENDLESS
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.analytics.queries import ENDLESS, Queries
 

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.analytics.queries import ENDLESS
 from system.services.schemas import caller, record

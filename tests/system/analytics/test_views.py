@@ -11,7 +11,7 @@ import psycopg
 import pytest
 from openlineage.client import event_v2 as openlineage
 
-from system import TESTS
+from system import ROOT
 from system.services.schemas import caller
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
@@ -192,7 +192,7 @@ def test_apply_orders_jobs_and_lineage_connects_them(broker, cli):
     cli.run("apply", "-f", file, "--prune", "--allow-destructive")
 
 
-@pytest.mark.parametrize("script", sorted((TESTS.parent / "examples/processing").glob("*.sh")), ids=lambda it: it.stem)
+@pytest.mark.parametrize("script", sorted((ROOT / "examples/processing").glob("*.sh")), ids=lambda it: it.stem)
 def test_example_prints_what_its_comments_say(cli, script):
     environment = cli.environment | {"PATH": f"{Path(os.environ['BROKER_BIN']).parent}:{os.environ['PATH']}"}
     done = subprocess.run([script], env=environment, capture_output=True, text=True, check=False)

@@ -1,36 +1,38 @@
-#!/usr/bin/env python3
 """Tests aiokafka: admin requests, every codec and acks level, and consuming by manual assignment."""
 import asyncio
-import os
 import ssl
-import sys
 
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.abc import AbstractTokenProvider
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 
-from common import ACKS, CODECS, MECHANISM, OFFSET, RUN, TIMED, VECTORS, await_leader, compare, report
-
-BOOTSTRAP = sys.argv[1]
+from system.clients.vectors import OFFSET, TIMED, VECTORS, compare
 
 
 class Token(AbstractTokenProvider):
+    def __init__(self, file):
+        self.file = file
+
     async def token(self):
-        return os.environ["SASL_TOKEN"]
+        return self.file.read_text()
 
 
-SECURED = {}
-if MECHANISM:
-    tls = ssl.create_default_context(cafile=os.environ["SSL_CA"])
-    SECURED = {"security_protocol": "SASL_SSL", "ssl_context": tls, "sasl_mechanism": MECHANISM}
-    if MECHANISM == "OAUTHBEARER":
-        SECURED["sasl_oauth_token_provider"] = Token()
-    else:
-        SECURED |= {"sasl_plain_username": os.environ["SASL_USER"], "sasl_plain_password": os.environ["SASL_PASSWORD"]}
+def connection(target):
+    """Returns the arguments with which every aiokafka client connects."""
+    options = {"bootstrap_servers": target.bootstrap}
+    login = target.credentials
+    if not login:
+        return options
+
+    tls = ssl.create_default_context(cafile=login.ca)
+    options |= {"security_protocol": "SASL_SSL", "ssl_context": tls, "sasl_mechanism": login.mechanism}
+    if login.is_oauth:
+        return options | {"sasl_oauth_token_provider": Token(login.token_file)}
+    return options | {"sasl_plain_username": login.user, "sasl_plain_password": login.password}
 
 
-async def create(topic):
-    admin = AIOKafkaAdminClient(**SECURED, bootstrap_servers=BOOTSTRAP)
+async def create(target, topic):
+    admin = AIOKafkaAdminClient(**connection(target))
     await admin.start()
     try:
         # aiokafka cannot request the default replication factor.
@@ -40,16 +42,16 @@ async def create(topic):
         await admin.close()
 
 
-async def end_offset(topic):
+async def end_offset(target, topic):
     where = TopicPartition(topic, 0)
-    async with AIOKafkaConsumer(**SECURED, bootstrap_servers=BOOTSTRAP) as consumer:
+    async with AIOKafkaConsumer(**connection(target)) as consumer:
         consumer.assign([where])
         return (await consumer.end_offsets([where]))[where]
 
 
-async def produce(topic, codec, acks):
+async def produce(target, topic, codec, acks):
     producer = AIOKafkaProducer(
-        **SECURED, bootstrap_servers=BOOTSTRAP,
+        **connection(target),
         compression_type=None if codec == "none" else codec,
         acks=acks if acks == "all" else int(acks),
     )
@@ -69,8 +71,8 @@ async def produce(topic, codec, acks):
         await producer.stop()
 
 
-async def read(topic, count, offset=None, time=None):
-    consumer = AIOKafkaConsumer(**SECURED, bootstrap_servers=BOOTSTRAP, enable_auto_commit=False, check_crcs=True)
+async def read(target, topic, count, offset=None, time=None):
+    consumer = AIOKafkaConsumer(**connection(target), enable_auto_commit=False, check_crcs=True)
     await consumer.start()
     try:
         where = TopicPartition(topic, 0)
@@ -98,18 +100,18 @@ async def read(topic, count, offset=None, time=None):
         await consumer.stop()
 
 
-async def cell(codec, acks):
-    topic = f"{RUN}-aiokafka-{codec}-{acks}"
+async def cell(target, codec, acks):
+    topic = f"{target.prefix}-aiokafka-{codec}-{acks}"
     n = len(VECTORS)
-    await create(topic)
-    await asyncio.to_thread(await_leader, topic, lambda: asyncio.run(end_offset(topic)))
-    await produce(topic, codec, acks)
-    compare(await read(topic, n), 0)
-    compare(await read(topic, n - OFFSET, offset=OFFSET), OFFSET)
-    compare(await read(topic, n - TIMED, time=VECTORS[TIMED]["timestamp"]), TIMED)
+    await create(target, topic)
+    await asyncio.to_thread(target.await_leader, topic, lambda: asyncio.run(end_offset(target, topic)))
+    await produce(target, topic, codec, acks)
+    compare(await read(target, topic, n), 0)
+    compare(await read(target, topic, n - OFFSET, offset=OFFSET), OFFSET)
+    compare(await read(target, topic, n - TIMED, time=VECTORS[TIMED]["timestamp"]), TIMED)
 
 
-if __name__ == "__main__":
-    for codec in CODECS:
-        for acks in ACKS:
-            report(f"aiokafka {codec} acks={acks}", lambda c=codec, a=acks: asyncio.run(cell(c, a)))
+def check(target, subtests):
+    for codec, acks in target.cells():
+        with subtests.test(f"aiokafka {codec} acks={acks}"):
+            asyncio.run(cell(target, codec, acks))

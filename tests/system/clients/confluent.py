@@ -1,33 +1,39 @@
-#!/usr/bin/env python3
 """Tests confluent-kafka (librdkafka): admin requests, every codec and acks level, and manual assignment."""
-import sys
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewPartitions, NewTopic, OffsetSpec
 
-from common import ACKS, CODECS, NODE_COUNT, OFFSET, RUN, TIMED, VECTORS, await_leader, compare, report, secured
-from waiting import wait_until
-
-BOOTSTRAP = sys.argv[1]
-admin = AdminClient({**secured(), "bootstrap.servers": BOOTSTRAP})
-admin.poll(1 if secured().get("oauth_cb") else 0)  # triggers the OAuth token callback
+from system.clients.vectors import OFFSET, TIMED, VECTORS, compare
+from system.harness.waiting import wait_until
 
 
-def end_offset(topic, partition):
+def connection(target):
+    return {**target.librdkafka_security(), "bootstrap.servers": target.bootstrap}
+
+
+def admin_client(target):
+    admin = AdminClient(connection(target))
+    if target.credentials and target.credentials.is_oauth:
+        admin.poll(1)  # triggers the OAuth token callback
+    return admin
+
+
+def end_offset(target, topic, partition):
     # A new client each time, because librdkafka caches that a topic is unknown.
-    client = AdminClient({**secured(), "bootstrap.servers": BOOTSTRAP})
+    client = AdminClient(connection(target))
     (listed,) = client.list_offsets({TopicPartition(topic, partition): OffsetSpec.latest()}).values()
     return listed.result(20).offset
 
 
-def create(topic, partitions=1, **config):
+def create(target, topic, partitions=1, **config):
+    admin = admin_client(target)
     created = admin.create_topics([NewTopic(topic, partitions, -1, config=config)])
     created[topic].result(20)
-    await_leader(topic, lambda: end_offset(topic, 0))
+    target.await_leader(topic, lambda: end_offset(target, topic, 0))
 
 
-def produce(topic, codec, acks, **more):
-    config = {**secured(), "bootstrap.servers": BOOTSTRAP, "compression.codec": codec, "acks": acks, "linger.ms": 5}
+def produce(target, topic, codec, acks, **more):
+    config = {**connection(target), "compression.codec": codec, "acks": acks, "linger.ms": 5}
     producer = Producer({**config, **more})
     failures = []
 
@@ -50,11 +56,10 @@ def produce(topic, codec, acks, **more):
         raise AssertionError(f"{left} unsent, failures {failures[:2]}")
 
 
-def read(topic, start, count, partition=0, at=None):
+def read(target, topic, start, count, partition=0, at=None):
     consumer = Consumer(
         {
-            **secured(),
-            "bootstrap.servers": BOOTSTRAP,
+            **connection(target),
             "group.id": "unused",
             "enable.auto.commit": False,
             "auto.offset.reset": "error",
@@ -87,66 +92,62 @@ def read(topic, start, count, partition=0, at=None):
         consumer.close()
 
 
-def all_reads(topic):
+def all_reads(target, topic):
     n = len(VECTORS)
-    compare(read(topic, OFFSET_BEGINNING, n), 0)
-    compare(read(topic, OFFSET, n - OFFSET), OFFSET)
-    compare(read(topic, None, n - TIMED, at=VECTORS[TIMED]["timestamp"]), TIMED)
+    compare(read(target, topic, OFFSET_BEGINNING, n), 0)
+    compare(read(target, topic, OFFSET, n - OFFSET), OFFSET)
+    compare(read(target, topic, None, n - TIMED, at=VECTORS[TIMED]["timestamp"]), TIMED)
 
 
-def cell(codec, acks):
-    def test():
-        topic = f"{RUN}-confluent-{codec}-{acks}"
-        create(topic)
-        produce(topic, codec, acks)
-        all_reads(topic)
-
-    return test
+def cell(target, codec, acks):
+    topic = f"{target.prefix}-confluent-{codec}-{acks}"
+    create(target, topic)
+    produce(target, topic, codec, acks)
+    all_reads(target, topic)
 
 
-def idempotent():
-    topic = f"{RUN}-confluent-idempotent"
-    create(topic)
-    produce(topic, "lz4", "all", **{"enable.idempotence": True})
-    all_reads(topic)
+def idempotent(target):
+    topic = f"{target.prefix}-confluent-idempotent"
+    create(target, topic)
+    produce(target, topic, "lz4", "all", **{"enable.idempotence": True})
+    all_reads(target, topic)
 
 
-def await_metadata(what, condition):
+def await_metadata(target, what, condition):
     """Waits for a metadata change, which other nodes apply later. A standalone broker must show it at once."""
-    wait_until(what, condition, 60 if NODE_COUNT > 1 else 0)
+    wait_until(what, condition, 60 if target.node_count > 1 else 0)
 
 
-def administration():
-    topic = f"{RUN}-confluent-admin"
-    create(topic, 2, **{"retention.ms": "3600000"})
+def administration(target):
+    topic = f"{target.prefix}-confluent-admin"
+    create(target, topic, 2, **{"retention.ms": "3600000"})
+    admin = admin_client(target)
     admin.create_partitions([NewPartitions(topic, 4)])[topic].result(20)
 
     def partition_count():
         listed = admin.list_topics(timeout=20).topics.get(topic)
         return len(listed.partitions) if listed else 0
 
-    await_metadata("the partitions are added", lambda: partition_count() == 4)
-    await_leader(topic, lambda: end_offset(topic, 3))
+    await_metadata(target, "the partitions are added", lambda: partition_count() == 4)
+    target.await_leader(topic, lambda: end_offset(target, topic, 3))
     resource = ConfigResource(ConfigResource.Type.TOPIC, topic)
     config = admin.describe_configs([resource])[resource].result(20)
     if config["retention.ms"].value != "3600000":
         raise AssertionError(f"retention.ms is {config['retention.ms'].value}")
-    low, high = Consumer({**secured(), "bootstrap.servers": BOOTSTRAP, "group.id": "unused"}).get_watermark_offsets(
+    low, high = Consumer({**connection(target), "group.id": "unused"}).get_watermark_offsets(
         TopicPartition(topic, 3), timeout=20
     )
     if (low, high) != (0, 0):
         raise AssertionError(f"watermarks {(low, high)}")
     admin.delete_topics([topic])[topic].result(20)
-    await_metadata("the topic is no longer listed", lambda: topic not in admin.list_topics(timeout=20).topics)
+    await_metadata(target, "the topic is no longer listed", lambda: topic not in admin.list_topics(timeout=20).topics)
 
 
-if __name__ == "__main__":
-    if len(sys.argv) > 2 and sys.argv[2] == "read":
-        for topic in sys.argv[3:]:
-            report(f"confluent reads {topic}", lambda t=topic: compare(read(t, OFFSET_BEGINNING, len(VECTORS)), 0))
-        sys.exit(0)
-    for codec in CODECS:
-        for acks in ACKS:
-            report(f"confluent {codec} acks={acks}", cell(codec, acks))
-    report("confluent idempotent", idempotent)
-    report("confluent admin", administration)
+def check(target, subtests):
+    for codec, acks in target.cells():
+        with subtests.test(f"confluent {codec} acks={acks}"):
+            cell(target, codec, acks)
+    with subtests.test("confluent idempotent"):
+        idempotent(target)
+    with subtests.test("confluent admin"):
+        administration(target)

@@ -1,49 +1,59 @@
-"""The broker under test, and a background producer that runs while the groups consume."""
-import sys
+"""A background producer that runs while the groups of a test consume, and what the test asks their broker."""
 import threading
 import time
-from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "python"))
-import brokers  # noqa: E402
-from confluent_kafka import ConsumerGroupTopicPartitions, KafkaError, KafkaException, Producer, TopicPartition  # noqa: E402
-from confluent_kafka.admin import AdminClient, NewTopic  # noqa: E402
-from waiting import wait_until  # noqa: E402
+from confluent_kafka import (
+    ConsumerGroupTopicPartitions,
+    ConsumerGroupType,
+    KafkaError,
+    KafkaException,
+    Producer,
+    TopicPartition,
+)
+from confluent_kafka.admin import AdminClient
 
-from lane import PARTITIONS  # noqa: E402
+from system.harness.group import PARTITIONS, Group
+from system.harness.members import clients
+from system.harness.waiting import wait_until
+
+KINDS = {ConsumerGroupType.CLASSIC: "Classic", ConsumerGroupType.CONSUMER: "Consumer"}
 
 
-class TestBroker:
-    def __init__(self, work, consumer_session_ms, flags=()):
-        self.work = Path(work)
-        self.work.mkdir(parents=True)
-        self.flags = [
-            *("--set", f"group.consumer.session.timeout.ms={consumer_session_ms}"),
-            *("--set", "group.consumer.heartbeat.interval.ms=500"),
-            *("--wal-size", "64MiB"),
-            *flags,
-        ]
-        self.port = brokers.free_port()
-        self.log = open(self.work / "broker.log", "ab")
-        self.start()
+class Workload:
+    """The groups and the producer of one test. It starts `broker`, and records results with the fixture `report`."""
+
+    def __init__(self, broker, report, consumer_session_ms, *flags):
+        self.broker = broker
+        self.report = report
         self.acknowledged = {}  # topic -> {(partition, offset): value}
         self.errors = []
         self.sending = threading.Event()
         self.sender = None
 
-    def start(self):
-        self.broker, self.address = brokers.start_ours(self.work, self.flags, self.port, self.log)
-        brokers.wait_port(self.broker, self.address)
-        # Use a new admin client after each restart, because requests pending when the broker died are lost.
-        self.admin = AdminClient({"bootstrap.servers": self.address, "reconnect.backoff.max.ms": 500, "log_level": 2})
+        broker.configure({"group.consumer.session.timeout.ms": consumer_session_ms, "group.consumer.heartbeat.interval.ms": 500})
+        broker.start(*flags)
+        broker.cleanup.callback(self.sending.clear)
+        self._connect()
 
-    def kill(self):
-        self.broker.kill()
-        self.broker.wait()
+    def _connect(self):
+        self.admin = AdminClient({"bootstrap.servers": self.broker.bootstrap, "reconnect.backoff.max.ms": 500, "log_level": 2})
 
-    def topics(self, names, partitions=PARTITIONS):
-        for future in self.admin.create_topics([NewTopic(name, partitions, 1) for name in names]).values():
-            future.result(20)
+    def restart_broker(self):
+        self.broker.restart()
+        # Use a new admin client, because the requests that were pending when the broker died are lost.
+        self._connect()
+
+    def add_groups(self, prefix, protocols):
+        """Returns a `Group` without members, and with its own topic, for each protocol of each client."""
+        known = clients(self.broker.bootstrap)
+        groups = []
+        for name, own_protocols in protocols.items():
+            for protocol in own_protocols:
+                topic = self.broker.topic(PARTITIONS, name=f"{prefix}-{name}-{protocol}")
+                group = Group(known[name], protocol, topic, self.broker.work / "members.log")
+                self.broker.cleanup.callback(group.kill_members)
+                groups.append(group)
+        return groups
 
     def produce(self, topics):
         """Starts producing ten records per second to every partition, until `stop_producing` is called."""
@@ -60,7 +70,7 @@ class TestBroker:
             raise AssertionError(f"the producer failed: {self.errors[:2]}")
 
     def _send(self, topics):
-        config = {"bootstrap.servers": self.address, "enable.idempotence": True, "reconnect.backoff.max.ms": 500}
+        config = {"bootstrap.servers": self.broker.bootstrap, "enable.idempotence": True, "reconnect.backoff.max.ms": 500}
         producer = Producer({**config, "linger.ms": 5, "message.timeout.ms": 60_000, "log_level": 2})
 
         def delivered(error, message):
@@ -104,7 +114,12 @@ class TestBroker:
         found = wait_until(f"the coordinator has loaded {group}", partitions, 30)
         return {each.partition: each.offset for each in found if each.offset >= 0}
 
-    def close(self):
-        self.sending.clear()
-        self.kill()
-        self.log.close()
+    def reset(self, group, topic, offset):
+        wanted = [TopicPartition(topic, partition, offset) for partition in range(PARTITIONS)]
+        self.admin.alter_consumer_group_offsets([ConsumerGroupTopicPartitions(group, wanted)])[group].result(20)
+
+    def describe(self, group, topic):
+        """Returns the group's type and its committed offsets by partition."""
+        listed = self.admin.list_consumer_groups().result(20).valid
+        kinds = [KINDS.get(each.type, str(each.type)) for each in listed if each.group_id == group]
+        return kinds[0] if kinds else None, self.committed(group, topic)

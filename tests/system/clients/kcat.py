@@ -1,34 +1,31 @@
-#!/usr/bin/env python3
 """Tests kcat: produces lines with keys and headers for every codec and acks level, and consumes them."""
 import json
 import subprocess
-import sys
 
-from common import ACKS, CODECS, OFFSET, RUN, TIMED, await_leader, report, secured
-from waiting import wait_until
+from system.clients.vectors import OFFSET, TIMED
+from system.harness.waiting import wait_until
 
-BOOTSTRAP = sys.argv[1]
-SECURED = [word for key, value in secured().items() for word in ("-X", f"{key}={value}")]
 LINES = [f"key {i}\tline {i} " + "word " * (i * 7) for i in range(40)]
 
 
-def kcat(*words, **more):
+def kcat(target, *words, **more):
+    security = [word for key, value in target.librdkafka_security().items() for word in ("-X", f"{key}={value}")]
     done = subprocess.run(
-        ["kcat", "-b", BOOTSTRAP, *SECURED, *words], capture_output=True, timeout=60, check=False, text=True, **more
+        ["kcat", "-b", target.bootstrap, *security, *words], capture_output=True, timeout=60, check=False, text=True, **more
     )
     if done.returncode != 0:
         raise AssertionError(f"kcat {' '.join(words)}: {done.stderr.strip()[-300:]}")
     return done.stdout
 
 
-def read(topic, start):
-    out = kcat("-C", "-t", topic, "-p", "0", "-o", start, "-e", "-J", "-q", "-X", "fetch.wait.max.ms=20")
+def read(target, topic, start):
+    out = kcat(target, "-C", "-t", topic, "-p", "0", "-o", start, "-e", "-J", "-q", "-X", "fetch.wait.max.ms=20")
     return [json.loads(line) for line in out.splitlines()]
 
 
-def auto_create(topic):
+def auto_create(target, topic):
     """In a cluster, auto-creates a topic before the producer starts. With a standalone broker, the producer does."""
-    await_leader(topic, lambda: (kcat("-L", "-t", topic), kcat("-Q", "-t", f"{topic}:0:-1")))
+    target.await_leader(topic, lambda: (kcat(target, "-L", "-t", topic), kcat(target, "-Q", "-t", f"{topic}:0:-1")))
 
 
 def compare(got, first):
@@ -41,48 +38,47 @@ def compare(got, first):
         raise AssertionError("headers differ")
 
 
-def cell(codec, acks):
-    def test():
-        topic = f"{RUN}-kcat-{codec}-{acks}"
-        produce = ["-P", "-t", topic, "-p", "0", "-K", "\t", "-H", "trace=a", "-H", "trace=b"]
-        options = ["-X", f"compression.codec={codec}", "-X", f"acks={acks}", "-X", "batch.num.messages=8"]
-        auto_create(topic)
-        kcat(*produce, *options, input="\n".join(LINES) + "\n")
-        if acks != "all":
-            # Consumers see a record once it is durable, and only acks=all waits for that.
-            wait_until("all lines can be read", lambda: len(read(topic, "beginning")) >= len(LINES))
-        everything = read(topic, "beginning")
-        compare(everything, 0)
-        compare(read(topic, str(OFFSET)), OFFSET)
-        # Records in one batch can share a timestamp, so expect the first record at or after it.
-        at = everything[TIMED]["ts"]
-        compare(read(topic, f"s@{at}"), next(g["offset"] for g in everything if g["ts"] >= at))
-
-    return test
+def cell(target, codec, acks):
+    topic = f"{target.prefix}-kcat-{codec}-{acks}"
+    produce = ["-P", "-t", topic, "-p", "0", "-K", "\t", "-H", "trace=a", "-H", "trace=b"]
+    options = ["-X", f"compression.codec={codec}", "-X", f"acks={acks}", "-X", "batch.num.messages=8"]
+    auto_create(target, topic)
+    kcat(target, *produce, *options, input="\n".join(LINES) + "\n")
+    if acks != "all":
+        # Consumers see a record once it is durable, and only acks=all waits for that.
+        wait_until("all lines can be read", lambda: len(read(target, topic, "beginning")) >= len(LINES))
+    everything = read(target, topic, "beginning")
+    compare(everything, 0)
+    compare(read(target, topic, str(OFFSET)), OFFSET)
+    # Records in one batch can share a timestamp, so expect the first record at or after it.
+    at = everything[TIMED]["ts"]
+    compare(read(target, topic, f"s@{at}"), next(g["offset"] for g in everything if g["ts"] >= at))
 
 
-def group():
+def group(target):
     """Checks that a group consumes part of a topic and resumes where it stopped."""
-    topic = f"{RUN}-kcat-group"
-    auto_create(topic)
-    kcat("-P", "-t", topic, "-p", "0", input="\n".join(f"line {i}" for i in range(40)) + "\n")
+    topic = f"{target.prefix}-kcat-group"
+    auto_create(target, topic)
+    kcat(target, "-P", "-t", topic, "-p", "0", input="\n".join(f"line {i}" for i in range(40)) + "\n")
     got = []
     for count in (15, 25):
-        out = kcat("-q", "-G", topic, "-c", str(count), "-X", "auto.offset.reset=earliest", topic)
+        out = kcat(target, "-q", "-G", topic, "-c", str(count), "-X", "auto.offset.reset=earliest", topic)
         got += out.splitlines()
     if got != [f"line {i}" for i in range(40)]:
         raise AssertionError(f"{len(got)} lines: {got}")
 
 
-def listing():
-    out = json.loads(kcat("-L", "-J"))
-    if not any(t["topic"] == f"{RUN}-kcat-none-all" for t in out["topics"]):
+def listing(target):
+    out = json.loads(kcat(target, "-L", "-J"))
+    if not any(t["topic"] == f"{target.prefix}-kcat-none-all" for t in out["topics"]):
         raise AssertionError("the topic is not listed")
 
 
-if __name__ == "__main__":
-    for codec in CODECS:
-        for acks in ACKS:
-            report(f"kcat {codec} acks={acks}", cell(codec, acks))
-    report("kcat -L", listing)
-    report("kcat -G", group)
+def check(target, subtests):
+    for codec, acks in target.cells():
+        with subtests.test(f"kcat {codec} acks={acks}"):
+            cell(target, codec, acks)
+    with subtests.test("kcat -L"):
+        listing(target)
+    with subtests.test("kcat -G"):
+        group(target)

@@ -1,96 +1,112 @@
-"""Helpers shared by the Python client tests: test vectors, record comparison and result reporting."""
-import base64
-import json
+"""The broker that the clients of the matrix test, and how they connect to it."""
+import itertools
 import os
-import sys
+import subprocess
 import time
-import traceback
+from dataclasses import dataclass
+from pathlib import Path
 
-from waiting import wait_until
+from system.clients import vectors
+from system.harness.installation import SCRATCH
+from system.harness.waiting import wait_until
 
-CODECS = os.environ.get("CODECS", "none gzip snappy lz4 zstd").split()
-ACKS = os.environ.get("ACKS", "0 1 all").split()
-MECHANISM = os.environ.get("SASL_MECHANISM")  # SASL mechanism, used over TLS; unset for no authentication
-RUN = os.environ.get("RUN", "run")
-NODE_COUNT = int(os.environ.get("NODE_COUNT", "1"))
-OFFSET = 17
-TIMED = 23
+CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
+ACKS = ("0", "1", "all")
 
 
-def secured():
-    """Returns librdkafka's TLS and SASL settings, or none if no mechanism is set."""
-    if not MECHANISM:
-        return {}
-    config = {"security.protocol": "SASL_SSL", "ssl.ca.location": os.environ["SSL_CA"], "sasl.mechanisms": MECHANISM}
-    if MECHANISM == "OAUTHBEARER":
-        return {**config, "oauth_cb": lambda _: (os.environ["SASL_TOKEN"], time.time() + 3600)}
-    return {**config, "sasl.username": os.environ["SASL_USER"], "sasl.password": os.environ["SASL_PASSWORD"]}
+@dataclass
+class Credentials:
+    """A SASL login over TLS. OAUTHBEARER uses the token, and the other mechanisms the password."""
+
+    mechanism: str
+    user: str
+    password: str
+    token_file: Path
+    ca: Path
+    java_config: Path
+
+    @property
+    def is_oauth(self):
+        return self.mechanism == "OAUTHBEARER"
 
 
-def await_leader(topic, list_offsets):
-    """In a cluster, retries `list_offsets` for a new topic until it succeeds.
+@dataclass
+class Target:
+    bootstrap: str
+    work: Path
+    # The start of the name of every topic and group.
+    prefix: str = "run"
+    node_count: int = 1
+    codecs: tuple = CODECS
+    acks: tuple = ACKS
+    credentials: Credentials | None = None
 
-    The leader may learn of the topic after the client does. It rejects the first batches in that case, so that acks=0
-    loses them and a producer without idempotence reorders them.
-    """
-    errors = []
+    def cells(self):
+        """Returns every pair of a codec and an acks level."""
+        return itertools.product(self.codecs, self.acks)
 
-    def succeeds():
-        try:
-            list_offsets()
-            return True
-        except Exception as error:  # noqa: BLE001 - each client has its own exceptions
-            errors.append(error)
-            return False
+    def librdkafka_security(self):
+        """Returns librdkafka's TLS and SASL settings."""
+        login = self.credentials
+        if not login:
+            return {}
+        config = {"security.protocol": "SASL_SSL", "ssl.ca.location": str(login.ca), "sasl.mechanisms": login.mechanism}
+        if login.is_oauth:
+            return {**config, "oauth_cb": lambda _: (login.token_file.read_text(), time.time() + 3600)}
+        return {**config, "sasl.username": login.user, "sasl.password": login.password}
 
-    if NODE_COUNT > 1:
-        try:
-            wait_until(f"the leader serves {topic}", succeeds)
-        except TimeoutError as timeout:
-            raise TimeoutError(f"{timeout}: {errors[-1]}") from None
+    def await_leader(self, topic, list_offsets):
+        """In a cluster, retries `list_offsets` for a new topic until it succeeds.
 
+        The leader may learn of the topic after the client does. It rejects the first batches in that case, so that acks=0
+        loses them and a producer without idempotence reorders them.
+        """
+        errors = []
 
-def unbase(text):
-    return None if text is None else base64.b64decode(text)
+        def succeeds():
+            try:
+                list_offsets()
+                return True
+            except Exception as error:  # Each client has its own exceptions.
+                errors.append(error)
+                return False
 
+        if self.node_count > 1:
+            try:
+                wait_until(f"the leader serves {topic}", succeeds)
+            except TimeoutError as timeout:
+                raise TimeoutError(f"{timeout}: {errors[-1]}") from None
 
-def vectors():
-    with open(os.environ["VECTORS"], encoding="utf-8") as lines:
-        for line in lines:
-            record = json.loads(line)
-            yield {
-                "key": unbase(record["key"]),
-                "value": unbase(record["value"]),
-                "headers": [(k, unbase(v)) for k, v in record["headers"]],
-                "timestamp": record["timestamp"],
+    def environment(self):
+        """Returns the variables from which the programs in other languages read the same settings."""
+        vectors.write(self.work / "vectors.jsonl")
+        variables = {
+            "RUN": self.prefix,
+            "VECTORS": str(self.work / "vectors.jsonl"),
+            "NODE_PATH": str(SCRATCH / "node/node_modules"),
+        }
+        if self.node_count > 1:
+            variables["NODE_COUNT"] = str(self.node_count)
+        # kafkajs tests its consumer group only if these variables are unset, because it needs the full matrix.
+        if (self.codecs, self.acks) != (CODECS, ACKS):
+            variables |= {"CODECS": " ".join(self.codecs), "ACKS": " ".join(self.acks)}
+        if login := self.credentials:
+            variables |= {
+                "SASL_MECHANISM": login.mechanism,
+                "SASL_USER": login.user,
+                "SASL_PASSWORD": login.password,
+                "SASL_TOKEN": login.token_file.read_text(),
+                "SSL_CA": str(login.ca),
+                "CLIENT_CONFIG": str(login.java_config),
             }
+        return variables
 
-
-VECTORS = list(vectors())
-if os.environ.get("NULL_HEADERS_AS_EMPTY"):  # kafkajs cannot send null header values
-    for v in VECTORS:
-        v["headers"] = [(k, h if h is not None else b"") for k, h in v["headers"]]
-
-
-def compare(got, first):
-    """Compares the consumed records byte for byte with the test vectors from index `first`."""
-    want = VECTORS[first:]
-    if len(got) != len(want):
-        raise AssertionError(f"{len(got)} records, expected {len(want)}")
-    for i, (g, w) in enumerate(zip(got, want)):
-        for field in ("key", "value", "headers", "timestamp"):
-            if g[field] != w[field]:
-                raise AssertionError(f"record {first + i}: {field} is {g[field]!r:.80}, expected {w[field]!r:.80}")
-        if g["offset"] != first + i:
-            raise AssertionError(f"record {first + i} has offset {g['offset']}")
-
-
-def report(name, test):
-    """Runs a test and prints one PASS or FAIL line, which the runner counts."""
-    try:
-        test()
-        print(f"PASS {name}", flush=True)
-    except Exception as error:  # noqa: BLE001 - any exception is reported as a failure
-        if os.environ.get("VERBOSE"):
-            traceback.print_exc(file=sys.stderr)
-        print(f"FAIL {name}: {type(error).__name__}: {error}", flush=True)
+    def run_program(self, subtests, *words):
+        """Runs a program of tests/clients. Each of its lines `PASS NAME` and `FAIL NAME: REASON` becomes a subtest."""
+        done = subprocess.run(words, env={**os.environ, **self.environment()}, capture_output=True, text=True, timeout=420, check=False)
+        results = [line for line in done.stdout.splitlines() if line.startswith(("PASS ", "FAIL ", "SKIP "))]
+        for line in results:
+            outcome, _, name = line.partition(" ")
+            with subtests.test(name):
+                assert outcome == "PASS", line
+        assert done.returncode == 0 and results, done.stderr[-2000:]

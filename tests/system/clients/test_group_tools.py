@@ -1,26 +1,17 @@
-#!/usr/bin/env python3
-"""Compares kafka-consumer-groups output on Tailwater and Apache Kafka: groups/tools.py WORK CLASSES"""
-import os
-import subprocess
-import sys
-from pathlib import Path
+"""Compares the output of kafka-consumer-groups on Tailwater and on Apache Kafka."""
+import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "python"))
-import brokers  # noqa: E402
+from system.clients.target import Target
+from system.harness.cluster import TwoShardBroker
+from system.harness.installation import CLASSPATH, JAVA
+from system.harness.kafka import DefaultKafka
 
-work, classes = sys.argv[1:]
-os.mkdir(work)
-started = []
-try:
-    # Match the Kafka broker's configuration: no initial rebalance delay.
-    started.append(brokers.start_ours(work, ["--set", "group.initial.rebalance.delay.ms=0"]))
-    started.append(brokers.start_kafka(work))
-    for each in started:
-        brokers.wait_port(*each)
-    java = ["java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", f"{classes}:{brokers.jars()}", "GroupTools"]
-    status = subprocess.run([*java, *(address for _, address in started)], check=False).returncode
-finally:
-    for process, _ in started:
-        process.kill()
-        process.wait()
-sys.exit(status)
+
+@pytest.mark.kafka
+def test_consumer_groups_tool_prints_the_same(deploy, subtests):
+    with deploy("tailwater", TwoShardBroker) as ours, deploy("kafka", DefaultKafka) as kafka:
+        # The Kafka broker has no initial rebalance delay either.
+        ours.configure({"group.initial.rebalance.delay.ms": 0}).start()
+        kafka.start()
+        words = [*JAVA, "-Xmx256m", "-cp", CLASSPATH, "GroupTools", ours.bootstrap, kafka.bootstrap]
+        Target(ours.bootstrap, ours.work).run_program(subtests, *words)

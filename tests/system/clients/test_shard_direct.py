@@ -1,64 +1,47 @@
-#!/usr/bin/env python3
 """Runs stock clients against a broker with shard-direct routing. The clients must connect to the owning shard, so
 that the broker counts no cross-shard requests.
-
-  groups/direct.py WORK CLASSES    WORK: working directory; CLASSES: the compiled Java member
 """
 import re
 import signal
 import subprocess
-import sys
-import time
 from collections import Counter
-from pathlib import Path
 
-from clients import JAVA, SCRATCH, clients
-from lane import TestGroup
-from run import PROTOCOLS, finish, start_groups
-from world import TestBroker
-
-import brokers
-from waiting import wait_until
+from system.clients import matrix
+from system.clients.group_steps import PROTOCOLS, finish, start_groups
+from system.clients.group_workload import Workload
+from system.clients.target import Target
+from system.harness.cluster import TwoShardBroker
+from system.harness.group import PARTITIONS
+from system.harness.installation import JARS, JAVA
+from system.harness.waiting import wait_until
 
 SHARDS = 3
-FLAGS = ["--shards", str(SHARDS), "--shard-direct", "--shard-port-base", "0"]
+FLAGS = ["--shard-direct", "--shard-port-base", "0"]
 RECORDS, RECORD_BYTES = 20_000, 1000
 
 
-def tool(world, name, *words, at="--bootstrap-server"):
-    """Runs one of Kafka's command-line tools and returns its output."""
-    command = [*JAVA, "-cp", brokers.jars(), f"org.apache.kafka.tools.{name}"]
-    if at:
-        command += [at, world.address]
-    return subprocess.run([*command, *words], check=True, timeout=60, capture_output=True, text=True).stdout
-
-
-def counted(world):
+def counted(broker):
     """Returns the broker's counters since startup, by name."""
-    log = world.work / "broker.log"
+    log = broker.node.log
     before = log.stat().st_size
-    world.broker.send_signal(signal.SIGUSR1)
+    broker.node.process.send_signal(signal.SIGUSR1)
     block = re.compile(r"counters since startup:\n((?:\w+ \d+\n)+)")
     counters = wait_until("the broker logs its counters", lambda: block.search(log.read_bytes()[before:].decode()), 20)
     return {name: int(number) for name, number in (line.split() for line in counters[1].splitlines())}
 
 
-def java_producer(world):
-    world.topics(["sizes"])
-    props = ["--producer-props", f"bootstrap.servers={world.address}", "acks=all", "batch.size=8192"]
+def java_producer(broker):
+    broker.topic(PARTITIONS, name="sizes")
+    props = ["--producer-props", f"bootstrap.servers={broker.bootstrap}", "acks=all", "batch.size=8192"]
     load = ["--num-records", str(RECORDS), "--record-size", str(RECORD_BYTES), "--throughput", "-1"]
-    output = tool(world, "ProducerPerformance", "--topic", "sizes", *load, *props, at=None)
+    words = [*JAVA, "-cp", JARS, "org.apache.kafka.tools.ProducerPerformance", "--topic", "sizes", *load, *props]
+    output = subprocess.run(words, check=True, timeout=60, capture_output=True, text=True).stdout
     assert f"{RECORDS} records sent" in output, output
 
 
-def franz_go(world):
-    output = subprocess.run([SCRATCH / "go" / "matrix", world.address], timeout=60, capture_output=True, text=True).stdout
-    assert "PASS " in output and "FAIL " not in output, output
-
-
-def log_dirs(world):
+def log_dirs(broker):
     """Checks that exactly one shard reports each partition, with the right size."""
-    output = tool(world, "LogDirsCommand", "--describe", "--topic-list", "sizes")
+    output = broker.tool("LogDirsCommand", "--describe", "--topic-list", "sizes")
     assert len(set(re.findall(r'"broker":(\d+)', output))) == SHARDS, output
     sizes = re.findall(r'"partition":"(sizes-\d+)","size":(\d+)', output)
     assert len(sizes) == len(dict(sizes)) == 6, output
@@ -67,59 +50,43 @@ def log_dirs(world):
     assert least <= total <= least * 1.05, f"{total} bytes reported for {least} produced: {output}"
 
 
-def consumer_groups(world, groups):
-    listed = Counter(tool(world, "consumer.group.ConsumerGroupCommand", "--list").split())
+def consumer_groups(broker, groups):
+    listed = Counter(broker.tool("consumer.group.ConsumerGroupCommand", "--list").split())
     assert listed == Counter(groups), f"listed {listed}, expected {groups}"
-    output = tool(world, "consumer.group.ConsumerGroupCommand", "--describe", "--all-groups", "--offsets")
+    output = broker.tool("consumer.group.ConsumerGroupCommand", "--describe", "--all-groups", "--offsets")
     missing = [group for group in groups if group not in output]
     assert not missing, f"not described: {missing}: {output}"
 
 
-def brokers_are_shards(world):
-    nodes = world.admin.list_topics(timeout=20).brokers
+def brokers_are_shards(broker):
+    nodes = broker.admin.list_topics(timeout=20).brokers
     assert sorted(nodes) == [1000 + shard for shard in range(SHARDS)], nodes
-    assert world.port not in [node.port for node in nodes.values()], nodes
+    assert broker.bootstrap not in [f"{node.host}:{node.port}" for node in nodes.values()], nodes
 
 
-def no_cross_shard_requests(world):
-    counters = counted(world)
+def no_cross_shard_requests(broker):
+    counters = counted(broker)
     assert counters.get("wal_writes", 0) > 0, counters
     assert "cross_shard_requests" not in counters, f"{counters['cross_shard_requests']} cross-shard requests: {counters}"
 
 
-def check(name, act, *words):
-    began = time.monotonic()
-    try:
-        act(*words)
-        print(f"PASS direct {name}, {time.monotonic() - began:.1f} s", flush=True)
-    except Exception as error:  # noqa: BLE001 - any exception is reported as a failure
-        print(f"FAIL direct {name}: {error}", flush=True)
-
-
-def main():
-    work, classes = sys.argv[1:]
-    world, lanes = TestBroker(Path(work), 6000, FLAGS), []
-    try:
-        of = clients(world.address, classes)
-        for name, protocols in PROTOCOLS.items():
-            for protocol in protocols:
-                lane = TestGroup(of[name], protocol, f"direct-{name}-{protocol}", world.work / "errors")
-                lane.label += ", direct"
-                lanes.append(lane)
-        world.topics([lane.topic for lane in lanes])
-        check("each shard is advertised as a broker", brokers_are_shards, world)
-        finish(world, start_groups(world, lanes))
-        check("a Java producer to many partitions", java_producer, world)
-        check("kafka-log-dirs lists each partition once, with its size", log_dirs, world)
-        check("kafka-consumer-groups lists each group once", consumer_groups, world, [lane.group for lane in lanes])
-        check("the franz-go matrix", franz_go, world)
-        check("no cross-shard requests", no_cross_shard_requests, world)
-    finally:
+def test_clients_connect_to_the_owning_shard(deploy, report, subtests):
+    with deploy("direct", TwoShardBroker) as broker:
+        broker.node.shards = SHARDS
+        workload = Workload(broker, report, 6000, *FLAGS)
+        lanes = workload.add_groups("direct", PROTOCOLS)
         for lane in lanes:
-            for process in lane.members.values():
-                process.kill()
-        world.close()
+            lane.label += ", direct"
 
-
-if __name__ == "__main__":
-    main()
+        with subtests.test("direct each shard is advertised as a broker"):
+            brokers_are_shards(broker)
+        finish(workload, start_groups(workload, lanes))
+        with subtests.test("direct a Java producer to many partitions"):
+            java_producer(broker)
+        with subtests.test("direct kafka-log-dirs lists each partition once, with its size"):
+            log_dirs(broker)
+        with subtests.test("direct kafka-consumer-groups lists each group once"):
+            consumer_groups(broker, [lane.group for lane in lanes])
+        matrix.franz_go(Target(broker.bootstrap, broker.work), subtests)
+        with subtests.test("direct no cross-shard requests"):
+            no_cross_shard_requests(broker)

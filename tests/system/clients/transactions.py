@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Tests transactions with confluent-kafka (librdkafka) and aiokafka: transactions.py HOST:PORT
+"""Tests transactions with confluent-kafka (librdkafka) and aiokafka.
 
 The tests for the clients in other languages use the same scenario. A producer runs three transactions (commit,
 abort, commit), each of which writes to all partitions and includes a group offset. read_committed must return the
@@ -7,22 +6,19 @@ committed records and read_uncommitted all records, in order. Then a second prod
 starts while the first has an open transaction: the first must be fenced, and its last records must stay invisible.
 """
 import asyncio
-import sys
 
 import aiokafka
 from aiokafka.errors import ProducerFenced
 from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from common import RUN, report
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
-BOOTSTRAP = sys.argv[1]
 PARTITIONS, EACH = 3, 20
-admin = AdminClient({"bootstrap.servers": BOOTSTRAP})
 
 
-def create(topic):
+def create(target, topic):
+    admin = AdminClient({"bootstrap.servers": target.bootstrap})
     admin.create_topics([NewTopic(topic, PARTITIONS, -1)])[topic].result(20)
 
 
@@ -30,9 +26,9 @@ def values(word):
     return [f"{word} {i}".encode() for i in range(EACH)]
 
 
-def read(topic, isolation):
+def read(target, topic, isolation):
     """Returns the values in each partition, up to the end offset visible at this isolation level."""
-    config = {"bootstrap.servers": BOOTSTRAP, "group.id": "unused", "enable.auto.commit": False}
+    config = {"bootstrap.servers": target.bootstrap, "group.id": "unused", "enable.auto.commit": False}
     consumer = Consumer({**config, "isolation.level": isolation, "enable.partition.eof": True})
     got, open_ones = [[] for _ in range(PARTITIONS)], set(range(PARTITIONS))
     consumer.assign([TopicPartition(topic, partition, 0) for partition in range(PARTITIONS)])
@@ -49,26 +45,27 @@ def read(topic, isolation):
     return got
 
 
-def compare(topic, isolation, *words):
+def compare(target, topic, isolation, *words):
     wanted = [value for word in words for value in values(word)]
     # EndTxn returns before the markers are written.
-    wait_until("all records are visible", lambda: min(map(len, read(topic, isolation))) >= len(wanted), 20)
-    got = read(topic, isolation)
+    wait_until("all records are visible", lambda: min(map(len, read(target, topic, isolation))) >= len(wanted), 20)
+    got = read(target, topic, isolation)
     assert got == [wanted] * PARTITIONS, f"{isolation}: {got}"
 
 
-def compare_offset(topic, offset):
+def compare_offset(target, topic, offset):
+    admin = AdminClient({"bootstrap.servers": target.bootstrap})
     asked = [ConsumerGroupTopicPartitions(topic, [TopicPartition(topic, 0)])]
     [committed] = admin.list_consumer_group_offsets(asked, require_stable=True)[topic].result(20).topic_partitions
     assert committed.offset == offset, f"committed offset is {committed.offset}, expected {offset}"
 
 
-def confluent():
-    topic = f"{RUN}-confluent-transactions"
-    create(topic)
-    config = {"bootstrap.servers": BOOTSTRAP, "transactional.id": topic}
+def confluent(target):
+    topic = f"{target.prefix}-confluent-transactions"
+    create(target, topic)
+    config = {"bootstrap.servers": target.bootstrap, "transactional.id": topic}
     first, second = Producer(config), Producer(config)
-    member = Consumer({"bootstrap.servers": BOOTSTRAP, "group.id": topic})
+    member = Consumer({"bootstrap.servers": target.bootstrap, "group.id": topic})
 
     def write(producer, word, offset):
         producer.begin_transaction()
@@ -85,8 +82,8 @@ def confluent():
     first.abort_transaction(20)
     write(first, "also kept", 7)
     first.commit_transaction(20)
-    compare(topic, "read_committed", "kept", "also kept")
-    compare(topic, "read_uncommitted", "kept", "dropped", "also kept")
+    compare(target, topic, "read_committed", "kept", "also kept")
+    compare(target, topic, "read_uncommitted", "kept", "dropped", "also kept")
     write(first, "late", 11)
     second.init_transactions(20)
     try:
@@ -96,16 +93,16 @@ def confluent():
         assert error.args[0].fatal() and error.args[0].code() == KafkaError._FENCED, error  # noqa: SLF001
     write(second, "last", 8)
     second.commit_transaction(20)
-    compare(topic, "read_committed", "kept", "also kept", "last")
-    compare_offset(topic, 8)
+    compare(target, topic, "read_committed", "kept", "also kept", "last")
+    compare_offset(target, topic, 8)
     member.close()
 
 
-async def aio():
-    topic = f"{RUN}-aiokafka-transactions"
-    create(topic)
+async def aio(target):
+    topic = f"{target.prefix}-aiokafka-transactions"
+    create(target, topic)
     first, second = (
-        aiokafka.AIOKafkaProducer(bootstrap_servers=BOOTSTRAP, transactional_id=topic) for _ in range(2)
+        aiokafka.AIOKafkaProducer(bootstrap_servers=target.bootstrap, transactional_id=topic) for _ in range(2)
     )
 
     async def write(producer, word, offset):
@@ -124,8 +121,8 @@ async def aio():
         await first.abort_transaction()
         await write(first, "also kept", 7)
         await first.commit_transaction()
-        compare(topic, "read_committed", "kept", "also kept")
-        compare(topic, "read_uncommitted", "kept", "dropped", "also kept")
+        compare(target, topic, "read_committed", "kept", "also kept")
+        compare(target, topic, "read_uncommitted", "kept", "dropped", "also kept")
         await write(first, "late", 11)
         await second.start()
         try:
@@ -135,13 +132,15 @@ async def aio():
             pass
         await write(second, "last", 8)
         await second.commit_transaction()
-        compare(topic, "read_committed", "kept", "also kept", "last")
-        compare_offset(topic, 8)
+        compare(target, topic, "read_committed", "kept", "also kept", "last")
+        compare_offset(target, topic, 8)
     finally:
         await second.stop()
         await first.stop()
 
 
-if __name__ == "__main__":
-    report("confluent transactions", confluent)
-    report("aiokafka transactions", lambda: asyncio.run(asyncio.wait_for(aio(), 60)))
+def check(target, subtests):
+    with subtests.test("confluent transactions"):
+        confluent(target)
+    with subtests.test("aiokafka transactions"):
+        asyncio.run(asyncio.wait_for(aio(target), 60))

@@ -1,5 +1,5 @@
 """Compares the replicas of every partition, including internal ones, by fetching from each of them."""
-from clients.diff.batches import HEAD
+from system.harness.batches import HEAD
 
 from system.cluster.workload import assert_equal
 

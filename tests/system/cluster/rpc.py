@@ -2,7 +2,7 @@
 import contextlib
 import struct
 
-from clients.diff import protocol
+from system.harness import protocol
 
 from system.harness.node import APIS
 

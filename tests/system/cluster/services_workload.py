@@ -10,7 +10,7 @@ import random
 import threading
 from collections import Counter, defaultdict
 
-from brokers import free_port
+from system.harness.ports import free_port
 from deltalake import DeltaTable
 
 from system.analytics.processors import table

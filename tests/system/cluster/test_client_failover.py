@@ -8,11 +8,11 @@ import sys
 import time
 
 import pytest
-from clients.groups.clients import JAVA, SCRATCH
+from system.harness.installation import JAVA, SCRATCH
 
 from system import TESTS
 from system.cluster.workload import start_thread
-from system.harness.cluster import CLASSPATH
+from system.harness.installation import CLASSPATH
 
 PROBES = {
     "librdkafka": [sys.executable, TESTS / "clients/python/probe.py"],

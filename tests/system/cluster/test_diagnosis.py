@@ -13,7 +13,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
-from metrics_cases import Scrape
+from system.harness.metrics import Scrape
 
 from system.harness.cluster import StableCluster, Standalone
 from system.harness.process import CHILD

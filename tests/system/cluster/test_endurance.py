@@ -15,7 +15,7 @@ from collections import Counter, defaultdict
 from pathlib import Path
 
 import pytest
-from services_cases import services_process
+from system.harness.services import services_process
 
 from system.analytics.postgres import Postgres
 from system.cluster import faults, replicas

@@ -5,7 +5,7 @@ import socket
 import uuid
 
 import pytest
-from clients.diff import protocol
+from system.harness import protocol
 
 from system.cluster import replicas
 from system.cluster.rpc import CLUSTER_RPC, IDENTIFY, PREAMBLE, cbor, frame, payload, rpc_frame, send_to_cluster_listener

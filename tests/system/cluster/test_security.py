@@ -6,7 +6,7 @@ import shutil
 import time
 
 import pytest
-from clients.diff.batches import batch
+from system.harness.batches import batch
 
 from system.cluster import faults, replicas
 from system.cluster.rpc import IDENTIFY, rpc_frame, send_to_cluster_listener

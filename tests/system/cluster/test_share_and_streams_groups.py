@@ -4,12 +4,12 @@ import subprocess
 import sys
 from collections import Counter
 
-from clients.groups.clients import JAVA
+from system.harness.installation import JAVA
 
 from system import TESTS
 from system.cluster.faults import inject, killed
 from system.cluster.workload import COUNTS, EVENTS, PARTITIONS, Application, TopicReader, Workload, start_thread
-from system.harness.cluster import CLASSPATH
+from system.harness.installation import CLASSPATH
 
 QUEUE = "workers"
 WORKERS = {"java": [*JAVA, "-cp", CLASSPATH, "Worker"], "librdkafka": [sys.executable, TESTS / "clients/python/worker.py"]}

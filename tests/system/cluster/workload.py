@@ -10,12 +10,13 @@ import sys
 import threading
 from collections import Counter
 
-from clients.groups.clients import JAVA, SCRATCH, Client, clients
-from clients.groups.lane import PARTITIONS, TestGroup
+from system.harness.installation import JAVA, SCRATCH
+from system.harness.members import Client, clients
+from system.harness.group import PARTITIONS, Group
 from confluent_kafka import Consumer, TopicPartition
 
 from system import TESTS
-from system.harness.cluster import CLASSPATH
+from system.harness.installation import CLASSPATH
 from system.harness.process import TIMEOUT_S
 
 EVENTS, COPIED, COUNTS = "events", "copied", "counts"
@@ -149,8 +150,8 @@ class Workload:
             process.kill()
 
     def _start_group(self, protocol):
-        known = clients(self.cluster.bootstrap, SCRATCH / "classes" / "java")
-        group = TestGroup(known["java"], protocol, EVENTS, self.cluster.work / "members.log")
+        known = clients(self.cluster.bootstrap)
+        group = Group(known["java"], protocol, EVENTS, self.cluster.work / "members.log")
         group.group = f"{protocol}-group"
         if protocol == "classic":
             known["franz-go"] = Client("franz-go", self.cluster.bootstrap, [SCRATCH / "go" / "matrix-old", "member"])

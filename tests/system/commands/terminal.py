@@ -7,7 +7,7 @@ import re
 import select
 import termios
 
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 # A control sequence with its parameters and command, or one other character.
 TOKEN = re.compile(r"\x1b\[([0-9;?]*)([A-Za-z])|([^\x1b])")

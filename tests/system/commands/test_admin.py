@@ -1,19 +1,21 @@
-"""Cases of tests/clients/commands for Kafka's and rpk's spellings, configs, ACLs, transactions and `apply`."""
+"""Kafka's and rpk's spellings, configs, ACLs, transactions and `apply`."""
 import contextlib
 import json
 import subprocess
-import tempfile
 import time
-from pathlib import Path
 
-import brokers
-from batches import batch
-from cli import Cli
-from protocol import Connection, definitions
-from waiting import wait_until
+import pytest
 
-EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "cluster.yaml"
+from system import ROOT
+from system.commands.marks import also_on_kafka_if_slow
+from system.harness.batches import batch
+from system.harness.protocol import Connection, definitions
+from system.harness.waiting import wait_until
+
+EXAMPLE = ROOT / "examples" / "cluster.yaml"
 PRODUCE, FIND_COORDINATOR, INIT_PRODUCER_ID, ADD_PARTITIONS_TO_TXN = 0, 10, 22, 24
+
+pytestmark = also_on_kafka_if_slow
 
 
 def succeeds(cli, *words):
@@ -26,25 +28,12 @@ def wait_for_topic(cli, topic):
     wait_until(f"{topic} is online", lambda: succeeds(cli, "consume", topic))
 
 
-def with_acls(case):
-    """Runs a case against a broker with an authorizer. Kafka already has one, since a second JVM starts slowly."""
-
-    def run(cli):
-        if cli.name == "Kafka":
-            return case(cli)
-        with tempfile.TemporaryDirectory() as work:
-            process, address, sasl_address = brokers.start_with_acls(brokers.start_ours, work)
-            try:
-                brokers.wait_port(process, address)
-                secured = Cli(cli.name, address, work)
-                secured.sasl_address = sasl_address
-                return case(secured)
-            finally:
-                process.kill()
-                process.wait()
-
-    run.__name__ = case.__name__
-    return run
+@pytest.fixture
+def acl_broker(request, target):
+    """A broker with an authorizer. Kafka already has one."""
+    if target.is_tailwater:
+        return request.getfixturevalue("own_broker").enable_acls().start()
+    return target
 
 
 def apply(cli, text, *words, **options):
@@ -55,7 +44,7 @@ def values(cli, *words):
     return {row["config"]: (row["value"], row["source"]) for row in cli.rows("configs", "describe", *words)}
 
 
-def spellings(cli):
+def test_spellings(cli):
     """Kafka's and rpk's invocations work, and each change is confirmed."""
     run = lambda line, **options: cli.text(*line.split(), **options)  # noqa: E731
     run(f"topics --bootstrap-server {cli.address} --create --topic s --partitions 1 --replication-factor 1", says="created topic s with 1 partition")
@@ -91,7 +80,7 @@ def spellings(cli):
         idle.communicate(b"")
 
 
-def several_topics(cli):
+def test_several_topics(cli):
     cli.run("topic", "create", "m1", "m2", says="created topic m1\ncreated topic m2")
     rows = cli.rows("topic", "create", "m1", "m3", status=1, says=r"created topic m3\n.*failed to create 1 of 2 topics \(m1\).*ALREADY_EXISTS")
     assert rows == [{"name": "m3", "changed": True}], rows
@@ -101,7 +90,7 @@ def several_topics(cli):
     cli.run("topic", "delete", "m1", "m2", "m3", "-y", says="deleted topic m1\ndeleted topic m2\ndeleted topic m3")
 
 
-def console_properties(cli):
+def test_console_properties(cli):
     run = lambda line, **options: cli.text(*line.split(), **options)  # noqa: E731
     run("topic create keyed -p 1 -c message.timestamp.type=LogAppendTime")
     wait_for_topic(cli, "keyed")
@@ -117,7 +106,7 @@ def console_properties(cli):
     run("topic delete keyed -y")
 
 
-def broker_configs(cli):
+def test_broker_configs(cli):
     key, broker = "message.max.bytes", ["--broker", cli.rows("info")[0]["broker"]]
     shows = lambda *expected: wait_until(f"{key} is {expected}", lambda: values(cli, key, *broker)[key][-len(expected) :] == expected)  # noqa: E731
     cli.run("configs", "set", f"{key}=3000000", "--dry-run", says="nothing was changed")
@@ -160,7 +149,7 @@ def begin_transaction(cli, name, is_registered=True, age_ms=5000):
         return result(call_until_accepted(connection, PRODUCE, 7, request, lambda response: result(response)["error_code"]))["base_offset"]
 
 
-def transactions(cli):
+def test_transactions(cli):
     cli.run("topics", "create", "txn", "-p", 1)
     wait_for_topic(cli, "txn")
     find = ["transactions", "find-hanging", "--topic", "txn", "--older-than", "0s"]
@@ -201,8 +190,8 @@ def transactions(cli):
     assert set(cli.text("consume", "txn").split()) <= {"first", "second", "third"}
 
 
-@with_acls
-def acls(cli):
+def test_acls(acl_broker):
+    cli = acl_broker.cli
     def lists(*expected):
         found = lambda: {f"{row['operation']} {row['resource']}" for row in cli.rows("acl", "list", "--principal", "ann")}  # noqa: E731
         wait_until(f"ann has {expected}", lambda: found() == set(expected))
@@ -221,8 +210,9 @@ def acls(cli):
     lists()
 
 
-@with_acls
-def apply_file(cli):
+def test_apply_file(acl_broker):
+    """This deletes all other topics of the broker."""
+    cli = acl_broker.cli
     example = ["apply", "-f", EXAMPLE]
     assert "+ topic shop.orders\n    partitions: 6\n" in cli.text(*example, "--diff", status=4, says="9 changes to apply")
     assert "shop.orders" not in cli.text("topics", "list")
@@ -286,12 +276,12 @@ quotas: [{user: =default, client_id: default, limits: {request: 12.5}}]
     assert "leader.replication.throttled.rate" in values(cli)
 
 
-@with_acls
-def apply_as_user(cli):
+def test_apply_as_user(acl_broker):
     """A user without super user rights cannot lock themselves out, and learns what a failed run has applied."""
+    cli = acl_broker.cli
     cli.run("users", "add", "ci", stdin=b"secret\n", says="saved the credentials of user ci")
     sasl = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=SCRAM-SHA-256", "sasl.username=ci", "sasl.password=env:SECRET"]
-    user = ["-b", cli.sasl_address, *(word for setting in sasl for word in ("-X", setting))]
+    user = ["-b", acl_broker.sasl_bootstrap, *(word for setting in sasl for word in ("-X", setting))]
     cli.environment["SECRET"] = "secret"
     own = "acls:\n- {principal: ci, resource: 'topic:ci.*', allow: [create, describe, describe_configs]}\n"
     admin = "- {principal: ci, resource: cluster, allow: [alter]}\n"
@@ -305,7 +295,3 @@ def apply_as_user(cli):
     report = "applied: create topic ci.new\nfailed: delete topic ci.old\nnot applied: create ACL allow User:late.*\n.*1 of 3 changes.*TOPIC_AUTH"
     apply(cli, text, "--prune", "--allow-destructive", *user, status=1, says=report)
     assert cli.rows("acls", "list", "--principal", "late") == []
-
-
-# `apply_file` deletes all other topics, so these run last.
-CASES = [spellings, several_topics, console_properties, broker_configs, transactions, acls, apply_file, apply_as_user]

@@ -1,45 +1,13 @@
-"""Cases of tests/clients/commands that run the CLI against a cluster of Tailwater processes."""
+"""The `cluster` commands, and other commands while the nodes of a cluster fail."""
 import contextlib
 import json
 import os
 import pty
 import re
 import signal
-import tempfile
-import urllib.request
-from pathlib import Path
 
-import brokers
-from cli import Cli
-from waiting import wait_until
-
-
-class Nodes:
-    """Three voters and one observer, each with its own rack except for the observer."""
-
-    def __init__(self, work):
-        self.work, self.processes, self.log = work, {}, Path(work, "nodes.log")
-        self.ports = {node: [brokers.free_port() for _ in range(3)] for node in (1, 2, 3, 4)}
-
-    def address(self, node, listener=0):
-        return f"127.0.0.1:{self.ports[node][listener]}"
-
-    def start(self, node):
-        voters = ",".join(f"{voter}@{self.address(voter, 1)}" for voter in (1, 2, 3))
-        flags = ["--shards", "1", "--node-id", str(node), "--rack", "abca"[node - 1], "--voters", voters, "--admin", self.address(node, 2)]
-        flags += ["--cluster-listen", self.address(node, 1), "--cluster-advertise", self.address(node, 1)]
-        # A busy test machine must not cause fencing. A killed process is still noticed at once.
-        flags += ["--set", "broker.session.timeout.ms=5000", "--set", "offsets.topic.num.partitions=6"]
-        with self.log.open("a") as log:
-            self.processes[node], _ = brokers.start_ours(f"{self.work}/{node}", flags, self.ports[node][0], log)
-
-    def kill(self, node):
-        self.processes[node].kill()
-        self.processes[node].wait()
-
-    def gauge(self, node, name):
-        with urllib.request.urlopen(f"http://{self.address(node, 2)}/metrics", timeout=30) as response:
-            return int(re.search(rf"(?m)^tailwater_{name} (\d+)$", response.read().decode())[1])
+from system.commands.marks import also_on_kafka
+from system.harness.waiting import wait_until
 
 
 def status(cli):
@@ -75,7 +43,8 @@ def on_terminal(cli, typed, *words):
     return shown.decode()
 
 
-def single_broker(cli):
+@also_on_kafka
+def test_single_broker(cli):
     """Runs against a standalone broker and against Kafka."""
     found = cli.rows("cluster", "status")[0]
     [broker] = found["brokers"]
@@ -89,11 +58,13 @@ def single_broker(cli):
         cli.run("cluster", *words, "-y", status=1, says="standalone broker.*--convert-to-cluster")
 
 
-def registration_is_logged_and_measured(nodes):
-    for node in (1, 2, 3):
-        first = re.search(rf"(broker registered|broker state changed) broker={node} ", nodes.log.read_text())
+def registration_is_logged_and_measured(cluster):
+    # Any node may have been the controller. The lines begin with their time.
+    log = "\n".join(sorted(line for node in cluster.running() for line in node.log.read_text().splitlines()))
+    for node in cluster.running():
+        first = re.search(rf"(broker registered|broker state changed) broker={node.id} ", log)
         assert first and first[1] == "broker registered", first
-        wait_until("the gauge is updated", lambda node=node: nodes.gauge(node, "metadata_changes_applied") > 0)
+        wait_until("the gauge is updated", lambda node=node: node.metric("metadata_changes_applied") > 0)
 
 
 @contextlib.contextmanager
@@ -107,9 +78,8 @@ def stalled_follower(cli, nodes, topic):
     cli.run("topics", "create", topic, "-p", 1, "-r", 3)
     leader = wait_until("the partition is online", online)["leader"]
     follower = min({1, 2, 3} - {leader, status(cli)["controller"]})
-    nodes.processes[follower].send_signal(signal.SIGSTOP)
-    yield leader, follower
-    nodes.processes[follower].send_signal(signal.SIGCONT)
+    with nodes[follower].paused():
+        yield leader, follower
     cli.run("topics", "delete", topic, "-y")
     wait_until_healthy(cli, 3)
 
@@ -117,14 +87,14 @@ def stalled_follower(cli, nodes, topic):
 def stalled_follower_is_named(cli, nodes):
     """Times the cluster's first Produce requests, which wait until a stopped follower has left the ISR."""
     with stalled_follower(cli, nodes, "timed") as (leader, follower):
-        admin = nodes.address(leader, 2)
-        cli.run("produce", "timed", "x", "-b", nodes.address(leader))
+        admin = nodes[leader].admin
+        cli.run("produce", "timed", "x", "-b", nodes[leader].address)
     cli.run("latency", "Produce", "p100", "--admin", admin, says=f"slowest follower was broker {follower}")
     with stalled_follower(cli, nodes, "explained") as (leader, follower):
-        explain = ["produce", "explained", "x", "--explain", "-b", nodes.address(leader), "--admin"]
-        assert "replication" in cli.text(*explain, nodes.address(leader, 2), says=f"slowest follower was broker {follower}")
+        explain = ["produce", "explained", "x", "--explain", "-b", nodes[leader].address, "--admin"]
+        assert "replication" in cli.text(*explain, nodes[leader].admin, says=f"slowest follower was broker {follower}")
         [other] = {1, 2, 3} - {leader, follower}
-        cli.run(*explain, nodes.address(other, 2), status=1, says=f"leader, broker {leader}")
+        cli.run(*explain, nodes[other].admin, status=1, says=f"leader, broker {leader}")
 
 
 def clients_survive_a_failure(cli, nodes):
@@ -133,21 +103,21 @@ def clients_survive_a_failure(cli, nodes):
     cli.run("produce", "orders", "--template", "{{i}}", "-n", 100)
     assert len(cli.text("consume", "orders", "-G", "readers", "-n", 50).split()) == 50
     cli.run("cluster", "decommission", 3, "-y", status=1, says="too few brokers")
-    nodes.kill(1)
+    nodes[1].kill()
     cli.run("produce", "orders", "--template", "{{i}}", "-n", 100)
     assert len(cli.text("consume", "orders").split()) == 200
     assert sum(row["lag"] for row in cli.rows("groups", "lag", "readers")) <= 150 and "readers" in cli.text("groups", "list")
     wait_until("broker 1 is fenced", lambda: status(cli)["brokers"][1]["state"] == "fenced")
     found = status(cli)
     assert found["under_replicated"] == found["partitions"] and found["unhealthy"][0]["lagging"] == [1], found
-    wait_until("the gauges agree", lambda: sum(nodes.gauge(node, "under_replicated_partitions") for node in (2, 3)) == found["partitions"])
-    wait_until("one node is the controller", lambda: sum(nodes.gauge(node, "active_controller") for node in (2, 3)) == 1)
+    wait_until("the gauges agree", lambda: sum(nodes[node].metric("under_replicated_partitions") for node in (2, 3)) == found["partitions"])
+    wait_until("one node is the controller", lambda: sum(nodes[node].metric("active_controller") for node in (2, 3)) == 1)
     cli.run("cluster", "rebalance", "-y", status=1, says="broker 1 has replicas but is not running")
-    nodes.kill(2)
+    nodes[2].kill()
     wait_until("there is no quorum", lambda: status(cli)["controller"] is None)
     cli.run("cluster", "status", says="no active controller")
-    nodes.start(1)
-    nodes.start(2)
+    nodes[1].start()
+    nodes[2].start()
     wait_until_healthy(cli, 3)
 
 
@@ -162,14 +132,15 @@ def maintenance(cli):
     wait_until("broker 2 leads again", lambda: status(cli)["brokers"][2]["leaders"] > 0)
 
 
-def grow_and_shrink(cli, nodes):
+def grow_and_shrink(cli, cluster):
     def is_throttled():
         return "throttled" in cli.text("topics", "describe", "large", "--configs")
 
     cli.run("topics", "create", "large", "-p", 4, "-r", 3)
     for partition in range(4):
         cli.run("produce", "large", "-p", partition, "--template", "x" * 10_000, "-n", 300)
-    nodes.start(4)
+    observer = cluster.add(4, "--rack", "a", "--voters", ",".join(node.voter for node in cluster.running()))
+    observer.start("--cluster-listen", observer.cluster_address, "--cluster-advertise", observer.cluster_address)
     assert wait_until_healthy(cli, 4)["brokers"][4]["role"] == "observer"
     assert cli.rows("cluster", "rebalance", "--dry-run")
     slow = cli.start("cluster", "rebalance", "-y", "--throttle", "10kB")
@@ -187,24 +158,20 @@ def grow_and_shrink(cli, nodes):
     cli.run("cluster", "remove-voter", 4, "-y")
     assert cli.rows("cluster", "add-voter", 4, "-y") == [{"name": "4", "changed": True}]
     cli.run("cluster", "decommission", 1, "-y", says="broker 1 was removed")
-    nodes.processes[1].wait(60)
+    cluster.nodes[1].wait_for_exit()
     assert list(wait_until_healthy(cli, 3)["brokers"]) == [2, 3, 4]
     assert len(cli.text("consume", "orders").split()) == 200
 
 
-def three_nodes(_standalone):
-    with tempfile.TemporaryDirectory() as work:
-        nodes = Nodes(work)
-        cli = Cli("cluster", ",".join(nodes.address(node) for node in (1, 2, 3)), work)
-        try:
-            for node in (1, 2, 3):
-                nodes.start(node)
-            wait_until_healthy(cli, 3)
-            registration_is_logged_and_measured(nodes)
-            stalled_follower_is_named(cli, nodes)
-            clients_survive_a_failure(cli, nodes)
-            maintenance(cli)
-            grow_and_shrink(cli, nodes)
-        finally:
-            for node in nodes.processes:
-                nodes.kill(node)
+def test_three_nodes(cluster):
+    cluster.shapes = ((None, 1),)
+    # A busy test machine must not cause fencing. A killed process is still noticed at once.
+    cluster.configure({"broker.session.timeout.ms": 5000, "offsets.topic.num.partitions": 6})
+    cli = cluster.start().cli
+    wait_until_healthy(cli, 3)
+
+    registration_is_logged_and_measured(cluster)
+    stalled_follower_is_named(cli, cluster.nodes)
+    clients_survive_a_failure(cli, cluster.nodes)
+    maintenance(cli)
+    grow_and_shrink(cli, cluster)

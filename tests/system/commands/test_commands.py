@@ -1,11 +1,4 @@
-#!/usr/bin/env python3
-"""Tests every CLI command against Tailwater and against Apache Kafka.
-
-  tests/clients/commands [--only NAME] [--long] [--records N]    N: records to export and import (default: 1,000,000)
-
-Uses the binary of tests/broker-bin. The last line of output is 'N passed, N failed'.
-"""
-import argparse
+"""The commands for topics, records, groups and operators, and what the client does on its own."""
 import base64
 import itertools
 import json
@@ -22,21 +15,14 @@ import sys
 import tempfile
 import termios
 import time
-import traceback
-import urllib.request
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE / "diff"), str(HERE / "python")]
-import admin_commands  # noqa: E402
-import brokers  # noqa: E402
-from batches import batch  # noqa: E402
-from cli import BINARY, PYTHON, Cli  # noqa: E402
-from cluster_commands import single_broker, three_nodes  # noqa: E402
-from interactive_commands import bench, bench_faults, no_color, progress, quickstart, quickstart_cluster, shell_history, top_ui  # noqa: E402
-from metrics_cases import metrics  # noqa: E402
-from node_commands import cpu_pinning, log_levels, offline_reports  # noqa: E402
-from waiting import wait_until  # noqa: E402
+from system.commands.marks import also_on_kafka, only_on_kafka
+from system.harness.batches import batch
+from system.harness.cli import BINARY
+from system.harness.ports import free_address
+from system.harness.waiting import wait_until
+from system.harness.web import get
 
 
 def online_partitions(cli, topic):
@@ -53,13 +39,15 @@ def create(cli, topic, *words):
     wait_until(f"{topic} is online", lambda: online_partitions(cli, topic))
 
 
-def info(cli):
+@also_on_kafka
+def test_info(cli):
     [broker] = cli.rows("info")
     assert broker["address"].endswith(cli.address.split(":")[1]) and broker["controller"], broker
     assert cli.text("info").splitlines()[0].split() == ["BROKER", "ADDRESS", "RACK", "CONTROLLER", "LEADER_COUNT", "CLUSTER"]
 
 
-def topics(cli):
+@also_on_kafka
+def test_topics(cli):
     create(cli, "plain", "-p", 3, "-c", "retention.ms=7200000")
     cli.run("topics", "create", "plain", status=1, says="TOPIC_ALREADY_EXISTS")
     cli.run("topics", "create", "plain", "--if-not-exists")
@@ -89,7 +77,8 @@ def topics(cli):
     cli.run("topics", "delete", "plain", "-y", status=1, says="UNKNOWN_TOPIC_OR_PARTITION")
 
 
-def records(cli):
+@also_on_kafka
+def test_records(cli):
     create(cli, "r", "-p", 1)
     written = cli.rows("produce", "r", "-m", "first", "-k", "a", "-H", "h=1", "-H", "h=2")
     assert written == [{"topic": "r", "records": 1, "partition": 0, "offset": 0}], written
@@ -131,7 +120,7 @@ def records(cli):
     assert offsets()[0] == "4"
 
 
-def samples(cli):
+def test_samples(cli):
     create(cli, "sampled", "-p", 3)
     cli.run("produce", "sampled", "-f", "%k %v", stdin="".join(f"{n} {n}\n" for n in range(1000)).encode())
     sample = lambda *words: [int(row["value"]) for row in cli.rows("consume", "sampled", "--sample", *words)]
@@ -144,7 +133,7 @@ def samples(cli):
         cli.run("consume", "sampled", "--sample", *wrong, status=2)
 
 
-def time_templates(cli):
+def test_time_templates(cli):
     create(cli, "timed")
     cli.run("produce", "timed", "--template", "{{now:%s %d.%m.%Y %H:%M:%S}}")
     seconds, text = cli.text("consume", "timed").split(" ", 1)
@@ -153,7 +142,8 @@ def time_templates(cli):
         cli.run("produce", "timed", "--template", wrong, status=2, says="invalid placeholder")
 
 
-def follow(cli):
+@also_on_kafka
+def test_follow(cli):
     create(cli, "f", "-p", 2)
     process = cli.start("consume", "f", "--follow", "-n", 3, "-o", "start")
     made = '{"n":{{i}},"id":"{{uuid}}","x":{{random:1:9}}}'
@@ -192,7 +182,8 @@ def follow(cli):
     assert process.wait(60) in (-signal.SIGINT, 130)
 
 
-def groups(cli):
+@also_on_kafka
+def test_groups(cli):
     create(cli, "g", "-p", 4)
     cli.run("produce", "g", stdin=b"".join(b"%d\n" % n for n in range(1000)))
     first = cli.text("consume", "g", "-G", "readers", "-n", 100).split()
@@ -224,7 +215,8 @@ def groups(cli):
     cli.run("groups", "describe", "readers", status=1, says="GROUP_ID_NOT_FOUND")
 
 
-def committed_only(cli):
+@also_on_kafka
+def test_committed_only(cli):
     """Needs a broker with transactions."""
     create(cli, "tx", "-p", 1)
     script = """
@@ -234,7 +226,7 @@ p.init_transactions()
 for end, value in ((p.commit_transaction, "kept"), (p.abort_transaction, "given up"), (p.commit_transaction, "kept too")):
     p.begin_transaction(); p.produce("tx", value); p.flush(); end()
 """
-    subprocess.run([PYTHON, "-c", script, cli.address], check=True)
+    subprocess.run([sys.executable, "-c", script, cli.address], check=True)
     wait_until("the markers are written", lambda: cli.text("consume", "tx").splitlines() == ["kept", "kept too"])
     assert cli.text("consume", "tx", "-o", "-2").splitlines() == ["kept", "kept too"], "a negative offset counts records, not offsets"
     both = cli.text("consume", "tx", "-X", "isolation.level=read_uncommitted").splitlines()
@@ -242,7 +234,7 @@ for end, value in ((p.commit_transaction, "kept"), (p.abort_transaction, "given 
 
     cli.run("groups", "reset", "behind", "--topic", "tx", "--to", "end", "-y")
     leave_open = script.split("for end")[0] + 'p.begin_transaction(); p.produce("tx", "open"); p.flush()'
-    subprocess.run([PYTHON, "-c", leave_open, cli.address], check=True)
+    subprocess.run([sys.executable, "-c", leave_open, cli.address], check=True)
     cli.run("produce", "tx", "after")
     [lag] = cli.rows("groups", "lag", "behind")
     assert lag["lag"] == 2 and lag["lag_seconds"] is not None, f"records behind an open transaction count: {lag}"
@@ -251,12 +243,14 @@ for end, value in ((p.commit_transaction, "kept"), (p.abort_transaction, "given 
     assert [row["log_end_offset"] for row in cli.rows("topics", "describe", "tx")] == [lag["committed_offset"] + 2]
     cli.run("groups", "reset", "behind", "--topic", "tx", "--to", "end", "-y")
     assert [row["lag"] for row in cli.rows("groups", "lag", "behind")] == [0]
-    # Later cases list the open transactions, and this one would stay open for a minute.
+    # Later tests list the open transactions, and this one would stay open for a minute.
     cli.run("transactions", "abort", "t", "-y")
 
 
-def export_import(cli, count):
+@also_on_kafka
+def test_export_import(cli, pytestconfig):
     """Export and import preserve records with arbitrary bytes."""
+    count = pytestconfig.getoption("records") or 1_000_000
     create(cli, "from", "-p", 4, "-c", "compression.type=lz4")
     numbers = random.Random(7)
 
@@ -319,7 +313,7 @@ def trickle(address, client, topic, partition, seconds):
         assert peer.recv(4)
 
 
-def operators(cli):
+def test_operators(cli):
     """The admin API commands attribute a deliberately slow request to its client, partition, stage and shard."""
     create(cli, "light", "-p", 1)
     create(cli, "heavy", "-p", 4)
@@ -364,9 +358,9 @@ def operators(cli):
     assert re.fullmatch(r"UNKNOWN - \S.+\n", cli.text("check", "ready", "--admin", cli.address, status=3))
 
 
-def playground(cli):
+def test_playground(cli):
     """--playground generates demo data in a temporary directory that is removed at shutdown."""
-    admin, where = (f"127.0.0.1:{brokers.free_port()}" for _ in range(2))
+    admin, where = (free_address() for _ in range(2))
     process = cli.start("serve", "--playground", "--listen", where, "--admin", admin, "--shards", 1)
     banner = b"".join(iter(process.stdout.readline, b"  tailwater top\n")).decode()
     data = re.search(r"data +(\S+)", banner)[1]
@@ -378,18 +372,17 @@ def playground(cli):
     assert process.returncode == 0 and not Path(data).exists(), data
 
 
-def unoptimized(cli):
+def test_unoptimized(cli):
     """The banner, the JSON log and every latency report warn if and only if the broker's metrics say it is unoptimized."""
-    admin, where, console = (f"127.0.0.1:{brokers.free_port()}" for _ in range(3))
+    admin, where, console = (free_address() for _ in range(3))
     flags = ["--listen", where, "--admin", admin, "--services", "console", "--console", console]
     process = cli.start("serve", "--in-memory", "--log-format", "json", *flags)
-    get = lambda url: urllib.request.urlopen(f"http://{url}", timeout=60).read().decode()
     try:
         banner = "".join(itertools.takewhile(lambda line: "recovered" not in line, map(bytes.decode, process.stdout)))
-        warns = re.search(r'tailwater_info.*optimized="(true|false)"', get(f"{admin}/metrics"))[1] == "false"
+        warns = re.search(r'tailwater_info.*optimized="(true|false)"', get(f"http://{admin}/metrics"))[1] == "false"
         assert ("unoptimized build" in banner) == warns, banner
-        assert ("unoptimized build" in get(f"{console}/latency")) == warns
-        wait_until("the overview has a sample", lambda: ("unoptimized build" in get(f"{console}/")) == warns)
+        assert ("unoptimized build" in get(f"http://{console}/latency")) == warns
+        wait_until("the overview has a sample", lambda: ("unoptimized build" in get(f"http://{console}/")) == warns)
         cli.run("topics", "create", "timed", "-b", where)
         for line, subjects in [
             (f"produce timed x --explain -b {where} --admin {admin}", ["the broker"]),
@@ -410,13 +403,14 @@ def unoptimized(cli):
     assert any("unoptimized build" in json.loads(line)["message"] for line in log.splitlines()) == warns, log
 
 
-def unknown_build(cli):
+@only_on_kafka
+def test_unknown_build(cli):
     """A broker that does not report its build gets no warning, whatever the client's build is."""
     out, err = cli.start("latency", "--probe", 1).communicate(timeout=300)
     assert out and b"broker" not in err, err
 
 
-def connection_errors(cli):
+def test_connection_errors(cli):
     """Errors name every bootstrap server. A listener that never responds looks like a node that has not joined."""
     cli.run("info", "-b", "127.0.0.1:1,127.0.0.1:2", status=3, says=r"127.0.0.1:1: .*127.0.0.1:2: .*\n.*tailwater serve")
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -426,7 +420,8 @@ def connection_errors(cli):
             cli.run("info", *short, *more, status=3, says=f"{silent}.*timed out.*\n.*once it has joined")
 
 
-def client_side(cli):
+@also_on_kafka
+def test_client_side(cli):
     """Tests client-side features: error exits, profiles, terminal output, the shell and completion."""
     cli.run("info", "-b", "127.0.0.1:1", status=3, says="cannot connect to broker.*\n.*tailwater serve")
     cli.run("info", "-b", "a b", status=2, says="invalid address")
@@ -460,11 +455,11 @@ def client_side(cli):
     assert "tailwater" in cli.text("completions", "bash")
     create(cli, "completed")
     environment = {**cli.environment, "COMPLETE": "bash", "_CLAP_COMPLETE_INDEX": "2", "_CLAP_IFS": "\n", "_CLAP_COMPLETE_COMP_TYPE": "9"}
-    words = [str(BINARY), "--", "tailwater", "consume", "compl"]
+    words = [BINARY, "--", "tailwater", "consume", "compl"]
     assert subprocess.run(words, env=environment, capture_output=True, text=True).stdout.split() == ["completed"]
 
 
-def untrusted_text(cli):
+def test_untrusted_text(cli):
     """Names and records from other clients reach terminals escaped, pipes unchanged, and completion not at all."""
     create(cli, "untrusted")
     value = "a\x1b]0;title\x07\x9b2J\u202e".encode()
@@ -473,7 +468,7 @@ def untrusted_text(cli):
     for group in ("x$(touch${IFS}y)", "x\x0bz", "x*", "x\x1b[2J\x9b", "x.plain"):
         cli.run("consume", "untrusted", "-G", group)
     environment = {**cli.environment, "COMPLETE": "bash", "_CLAP_COMPLETE_INDEX": "3", "_CLAP_IFS": "\n"}
-    offered = subprocess.run([str(BINARY), "--", "tailwater", "groups", "describe", "x"], env=environment, capture_output=True, text=True).stdout
+    offered = subprocess.run([BINARY, "--", "tailwater", "groups", "describe", "x"], env=environment, capture_output=True, text=True).stdout
     assert offered == "x.plain", offered
     consume = ["consume", "untrusted"]
     commands = [consume, [*consume, "-f", "%s"], [*consume, "--format", "jsonl"], ["topics", "export", "untrusted"]]
@@ -485,54 +480,3 @@ def untrusted_text(cli):
         while not shown.endswith(b"<end>"):
             shown += os.read(terminal, 4096)
         assert b"2J" in shown and not re.search("[\x07\x1b\x9b\u202e]", shown.decode()), (words, shown)
-
-
-def main():
-    # A shell starts a job in the background with SIGINT ignored, which the commands would inherit.
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("--only", default="")
-    arguments.add_argument("--records", type=int, default=1_000_000)
-    arguments.add_argument("--long", action="store_true", help="also run the slow cases")
-    given = arguments.parse_args()
-    passed = failed = 0
-    both = [info, topics, records, follow, groups, client_side, single_broker, export_import]
-    own = {"Tailwater": [committed_only, operators, playground, unoptimized, untrusted_text, connection_errors, three_nodes, metrics], "Kafka": [committed_only, unknown_build]}
-    own["Tailwater"] += [top_ui, progress, bench, quickstart, shell_history, no_color, samples, time_templates, cpu_pinning, log_levels]
-    if given.long:
-        own["Tailwater"] += [bench_faults, quickstart_cluster, offline_reports]
-        own["Kafka"].append(bench)
-    with tempfile.TemporaryDirectory() as work:
-        admin = f"127.0.0.1:{brokers.free_port()}"
-        *kafka, kafka_sasl_address = brokers.start_with_acls(brokers.start_kafka, work)
-        started = [brokers.start_ours(work, ["--admin", admin]), kafka]
-        try:
-            for name, (process, address) in zip(("Tailwater", "Kafka"), started):
-                brokers.wait_port(process, address)
-                cli = Cli(name, address, f"{work}/{name}")
-                cli.environment["TAILWATER_ADMIN_URL"] = admin
-                cli.sasl_address = kafka_sasl_address if name == "Kafka" else None
-                wait_until(f"{name} has started", lambda cli=cli: cli.start("topics", "list").wait() == 0)
-                last = admin_commands.CASES if name == "Tailwater" or given.long else []
-                for case in own[name] + both + last:
-                    if given.only not in case.__name__:
-                        continue
-                    began = time.monotonic()
-                    try:
-                        case(cli, given.records) if case is export_import else case(cli)
-                        passed += 1
-                        print(f"PASS {name}: {case.__name__}, {time.monotonic() - began:.1f} s", flush=True)
-                    except (AssertionError, subprocess.SubprocessError, TimeoutError, ValueError) as error:
-                        failed += 1
-                        where = traceback.extract_tb(error.__traceback__)[-1 if type(error) is AssertionError else 1]
-                        print(f"FAIL {name}: {case.__name__}: {error} ({where.line})", flush=True)
-        finally:
-            for process, _ in started:
-                process.kill()
-                process.wait()
-    print(f"{passed} passed, {failed} failed")
-    return failed > 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,4 +1,4 @@
-"""Cases of tests/clients/commands for `top` and `shell` on a terminal, colours, progress bars, `bench` and `quickstart`."""
+"""`top` and `shell` on a terminal, colours, progress bars, `bench` and `quickstart`."""
 import contextlib
 import json
 import os
@@ -10,17 +10,16 @@ import tempfile
 import time
 from pathlib import Path
 
-import brokers
-from terminal import Terminal
-from waiting import wait_until
+import pytest
+
+from system.commands.marks import also_on_kafka_if_slow
+from system.commands.terminal import Terminal
+from system.harness.ports import free_address
+from system.harness.waiting import wait_until
 
 BRIEF = ["--warm-up", "100ms", "--duration", "300ms"]
 # Settings that let several brokers share a small test machine.
 SMALL = ["--shards", 1, "--wal-size", "32MiB", "--memory", "256MiB", "--disk-reserve", "64MiB"]
-
-
-def free_address():
-    return f"127.0.0.1:{brokers.free_port()}"
 
 
 @contextlib.contextmanager
@@ -32,10 +31,9 @@ def running(process):
         process.communicate()
 
 
-def shell_history(cli):
+def test_shell_history(cli):
     """The history outlives the shell, is limited, and has no line that may hold a secret."""
     file = Path(cli.environment["XDG_STATE_HOME"], "tailwater/history")
-    file.unlink(missing_ok=True)
 
     def session(lines, *flags):
         with Terminal(cli, "shell", *flags) as shell:
@@ -65,7 +63,7 @@ def shell_history(cli):
     assert file.read_text().splitlines() == ["old"] * 998 + [*public, "info"]
 
 
-def no_color(cli):
+def test_no_color(cli):
     cli.environment.pop("NO_COLOR", None)
     serve = ["serve", "--in-memory", "--listen", "127.0.0.1:0", "--log-level", "warn", "--set", "log.message.format.version=3.0"]
     for words, ready in [(["topics", "--wrong"], "Usage"), (["top"], "q quit"), (serve, "recovered")]:
@@ -77,46 +75,44 @@ def no_color(cli):
                 terminal.wait()
 
 
-def top_ui(cli):
+def test_top_ui(cli, own_broker):
     """`top` is a full-screen UI on a terminal, survives its broker, and always restores the terminal."""
-    admin = free_address()
-    with tempfile.TemporaryDirectory() as work:
-        broker, address = brokers.start_ours(work, ["--admin", admin])
-        with running(broker):
-            brokers.wait_port(broker, address)
-            wait_until("the broker is ready", lambda: cli.start("check", "ready", "--admin", admin).wait() == 0)
-            words = ["top", "--admin", admin, "-b", address]
-            for number in (signal.SIGTERM, signal.SIGINT):
-                with Terminal(cli, *words) as top:
-                    top.wait_for("q quit")
-                    top.process.send_signal(number)
-                    assert top.wait() == -number and top.is_restored(), number
-            with Terminal(cli, *words) as top:
-                top.wait_for("q quit")
-                top.hang_up()
-                assert top.process.wait(60) != 0
-            with Terminal(cli, *words, "--api", "Nothing") as top:
-                assert top.wait() == 2 and "\x1b" not in top.output, top.output
-            with running(cli.start(*words, "--by", "topic", "--format", "jsonl")) as piped, Terminal(cli, *words) as top:
-                with running(cli.start("produce", "watched", "x" * 1000, "-n", 10**6, "--rate", 200, "-b", address, "-X", "client.id=a\x1b]0;b\x07")):
-                    top.wait_for(r"(?s)records [1-9]\d*/s.*Throughput.*Produce latency.*[\u2801-\u28ff].*wal_")
-                    top.type("4")
-                    top.wait_for(r"watched +1 +[1-9]")
-                    top.type("6")
-                    top.wait_for(re.escape(r"a\u001b]0;b\u0007"))
-                    assert "watched" in (json.loads(line)["topic"] for line in piped.stdout)
-                top.resize((5, 20))
-                top.wait_for("too small")
-                top.resize((24, 80))
-                broker.kill()
-                top.wait_for("Retrying: cannot reach the admin API")
-                top.type("?")
-                top.wait_for("reverse the order")
-                top.type("q")
-                assert top.wait() == 0 and top.is_restored()
+    node = own_broker.start().node
+    admin = node.admin
+    address = node.address
+    wait_until("the broker is ready", lambda: cli.start("check", "ready", "--admin", admin).wait() == 0)
+    words = ["top", "--admin", admin, "-b", address]
+    for number in (signal.SIGTERM, signal.SIGINT):
+        with Terminal(cli, *words) as top:
+            top.wait_for("q quit")
+            top.process.send_signal(number)
+            assert top.wait() == -number and top.is_restored(), number
+    with Terminal(cli, *words) as top:
+        top.wait_for("q quit")
+        top.hang_up()
+        assert top.process.wait(60) != 0
+    with Terminal(cli, *words, "--api", "Nothing") as top:
+        assert top.wait() == 2 and "\x1b" not in top.output, top.output
+    with running(cli.start(*words, "--by", "topic", "--format", "jsonl")) as piped, Terminal(cli, *words) as top:
+        with running(cli.start("produce", "watched", "x" * 1000, "-n", 10**6, "--rate", 200, "-b", address, "-X", "client.id=a\x1b]0;b\x07")):
+            top.wait_for(r"(?s)records [1-9]\d*/s.*Throughput.*Produce latency.*[\u2801-\u28ff].*wal_")
+            top.type("4")
+            top.wait_for(r"watched +1 +[1-9]")
+            top.type("6")
+            top.wait_for(re.escape(r"a\u001b]0;b\u0007"))
+            assert "watched" in (json.loads(line)["topic"] for line in piped.stdout)
+        top.resize((5, 20))
+        top.wait_for("too small")
+        top.resize((24, 80))
+        node.kill()
+        top.wait_for("Retrying: cannot reach the admin API")
+        top.type("?")
+        top.wait_for("reverse the order")
+        top.type("q")
+        assert top.wait() == 0 and top.is_restored()
 
 
-def progress(cli):
+def test_progress(cli):
     """Long operations show a bar on a terminal and erase it. Quick ones and those without a terminal show none."""
     with tempfile.TemporaryDirectory() as work:
         lines, fifo = Path(work) / "lines", Path(work) / "fifo"
@@ -147,7 +143,8 @@ def bench_topics(cli, *words):
     return [row["topic"] for row in cli.rows("topics", "list", *words) if row["topic"].startswith("tailwater-bench-")]
 
 
-def bench(cli):
+@also_on_kafka_if_slow
+def test_bench(cli):
     """Every profile completes all its records, and no outcome leaves the topic behind."""
     for profile in cli.rows("bench", "--list"):
         rows = cli.rows("bench", profile["profile"], *BRIEF, "--rate", 1000, "--producers", 3, "--partitions", 2)
@@ -170,36 +167,34 @@ def bench(cli):
     wait_until("the topics are deleted", lambda: not bench_topics(cli))
 
 
-def bench_with_faults(cli, broker, address, seconds):
+def bench_with_faults(cli, node, seconds):
     """Runs a benchmark whose broker stalls and then rejects its records. Returns the exit status, stderr and result."""
+    address = node.address
     words = ["bench", "latency", "-b", address, "--warm-up", "0s", "--duration", f"{seconds}s", "--rate", 20, "--format", "json"]
     with running(cli.start(*words)) as load:
         topic = re.search(r"tailwater-bench-\w+", load.stderr.readline().decode())[0]
         has_records = lambda: cli.start("consume", topic, "-n", 2, "-f", "%o", "-b", address).communicate()[0] == b"01"  # noqa: E731
         wait_until("the load has started", lambda: has_records() or load.poll() is not None)
         # The sleep is the injected fault.
-        broker.send_signal(signal.SIGSTOP)
-        time.sleep(0.5)
-        broker.send_signal(signal.SIGCONT)
+        with node.paused():
+            time.sleep(0.5)
         cli.start("topics", "alter", topic, "-c", "max.message.bytes=100", "-b", address).communicate()
         out, err = load.communicate(timeout=120)
         return load.returncode, err, json.loads(out)[0]
 
 
-def bench_faults(cli):
+@pytest.mark.slow
+def test_bench_faults(cli, own_broker):
     """A stalled broker shows in the latency, and rejected records count as errors."""
-    with tempfile.TemporaryDirectory() as work:
-        broker, address = brokers.start_ours(work)
-        with running(broker):
-            brokers.wait_port(broker, address)
-            # On a slow machine, a short benchmark ends before the faults.
-            for seconds in (2, 8, 32):
-                status, err, row = bench_with_faults(cli, broker, address, seconds)
-                if row["errors"]:
-                    break
-            assert status == 1 and b"MESSAGE_TOO_LARGE" in err, err
-            assert row["records"] + row["errors"] == 20 * seconds and row["max_us"] > 400_000, row
-            assert not bench_topics(cli, "-b", address)
+    node = own_broker.start().node
+    # On a slow machine, a short benchmark ends before the faults.
+    for seconds in (2, 8, 32):
+        status, err, row = bench_with_faults(cli, node, seconds)
+        if row["errors"]:
+            break
+    assert status == 1 and b"MESSAGE_TOO_LARGE" in err, err
+    assert row["records"] + row["errors"] == 20 * seconds and row["max_us"] > 400_000, row
+    assert not bench_topics(cli, "-b", node.address)
 
 
 def quickstart_commands(cli, *words):
@@ -227,7 +222,7 @@ def try_commands(cli, commands):
     cli.run(*commands["top"], "--once")
 
 
-def quickstart(cli):
+def test_quickstart(cli):
     """The printed commands work, for answers on a terminal and for a secured node."""
     with tempfile.TemporaryDirectory() as work, contextlib.ExitStack() as stack:
         serve = lambda commands: stack.enter_context(running(cli.start(*commands["serve"], *SMALL)))  # noqa: E731
@@ -254,7 +249,8 @@ def quickstart(cli):
         try_commands(cli, commands)
 
 
-def quickstart_cluster(cli):
+@pytest.mark.slow
+def test_quickstart_cluster(cli):
     """The printed commands form a secured cluster."""
     with tempfile.TemporaryDirectory() as work, contextlib.ExitStack() as stack:
         serve = lambda commands: stack.enter_context(running(cli.start(*commands["serve"], *SMALL)))  # noqa: E731

@@ -1,65 +1,55 @@
-"""The cases of tests/clients/console. Most share one broker, which enforces ACLs on its SASL listener."""
+"""Most tests share one broker, which enforces ACLs on its SASL listener."""
 import base64
 import contextlib
 import html
 import json
 import os
 import re
-import signal
 import socket
 import struct
-import subprocess
-import tempfile
 import time
-from pathlib import Path
 from urllib.parse import urlencode
 
-import brokers
-from browser import Browser
-from cli import BINARY, Cli
-from local_cluster import LocalCluster
-from security_cases.sasl import CREATE_TOPICS, Connection, array, string
-from visitor import MARKUP, Visitor, field
-from waiting import wait_until
+import pytest
 
+from system.harness.browser import Browser
+from system.harness.cli import BINARY, Cli
+from system.harness.cluster import StableCluster
+from system.harness.ports import free_address, wait_for_port
+from system.harness.process import Process
+from system.harness.sasl import CREATE_TOPICS, Connection, array, string
+from system.harness.visitor import MARKUP, Visitor, field
+from system.harness.waiting import wait_until
 
-def console_command(address, broker, admin, is_secured):
-    words = [BINARY, "services", "--services", "console", "--console", address, "-b", broker, *(["--console-admin", admin] if admin else [])]
-    return [*words, "--console-messages", *(["-X", "security.protocol=SASL_PLAINTEXT"] if is_secured else [])]
+pytestmark = pytest.mark.brokers("standalone", "kafka")
 
 
 class Site:
     """A broker, a console without sign-in (`open`), one with (`secured`), and a browser."""
 
-    def __init__(self, stack, work, is_kafka, screenshots):
-        self.stack, self.screenshots, self.log = stack, screenshots, Path(work) / "console.log"
-        self.admin = None if is_kafka else f"127.0.0.1:{brokers.free_port()}"
-        if is_kafka:
-            self.broker, plain, sasl = brokers.start_with_acls(brokers.start_kafka, work)
-        else:
-            plain, sasl = (f"127.0.0.1:{brokers.free_port()}" for _ in range(2))
-            settings = [*brokers.ACL_CONFIGS, f"listeners=PLAINTEXT://{plain},SASL_PLAINTEXT://{sasl}"]
-            self.broker, _ = brokers.start_ours(work, ["--admin", self.admin, *(word for line in settings for word in ("--set", line))])
-        self.stop_at_exit(self.broker)
-        brokers.wait_port(self.broker, plain, 180)
-        self.cli = Cli("broker", plain, work)
+    def __init__(self, broker, browser, screenshots):
+        self.broker = broker
+        self.browser = browser
+        self.screenshots = screenshots
+        self.cli = broker.cli
+        self.admin = broker.node.admin if broker.is_tailwater else None
+        self.log = broker.work / "consoles.log"
         wait_until("the broker has started", lambda: self.cli.start("topics", "list").wait() == 0)
-        self.open, self.secured = Visitor(self.start_console(plain, False)), self.start_console(sasl, True)
-        self.browser = stack.enter_context(Browser())
+
+        self.open = Visitor(self.start_console(broker.bootstrap))
+        self.secured = self.start_console(broker.sasl_bootstrap, "-X", "security.protocol=SASL_PLAINTEXT")
         self.create("orders", 3)
         self.cli.run("produce", "orders", "-f", "%k %v", stdin="".join(f'k{n} {{"n":{n},"odd":{n % 2}}}\n' for n in range(300)).encode())
         self.cli.run("consume", "orders", "-G", "billing")
 
-    def stop_at_exit(self, process):
-        self.stack.callback(process.wait)
-        self.stack.callback(process.kill)
-
-    def start_console(self, broker, is_secured):
-        address = f"127.0.0.1:{brokers.free_port()}"
-        with self.log.open("a") as log:
-            process = subprocess.Popen(console_command(address, broker, self.admin, is_secured), stdout=subprocess.DEVNULL, stderr=log)
-        self.stop_at_exit(process)
-        brokers.wait_port(process, address)
+    def start_console(self, bootstrap, *flags):
+        """Starts a console in its own process, and returns its address."""
+        address = free_address()
+        admin = ["--console-admin", self.admin] if self.admin else []
+        console = Process(self.log)
+        self.broker.processes.append(console)
+        console.spawn(BINARY, "services", "--services", "console", "--console", address, "--console-messages", "-b", bootstrap, *admin, *flags)
+        wait_for_port(console.process, address)
         return address
 
     def create(self, topic, partitions):
@@ -79,17 +69,36 @@ class Site:
             self.browser.screenshot(self.screenshots / f"{name}-{theme}.png")
 
 
-@contextlib.contextmanager
-def own_broker(work, *flags, services="console"):
-    """Runs another Tailwater with the console as its service. Yields the console's and the broker's address."""
-    console = f"127.0.0.1:{brokers.free_port()}"
-    process, address = brokers.start_ours(work, ["--shards", "1", "--wal-size", "32MiB", "--services", services, "--console", console, *flags])
-    try:
-        brokers.wait_port(process, console)
-        yield console, address
-    finally:
-        process.terminate()
-        process.wait()
+@pytest.fixture(scope="module")
+def shared_site(unstarted_broker, pytestconfig):
+    broker = unstarted_broker.enable_acls()
+    if broker.is_tailwater:
+        broker.node.shards = 2
+        broker.memory = "512MiB"
+    with Browser() as browser:
+        yield Site(broker.start(), browser, pytestconfig.getoption("screenshots"))
+
+
+@pytest.fixture
+def site(shared_site):
+    """The shared `Site`. A script error or a violation of the content security policy fails the test."""
+    shared_site.browser.problems.clear()
+    yield shared_site
+    assert not shared_site.browser.problems
+
+
+@pytest.fixture
+def own_console(work, started, cleanup):
+    """A function that starts another Tailwater with the console as its service. Returns the console's and the broker's address."""
+
+    def start(*flags, services="console"):
+        words = ["serve", "--data-dir", work / "data", "--shards", 1, "--wal-size", "32MiB", "--disk-reserve", "64MiB"]
+        listen = [] if "--listen" in flags else ["--listen", free_address()]
+        console = free_address()
+        broker = cleanup.enter_context(started(*words, *listen, "--services", services, "--console", console, *flags))
+        return console, broker.address()
+
+    return start
 
 
 def audited_topics(log):
@@ -99,7 +108,7 @@ def audited_topics(log):
     return {entry["resources"][0]["name"]: entry["actor"]["user"]["name"] for entry in created}
 
 
-def every_page_renders(site):
+def test_every_page_renders(site):
     latency = "Waiting for the disk to make the write durable" if site.admin else "started without an admin address"
     site.browser.call("Emulation.setDeviceMetricsOverride", width=1440, height=900, deviceScaleFactor=1, mobile=False)
     for name, path, text in (
@@ -130,7 +139,7 @@ def every_page_renders(site):
         site.browser.wait_for("Slowest Produce requests from", "#slow")
 
 
-def topic_is_created_searched_and_deleted_after_confirmation(site):
+def test_topic_is_created_searched_and_deleted_after_confirmation(site):
     browser = site.browser
     site.visit("/topic?name=orders&tab=configs")
     browser.evaluate("{ const q = document.querySelector('[type=search]'); q.value = 'cleanup'; q.dispatchEvent(new Event('input', {bubbles: true})) }")
@@ -154,7 +163,7 @@ def topic_is_created_searched_and_deleted_after_confirmation(site):
     browser.wait_for("Deleted topic fresh.")
 
 
-def records_are_text_and_tailed_live(site):
+def test_records_are_text_and_tailed_live(site):
     site.create("untrusted", 2)
     site.visit("/messages?topic=untrusted&from=live")
     site.browser.wait_for("Live.", "#tail-status")
@@ -167,7 +176,7 @@ def records_are_text_and_tailed_live(site):
     assert first_lines[-1] == b"event: problem\n" and first_lines[0].startswith(b"id:"), first_lines
 
 
-def pages_contain_every_match_once(site):
+def test_pages_contain_every_match_once(site):
     def walk(**query):
         path, found = "/messages?" + urlencode({"topic": "orders", **query}), []
         while path:
@@ -183,7 +192,7 @@ def pages_contain_every_match_once(site):
     assert walk(partition=1) == walk(partition=1, at=0, **{"from": "offset"}) != []
 
 
-def settings_and_offsets_are_changed(site):
+def test_settings_and_offsets_are_changed(site):
     visitor = site.open
     visitor.change("reset-offsets", group="billing", to="earliest")
     visitor.shows("/group?name=billing", "<dd>300</dd>")
@@ -204,7 +213,7 @@ def settings_and_offsets_are_changed(site):
     wait_until("the user is gone", lambda: "leaver" not in visitor.get("/security"))
 
 
-def menu_has_only_pages_that_work(site):
+def test_menu_has_only_pages_that_work(site):
     site.visit("/")
     paths = site.browser.evaluate("[...document.querySelectorAll('aside nav a')].map(link => link.pathname)")
     assert "/messages" in paths
@@ -212,7 +221,7 @@ def menu_has_only_pages_that_work(site):
         site.open.get(path)
 
 
-def broker_configuration_is_edited(site):
+def test_broker_configuration_is_edited(site):
     browser, page = site.browser, "/broker?id=1&configs.q=num.io.threads"
     assert ("No effect" in site.visit(page)) == bool(site.admin)
     browser.click("[data-open=set-config]")
@@ -238,7 +247,7 @@ def broker_configuration_is_edited(site):
         assert "plaintext.ssl.key.password" in shown and "hunter2" not in shown
 
 
-def download_has_the_shown_messages_or_fails(site):
+def test_download_has_the_shown_messages_or_fails(site):
     shown = re.findall(r"\bk\d+", site.visit("/messages?topic=orders&match=json&filter=odd%3D1"))
     link = site.browser.evaluate("document.querySelector('[href*=download]').getAttribute('href')")
     lines = site.open.get(link).splitlines()
@@ -250,14 +259,18 @@ def download_has_the_shown_messages_or_fails(site):
     Visitor(site.secured).get(link, 303)
 
 
-def download_is_limited_in_size(site):
+@pytest.mark.slow
+@pytest.mark.brokers("standalone")
+def test_download_is_limited_in_size(site):
     site.create("huge", 1)
     site.cli.run("produce", "huge", stdin=(b"x" * 900_000 + b"\n") * 20)
     assert len(json.loads(site.open.get("/messages/download?topic=huge&records=0-7"))["value"]) == 900_000
     assert "16 MiB" in site.open.get("/messages/download?topic=huge&records=" + ".".join(f"0-{n}" for n in range(20)), 400)
 
 
-def schema_is_edited_and_used_to_produce(site):
+@pytest.mark.slow
+@pytest.mark.brokers("standalone")
+def test_schema_is_edited_and_used_to_produce(site, own_console):
     def order(*fields):
         return json.dumps({"type": "record", "name": "Order", "fields": [{"name": "id", "type": "int"}, *fields]})
 
@@ -269,57 +282,56 @@ def schema_is_edited_and_used_to_produce(site):
         browser.submit("#review form")
         browser.wait_for(text)
 
-    flags = ["--registry", f"127.0.0.1:{brokers.free_port()}", "--console-messages"]
-    with tempfile.TemporaryDirectory() as work, own_broker(work, *flags, services="console,registry") as (console, _):
-        browser, visitor = site.browser, Visitor(console)
-        visitor.shows("/schemas", "There are no subjects")
-        visitor.change("create-topic", topic="typed")
-        browser.open(f"{visitor.origin}/schemas")
-        browser.click("[data-open=register-schema]")
-        review("register-schema", "Register a new version", subject="typed-value", schema=order())
-        confirm("Schema ID")
-        browser.click("[data-open=register-schema]")
-        site.screenshot("schema-edit")
-        review("register-schema", "already version 1")
-        review("register-schema", "incompatible", schema=order({"name": "note", "type": "string"}))
-        review("register-schema", '+       "name": "note"', schema=order({"name": "note", "type": "string", "default": ""}))
-        site.screenshot("schema-confirm")
-        confirm("Changes from version 1")
-        site.screenshot("schema")
+    flags = ["--registry", free_address(), "--console-messages"]
+    console, _ = own_console(*flags, services="console,registry")
+    browser, visitor = site.browser, Visitor(console)
+    visitor.shows("/schemas", "There are no subjects")
+    visitor.change("create-topic", topic="typed")
+    browser.open(f"{visitor.origin}/schemas")
+    browser.click("[data-open=register-schema]")
+    review("register-schema", "Register a new version", subject="typed-value", schema=order())
+    confirm("Schema ID")
+    browser.click("[data-open=register-schema]")
+    site.screenshot("schema-edit")
+    review("register-schema", "already version 1")
+    review("register-schema", "incompatible", schema=order({"name": "note", "type": "string"}))
+    review("register-schema", '+       "name": "note"', schema=order({"name": "note", "type": "string", "default": ""}))
+    site.screenshot("schema-confirm")
+    confirm("Changes from version 1")
+    site.screenshot("schema")
 
-        browser.open(f"{visitor.origin}/messages?topic=typed")
-        browser.click("[data-open=produce]")
-        site.screenshot("produce")
-        review("produce", "does not match the schema", value='{"id":"text"}')
-        review("produce", "typed-value, ID 2", key="k", value='{"id":100,"note":"a"}')
-        confirm('{"id":100,"note":"a"}')
-        site.screenshot("decoded")
-        link = "/messages/download?topic=typed&records=0-0"
-        assert json.loads(visitor.get(link))["value"] == '{"id":100,"note":"a"}'
-        assert base64.b64decode(json.loads(visitor.get(f"{link}&raw=true"))["value"]["base64"]) == b"\0\0\0\0\2\xc8\1\2a"
+    browser.open(f"{visitor.origin}/messages?topic=typed")
+    browser.click("[data-open=produce]")
+    site.screenshot("produce")
+    review("produce", "does not match the schema", value='{"id":"text"}')
+    review("produce", "typed-value, ID 2", key="k", value='{"id":100,"note":"a"}')
+    confirm('{"id":100,"note":"a"}')
+    site.screenshot("decoded")
+    link = "/messages/download?topic=typed&records=0-0"
+    assert json.loads(visitor.get(link))["value"] == '{"id":100,"note":"a"}'
+    assert base64.b64decode(json.loads(visitor.get(f"{link}&raw=true"))["value"]["base64"]) == b"\0\0\0\0\2\xc8\1\2a"
 
-        visitor.change("set-compatibility", subject="typed-value", level="FULL")
-        visitor.change("delete-schema", subject="typed-value", version=2)
-        page = visitor.get("/schema?subject=typed-value")
-        assert "<dd>FULL</dd>" in page and "Version</dt><dd>1</dd>" in page
-        visitor.change("register-schema", subject="list", format="AVRO", schema='["null","Order"]', references="Order=typed-value:1")
-        visitor.change("delete-schema", 400, subject="typed-value")
-        visitor.change("delete-schema", subject="list")
-        visitor.get("/schema?subject=list", 404)
+    visitor.change("set-compatibility", subject="typed-value", level="FULL")
+    visitor.change("delete-schema", subject="typed-value", version=2)
+    page = visitor.get("/schema?subject=typed-value")
+    assert "<dd>FULL</dd>" in page and "Version</dt><dd>1</dd>" in page
+    visitor.change("register-schema", subject="list", format="AVRO", schema='["null","Order"]', references="Order=typed-value:1")
+    visitor.change("delete-schema", 400, subject="typed-value")
+    visitor.change("delete-schema", subject="list")
+    visitor.get("/schema?subject=list", 404)
 
 
-def overview_shows_maintenance_and_a_failed_node(site):
-    with tempfile.TemporaryDirectory() as work, contextlib.ExitStack() as stack:
-        cluster = LocalCluster(work, flags=["--shards", "1"])
-        stack.callback(cluster.wait)
-        stack.callback(cluster.kill)
-        cluster.form()
-        cli, visitor = Cli("cluster", cluster.address, work), Visitor(site.start_console(cluster.address, False))
+@pytest.mark.slow
+@pytest.mark.brokers("standalone")
+def test_overview_shows_maintenance_and_a_failed_node(site, deploy):
+    with deploy("console-cluster", StableCluster) as cluster:
+        cli = cluster.start().cli
+        visitor = Visitor(site.start_console(cluster.nodes[1].address))
         cli.run("topics", "create", "orders", "-p", "7", "-r", "3")
         cli.run("consume", "orders", "-G", "billing")
         cli.run("cluster", "maintenance", "2", "-y")
         visitor.shows("/broker?id=2", "This broker is in maintenance")
-        cluster.processes[3].kill()
+        cluster.nodes[3].kill()
         visitor.shows("/", "1 fenced broker")
         visitor.shows("/", ">7 under-replicated partitions")
         text = site.browser.open(visitor.origin)
@@ -330,7 +342,7 @@ def overview_shows_maintenance_and_a_failed_node(site):
         site.visit("/topics")
 
 
-def forged_requests_are_rejected(site):
+def test_forged_requests_are_rejected(site):
     visitor = site.open
     planned = visitor.plan("create-topic", topic="forged")
     assert "CSRF" in visitor.get("/confirm", 403, {"id": planned["id"]})
@@ -345,7 +357,7 @@ def forged_requests_are_rejected(site):
     assert "already submitted" in visitor.get("/confirm", 404, planned)
 
 
-def broker_authorizes_each_user(site):
+def test_broker_authorizes_each_user(site):
     site.add_user("alice")
     browser = site.browser
     assert "Sign in" in browser.open(f"http://{site.secured}/topics")
@@ -377,51 +389,51 @@ def broker_authorizes_each_user(site):
     assert "alice" in applied and "127.0.0.1" in applied and "confidential" not in log and "secret" not in log, log
 
 
-def password_guessing_locks_nobody_out(site):
+def test_password_guessing_locks_nobody_out(site):
     site.add_user("bob")
     for _ in range(5):
         Visitor(site.secured).sign_in("bob", 401, "guess")
     Visitor(site.secured).sign_in("bob")
 
 
-def plain_and_bearer_users_are_audited(site):
+def test_plain_and_bearer_users_are_audited(work, own_console):
     def token(user, lifetime_s):
         now = int(time.time())
         parts = ({"alg": "none"}, {"sub": user, "iat": now - 7200, "exp": now + lifetime_s})
         return "".join(base64.urlsafe_b64encode(json.dumps(part).encode()).decode().rstrip("=") + "." for part in parts)
 
-    with tempfile.TemporaryDirectory() as work:
-        audit, password = Path(work) / "audit", Path(work) / "password"
-        password.write_text("secret")
-        handler = "org.apache.kafka.common.security.oauthbearer.internals.unsecured.OAuthBearerUnsecuredValidatorCallbackHandler"
-        settings = [f"listeners=SASL_PLAINTEXT://127.0.0.1:{brokers.free_port()}", "sasl.enabled.mechanisms=PLAIN,OAUTHBEARER"]
-        settings.append(f"listener.name.sasl_plaintext.oauthbearer.sasl.server.callback.handler.class={handler}")
-        flags = ["--audit-log", audit, "--first-user", f"carol={password}", *(word for line in settings for word in ("--set", line))]
-        with own_broker(work, *map(str, flags)) as (console, _):
-            Visitor(console).sign_in("carol", 401, "wrong", "PLAIN")
-            Visitor(console).sign_in("carol", mechanism="PLAIN").change("create-topic", topic="by-plain")
-            Visitor(console).sign_in("", 401, mechanism="OAUTHBEARER", token=token("dave", -3600))
-            Visitor(console).sign_in("", mechanism="OAUTHBEARER", token=token("dave", 3600)).change("create-topic", topic="by-bearer")
-            wait_until("both changes are audited", lambda: len(audited_topics(audit)) == 2)
-            assert audited_topics(audit) == {"by-plain": "carol", "by-bearer": "dave"}, audited_topics(audit)
+    audit, password = work / "audit", work / "password"
+    password.write_text("secret")
+    handler = "org.apache.kafka.common.security.oauthbearer.internals.unsecured.OAuthBearerUnsecuredValidatorCallbackHandler"
+    settings = ["sasl.enabled.mechanisms=PLAIN,OAUTHBEARER"]
+    settings.append(f"listener.name.sasl_plaintext.oauthbearer.sasl.server.callback.handler.class={handler}")
+    flags = ["--listen", f"SASL_PLAINTEXT://{free_address()}", "--audit-log", audit, "--first-user", f"carol={password}", *(word for line in settings for word in ("--set", line))]
+    console, _ = own_console(*flags)
+    Visitor(console).sign_in("carol", 401, "wrong", "PLAIN")
+    Visitor(console).sign_in("carol", mechanism="PLAIN").change("create-topic", topic="by-plain")
+    Visitor(console).sign_in("", 401, mechanism="OAUTHBEARER", token=token("dave", -3600))
+    Visitor(console).sign_in("", mechanism="OAUTHBEARER", token=token("dave", 3600)).change("create-topic", topic="by-bearer")
+    wait_until("both changes are audited", lambda: len(audited_topics(audit)) == 2)
+    assert audited_topics(audit) == {"by-plain": "carol", "by-bearer": "dave"}, audited_topics(audit)
 
 
-def secure_broker_serves_the_console_over_https(site):
-    with tempfile.TemporaryDirectory() as work:
-        audit, secure = Path(work) / "audit", Path(work) / "ours" / "secure"
-        flags = ["--secure", "--audit-log", audit, "--console-tls-cert", secure / "server.pem", "--console-tls-key", secure / "server-key.pem"]
-        with own_broker(work, *map(str, flags)) as (console, _):
-            admin = Visitor(console, secure / "ca.pem")
-            admin.get("/topics", 303)
-            admin.sign_in("admin", 401, "wrong")
-            admin.sign_in("admin", password=(secure / "admin.password").read_text().strip())
-            assert "; Secure" in admin.headers["Set-Cookie"]
-            admin.change("create-topic", topic="over-tls")
-            admin.shows("/topics", "over-tls")
-            assert wait_until("the change is audited", lambda: audited_topics(audit)) == {"over-tls": "admin"}
+def test_secure_broker_serves_the_console_over_https(work, own_console):
+    audit, secure = work / "audit", work / "data/secure"
+    flags = ["--secure", "--audit-log", audit, "--console-tls-cert", secure / "server.pem", "--console-tls-key", secure / "server-key.pem"]
+    console, _ = own_console(*flags)
+    admin = Visitor(console, secure / "ca.pem")
+    admin.get("/topics", 303)
+    admin.sign_in("admin", 401, "wrong")
+    admin.sign_in("admin", password=(secure / "admin.password").read_text().strip())
+    assert "; Secure" in admin.headers["Set-Cookie"]
+    admin.change("create-topic", topic="over-tls")
+    admin.shows("/topics", "over-tls")
+    assert wait_until("the change is audited", lambda: audited_topics(audit)) == {"over-tls": "admin"}
 
 
-def stalled_browsers_do_not_block_others(site):
+@pytest.mark.slow
+@pytest.mark.brokers("standalone")
+def test_stalled_browsers_do_not_block_others(site):
     def produce(marker):
         # A quote is escaped as six bytes, so a page or a tail's update has 4.8 MB, more than a socket buffers by default.
         quotes = '"' * 8000
@@ -454,74 +466,48 @@ def stalled_browsers_do_not_block_others(site):
         assert "orders" in site.visit("/topics")
 
 
-def ten_thousand_topics_are_searched_and_sorted(site):
+@pytest.mark.slow
+@pytest.mark.brokers("standalone")
+def test_ten_thousand_topics_are_searched_and_sorted(site, work, own_console):
     def names(query):
         began, page = time.monotonic(), visitor.get(f"/topics?{query}")
         print(f"  /topics?{query} took {time.monotonic() - began:.2f} s")
         return re.findall(r">(t\d{4})</a>", page)
 
-    with tempfile.TemporaryDirectory() as work, own_broker(work, "--admin", f"127.0.0.1:{brokers.free_port()}") as (console, address):
-        visitor, topics = Visitor(console), [f"t{index:04}" for index in range(10_000)]
-        with Connection(address) as admin:
-            for first in range(0, len(topics), 1000):
-                entries = [string(name) + struct.pack(">ihii", 1, 1, 0, 0) for name in topics[first : first + 1000]]
-                admin.call(CREATE_TOPICS, 2, array(entries) + struct.pack(">i?", 60_000, False))
-        Cli("broker", address, work).run("produce", "t7777", stdin=b"record\n")
-        assert names("") == topics[:50]
-        assert names("topics.page=200") == topics[-50:]
-        assert names("topics.sort=-Topic") == topics[:-51:-1]
-        assert names("topics.sort=-Messages")[0] == "t7777"
-        assert names("topics.q=t432") == topics[4320:4330]
-        assert "of 10,000" in site.browser.open(f"{visitor.origin}/topics")
-        site.browser.evaluate("{ const q = document.querySelector('[type=search]'); q.value = 't9876'; q.dispatchEvent(new Event('input', {bubbles: true})) }")
-        site.browser.wait_for("t9876", "[data-rows]")
-        site.visit("/topics")
-
-
-def hung_broker_gives_an_error_page_until_it_resumes(site):
+    console, address = own_console("--admin", free_address())
+    visitor, topics = Visitor(console), [f"t{index:04}" for index in range(10_000)]
+    with Connection(address) as admin:
+        for first in range(0, len(topics), 1000):
+            entries = [string(name) + struct.pack(">ihii", 1, 1, 0, 0) for name in topics[first : first + 1000]]
+            admin.call(CREATE_TOPICS, 2, array(entries) + struct.pack(">i?", 60_000, False))
+    Cli("broker", address, str(work)).run("produce", "t7777", stdin=b"record\n")
+    assert names("") == topics[:50]
+    assert names("topics.page=200") == topics[-50:]
+    assert names("topics.sort=-Topic") == topics[:-51:-1]
+    assert names("topics.sort=-Messages")[0] == "t7777"
+    assert names("topics.q=t432") == topics[4320:4330]
+    assert "of 10,000" in site.browser.open(f"{visitor.origin}/topics")
+    site.browser.evaluate("{ const q = document.querySelector('[type=search]'); q.value = 't9876'; q.dispatchEvent(new Event('input', {bubbles: true})) }")
+    site.browser.wait_for("t9876", "[data-rows]")
     site.visit("/topics")
-    site.broker.send_signal(signal.SIGSTOP)
-    try:
+
+
+@pytest.mark.slow
+@pytest.mark.brokers("standalone")
+def test_hung_broker_gives_an_error_page_until_it_resumes(site):
+    site.visit("/topics")
+    with site.broker.node.paused():
         # The signal is asynchronous. If the broker still serves the metadata, the page shows it without offsets.
-        os.waitpid(site.broker.pid, os.WUNTRACED)
+        os.waitpid(site.broker.node.process.pid, os.WUNTRACED)
         assert "Cannot reach the cluster" in site.open.get("/topics", 502)
         site.browser.wait_for("Cannot reach the cluster")
-    finally:
-        site.broker.send_signal(signal.SIGCONT)
     site.open.shows("/topics", "orders")
     site.browser.wait_for("orders")
 
 
-def dead_broker_gives_an_error_page(site):
+def test_dead_broker_gives_an_error_page(site):
+    """This kills the shared broker, so it must be the last test."""
     site.visit("/topics")
-    site.broker.send_signal(signal.SIGKILL)
-    site.broker.wait()
+    site.broker.node.kill()
     assert "Cannot reach the cluster" in site.open.get("/", 502)
     site.browser.wait_for("Cannot reach the cluster")
-
-
-CASES = [
-    every_page_renders,
-    topic_is_created_searched_and_deleted_after_confirmation,
-    records_are_text_and_tailed_live,
-    pages_contain_every_match_once,
-    settings_and_offsets_are_changed,
-    menu_has_only_pages_that_work,
-    broker_configuration_is_edited,
-    download_has_the_shown_messages_or_fails,
-    download_is_limited_in_size,
-    schema_is_edited_and_used_to_produce,
-    overview_shows_maintenance_and_a_failed_node,
-    forged_requests_are_rejected,
-    broker_authorizes_each_user,
-    password_guessing_locks_nobody_out,
-    plain_and_bearer_users_are_audited,
-    secure_broker_serves_the_console_over_https,
-    stalled_browsers_do_not_block_others,
-    ten_thousand_topics_are_searched_and_sorted,
-    hung_broker_gives_an_error_page_until_it_resumes,
-    dead_broker_gives_an_error_page,
-]
-# These take more than about three seconds, and run only with --long.
-LONG_CASES = {stalled_browsers_do_not_block_others, ten_thousand_topics_are_searched_and_sorted, hung_broker_gives_an_error_page_until_it_resumes}
-LONG_CASES |= {download_is_limited_in_size, schema_is_edited_and_used_to_produce, overview_shows_maintenance_and_a_failed_node}

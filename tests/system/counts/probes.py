@@ -1,7 +1,12 @@
 """Observes a running broker from outside, through /proc and callgrind."""
 
-import re, subprocess
+import re
+import subprocess
+import time
 from pathlib import Path
+
+from system import TESTS
+from system.harness.waiting import wait_until
 
 RUST_ALLOCATIONS = re.compile(r"__rust_(alloc|alloc_zeroed|realloc)$")
 MALLOC_CALLS = re.compile(r"^(malloc|calloc|realloc|posix_memalign|aligned_alloc)$")
@@ -16,10 +21,29 @@ def is_read(sock):
     return bool(queues) and queues[-1].endswith(":00000000")
 
 
-def control(directory, *flags):
-    """Sends a command to callgrind, discarding its status output."""
-    command = ["callgrind_control", *flags]
-    subprocess.run(command, cwd=directory, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, check=True)
+def wait_until_stable(what, read, seconds):
+    """Waits until `read` has returned the same value for `seconds`."""
+    last, since = None, 0
+
+    def is_stable():
+        nonlocal last, since
+        if (value := read()) != last:
+            last, since = value, time.monotonic()
+        return time.monotonic() - since > seconds
+
+    wait_until(f"{what} is stable", is_stable, seconds=300)
+
+
+def callgrind(work):
+    """Returns the command prefix that runs a program under callgrind, which dumps to `work`/out.1, out.2 and so on."""
+    subprocess.run([TESTS / "tools", "valgrind"], check=True)
+    return ["valgrind", "--tool=callgrind", "--instr-atstart=no", f"--callgrind-out-file={work}/out"]
+
+
+def control(broker, *flags):
+    """Sends a command to the callgrind that runs `broker`, discarding its status output."""
+    command = ["callgrind_control", *flags, str(broker.process.pid)]
+    subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, check=True)
 
 
 def counted(dump):

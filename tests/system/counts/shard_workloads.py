@@ -1,11 +1,12 @@
-"""The workloads of tests/counts/shards. Each method sends one request, or one short sequence of requests."""
+"""The workloads of test_shards.py. Each method sends one request, or one short sequence of requests."""
 
-import random, time
+import random
+import time
 
-from batches import batch
-from probes import is_read
-from protocol import Connection, definitions
-from waiting import wait_until
+from system.counts.probes import is_read
+from system.harness.batches import batch
+from system.harness.protocol import Connection, definitions
+from system.harness.waiting import wait_until
 
 APIS = definitions()
 KEYS = {api["name"]: key for key, api in APIS.items()}

@@ -1,25 +1,32 @@
-#!/usr/bin/env python3
-"""Counts the instructions, allocations and system calls per small request, and checks them against limits.
-
-  tests/counts/run [BROKER [LIMITS]]     default: target/release/tailwater and tests/counts/bounds.tsv
+"""Counts the instructions, allocations and system calls per small request, and checks them against the limits of --bounds.
 
 Counts vary much less between machines than timings do. Valgrind counts user-space instructions, Rust allocations,
 and the allocations that reach the C library's malloc, across all threads. strace counts system calls in a separate
 run for each io_uring engine. Each workload sends a fixed number of requests, sequentially or in rounds. How many requests of a round share a
 WAL batch depends on scheduling and changes their count by a quarter, so the lowest of several samples is checked.
 
-Exits with status 1 if a limit is exceeded. After making a request cheaper, lower its limit to 20% above the new
-count.
+bounds-dev.tsv, the default, is for the dev build, and bounds.tsv for the release build. After making a request
+cheaper, lower its limit to 20% above the new count.
 """
 
-import itertools, math, os, re, signal, socket, struct, subprocess, sys, tempfile, time
+import contextlib
+import itertools
+import math
+import re
+import signal
+import socket
+import struct
+import subprocess
+import time
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-ROOT = HERE.parent.parent
-sys.path.insert(0, str(HERE.parent / "clients" / "python"))
-from probes import control, counted, is_read  # noqa: E402
-from waiting import wait_until  # noqa: E402
+import pytest
+
+from system import TESTS
+from system.counts.probes import callgrind, control, counted, is_read, wait_until_stable
+from system.harness.foreground import Foreground
+from system.harness.ports import free_port, wait_for_port
+from system.harness.waiting import wait_until
 
 TRIES_MAX = 3
 SAMPLES = {"produce, 64 clients": 8}
@@ -85,8 +92,7 @@ def read_response(sock):
         got = b""
         while len(got) < count:
             more = sock.recv(count - len(got))
-            if not more:
-                sys.exit("the broker closed a connection")
+            assert more, "the broker closed a connection"
             got += more
         return got
 
@@ -96,8 +102,7 @@ def read_response(sock):
 def produced(got):
     """Returns the base offset from a produce response for the topic `t`."""
     error, offset = struct.unpack(">hq", got[4 + 4 + 3 + 4 + 4 :][:10])
-    if error:
-        sys.exit(f"a produce failed with error {error}")
+    assert not error, f"a produce failed with error {error}"
     return offset
 
 
@@ -136,8 +141,7 @@ class Load:
         frame = fetch(1, 0)
         for _ in range(200):
             self.socks[64].sendall(frame)
-            if len(read_response(self.socks[64])) < 1024:
-                sys.exit("a fetch returned no records")
+            assert len(read_response(self.socks[64])) >= 1024, "a fetch returned no records"
         return 200
 
     def through(self):
@@ -150,8 +154,7 @@ class Load:
             wait_until("the broker has read the fetch", lambda: is_read(self.socks[64]))
             self.socks[0].sendall(self.frame)
             produced(read_response(self.socks[0]))
-            if len(read_response(self.socks[64])) < 1024:
-                sys.exit("a fetch returned no records")
+            assert len(read_response(self.socks[64])) >= 1024, "a fetch returned no records"
         return 200
 
 
@@ -165,115 +168,92 @@ LOADS = {
 }
 
 
-class Broker:
-    def __init__(self, broker, directory, before, *flags):
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            port = free.getsockname()[1]
-        self.log = Path(directory, "log")
-        log = self.log.open("w")
-        command = [*before, broker, "serve", "--listen", f"127.0.0.1:{port}", "--data-dir", f"{directory}/data"]
-        command += ["--shards", "1", "--poll", "park", *flags]
-        # Under valgrind many tasks count as stalls. Their warnings would add counts in proportion to the elapsed time.
-        self.process = subprocess.Popen(command, stdout=log, stderr=log, cwd=directory, env={**os.environ, "TAILWATER_LOG": "error"})
-        wait_until("the broker accepts connections", lambda: self.accepts_connections(port))
-        self.written, self.since = -1, time.monotonic()
+@contextlib.contextmanager
+def quiet_broker(work, engine, prefix=()):
+    """Yields a broker that has finished its startup, and a `Load` that is connected to it."""
+    port = free_port()
+    words = ["serve", "--listen", f"127.0.0.1:{port}", "--data-dir", work / "data", "--shards", 1, "--poll", "park", "--engine", engine]
+    # Under valgrind many tasks count as stalls. Their warnings would add counts in proportion to the elapsed time.
+    with Foreground(work / "broker.log", words, prefix, {"TAILWATER_LOG": "error"}) as broker:
+        wait_for_port(broker.process, f"127.0.0.1:{port}")
         # Wait for the background work after startup: preallocating new WAL files.
-        wait_until("the broker has written nothing for half a second", self.is_quiet)
-        self.load = Load(port)
-
-    def accepts_connections(self, port):
-        if self.process.poll() is not None:
-            sys.exit(f"the broker exited:\n{self.log.read_text()[-2000:]}")
-        try:
-            socket.create_connection(("127.0.0.1", port)).close()
-            return True
-        except OSError:
-            return False
-
-    def is_quiet(self):
-        written = int(re.search(r"write_bytes: (\d+)", Path(f"/proc/{self.process.pid}/io").read_text())[1])
-        if written != self.written:
-            self.written, self.since = written, time.monotonic()
-        return time.monotonic() - self.since > 0.5
-
-    def end(self):
-        self.process.send_signal(signal.SIGKILL)
-        self.process.wait()
+        io = Path(f"/proc/{broker.process.pid}/io")
+        wait_until_stable("the number of written bytes", lambda: re.search(r"write_bytes: (\d+)", io.read_text())[1], seconds=0.5)
+        yield broker, Load(port)
+        broker.kill()
 
 
-def by_valgrind(broker):
-    with tempfile.TemporaryDirectory() as directory:
-        # Use epoll: valgrind does not know that io_uring waits block, so it would stall all other threads.
-        tool = ["valgrind", "--tool=callgrind", "--instr-atstart=no", f"--callgrind-out-file={directory}/out"]
-        run = Broker(broker, directory, tool, "--engine", "epoll")
-        found, dumps = {}, itertools.count(1)
+def by_valgrind(work):
+    """Returns the instructions, allocations and malloc calls per request of each workload."""
+    # Use epoll: valgrind does not know that io_uring waits block, so it would stall all other threads.
+    with quiet_broker(work, "epoll", callgrind(work)) as (broker, load):
+        dumps = itertools.count(1)
 
-        def sample(load):
-            control(directory, "-i", "on")
-            requests = load(run.load)
-            control(directory, "-i", "off")
-            control(directory, "-d")
-            return [count / requests for count in counted(f"{directory}/out.{next(dumps)}")]
+        def sample(workload):
+            control(broker, "-i", "on")
+            requests = workload(load)
+            control(broker, "-i", "off")
+            control(broker, "-d")
+            return [count / requests for count in counted(work / f"out.{next(dumps)}")]
 
-        for name, load in LOADS.items():
-            load(run.load)
-            found[name] = min(sample(load) for _ in range(SAMPLES.get(name, 1)))
-        run.end()
+        found = {}
+        for name, workload in LOADS.items():
+            workload(load)
+            found[name] = min(sample(workload) for _ in range(SAMPLES.get(name, 1)))
         return found
 
 
-def by_strace(broker, engine):
-    with tempfile.TemporaryDirectory() as directory:
-        run = Broker(broker, directory, [], "--engine", engine)
+def by_strace(work, engine):
+    """Returns the system calls per request of each workload."""
+    subprocess.run([TESTS / "tools", "strace"], check=True)
+    with quiet_broker(work, engine) as (broker, load):
         found = {}
-        for name, load in LOADS.items():
-            load(run.load)
-            out = f"{directory}/calls"
-            tracing = subprocess.Popen(["strace", "-f", "-c", "-o", out, "-p", str(run.process.pid)], stderr=subprocess.PIPE)
+        for name, workload in LOADS.items():
+            workload(load)
+            out = work / "calls"
+            tracing = subprocess.Popen(["strace", "-f", "-c", "-o", out, "-p", str(broker.process.pid)], stderr=subprocess.PIPE)
             # strace prints a line once it has attached to all threads.
             tracing.stderr.readline()
-            requests = load(run.load)
+            requests = workload(load)
             tracing.send_signal(signal.SIGINT)
             tracing.wait()
-            total = re.search(r"([\d.]+)\s+(?:[\d.]+\s+)?(?:[\d.]+\s+)?(\d+)\s+(?:\d+\s+)?total", Path(out).read_text())
+            total = re.search(r"([\d.]+)\s+(?:[\d.]+\s+)?(?:[\d.]+\s+)?(\d+)\s+(?:\d+\s+)?total", out.read_text())
             found[name] = int(total[2]) / requests
-        run.end()
         return found
 
 
-def main():
-    broker = os.path.abspath(sys.argv[1] if len(sys.argv) > 1 else ROOT / "target/release/tailwater")
-    subprocess.run([ROOT / "tests/tools", "valgrind", "strace"], check=True)
-    limits = Path(sys.argv[2]) if len(sys.argv) > 2 else HERE / "bounds.tsv"
-    rows = [line.split("\t") for line in limits.read_text().splitlines() if line and line[0] != "#"]
-    bounds = {name: [math.inf if bound == "-" else float(bound) for bound in row] for name, *row in rows}
-    least = {name: [float("inf")] * len(WHAT) for name in LOADS}
+def measure(work_dir):
+    """Returns each workload's counts, in the order of WHAT."""
+    with work_dir("valgrind") as work:
+        counts = by_valgrind(work)
+    for engine in ENGINES:
+        with work_dir(f"strace-{engine}") as work:
+            for name, calls in by_strace(work, engine).items():
+                counts[name].append(calls)
+    return counts
+
+
+def read_bounds(path):
+    """Returns each workload's limits, in the order of WHAT. A count that is not checked has an infinite limit."""
+    rows = [line.split("\t") for line in path.read_text().splitlines() if line and line[0] != "#"]
+    return {name: [math.inf if bound == "-" else float(bound) for bound in row] for name, *row in rows}
+
+
+@pytest.mark.timeout(3600)
+def test_counts_are_within_their_bounds(pytestconfig, work_dir, report):
+    bounds = read_bounds(pytestconfig.getoption("bounds"))
+
     # Take the minimum of several tries. Machine load only increases counts: timers fire and slow requests are kept.
+    least = {name: [math.inf] * len(WHAT) for name in LOADS}
     for _ in range(TRIES_MAX):
-        found = by_valgrind(broker)
-        calls_by_engine = [by_strace(broker, engine) for engine in ENGINES]
-        for name in LOADS:
-            counts = [*found[name], *(calls[name] for calls in calls_by_engine)]
+        for name, counts in measure(work_dir).items():
             least[name] = list(map(min, least[name], counts))
-        if all(got <= bound for name in LOADS for got, bound in zip(least[name], bounds[name])):
+        if all(count <= bound for name in LOADS for count, bound in zip(least[name], bounds[name])):
             break
-    passed = failed = 0
-    print(f"{'per request':<32}" + "".join(f"{what:>24}" for what in WHAT))
+
     for name in LOADS:
-        cells = ""
-        for got, bound in zip(least[name], bounds[name], strict=True):
-            if bound == math.inf:
-                cells += f"{'-':>12}{'':12}"
-                continue
-            # A count of zero means that the tool saw nothing.
-            is_over = got > bound or got == 0
-            passed, failed = passed + (not is_over), failed + is_over
-            cells += f"{got:>12,.1f} of {bound:<7,g}{'!' if is_over else ' '}"
-        print(f"{name:<32}{cells}")
-    print(f"{passed} passed, {failed} failed")
-    sys.exit(failed > 0)
-
-
-if __name__ == "__main__":
-    main()
+        for what, count, bound in zip(WHAT, least[name], bounds[name], strict=True):
+            if bound != math.inf:
+                print(f"\n{name}: {count:,.1f} {what} per request, of at most {bound:,g}", end=" ")
+                # A count of zero means that the tool saw nothing.
+                report(f"{name}: {what}", 0 < count <= bound, f"{count:,.1f}, but the limit is {bound:,g}")

@@ -1,21 +1,31 @@
-#!/usr/bin/env python3
 """Counts what requests cost with 1 to 64 shards, and checks the counts against the model in docs/scaling.md.
 
 The broker runs with more shards than CPUs, so this reports counts and no times. Requests are sent one at a time, so
-none shares a wakeup or an fsync with another. Prints Markdown tables, and exits with status 1 if a request exceeds the
+none shares a wakeup or an fsync with another. Prints Markdown tables at the end, and fails if a request exceeds the
 model's cross-shard messages or WAL fsyncs. 64 shards need 1.5 GB of space in $TMPDIR.
+
+$TAILWATER_ENGINE selects another engine than epoll. Those on io_uring need more locked memory.
 """
 
-import argparse, collections, os, re, signal, socket, subprocess, sys, tempfile, time
+import collections
+import os
+import re
+import signal
+import subprocess
+import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent.parent
-sys.dont_write_bytecode = True
-sys.path += [str(ROOT / "tests/clients/python"), str(ROOT / "tests/clients/diff")]
-from probes import control, counted  # noqa: E402
-from shard_workloads import WIDTH, Workloads  # noqa: E402
-from waiting import wait_until  # noqa: E402
+import pytest
 
+from system.counts.probes import callgrind, control, counted, wait_until_stable
+from system.counts.shard_workloads import WIDTH, Workloads
+from system.harness.foreground import Foreground
+from system.harness.ports import free_address
+from system.harness.waiting import wait_until
+
+pytestmark = pytest.mark.timeout(3600)
+
+SHARD_COUNTS = [1, 2, 4, 8, 16, 32, 64]
 IDLE_SECONDS = 3
 # The fraction by which a count may exceed the model, for the background work that falls into a workload.
 TOLERANCE = 0.05
@@ -46,55 +56,23 @@ INSTRUCTIONS, ALLOCATIONS = "Thousands of instructions per request", "Allocation
 FIXED = "Fixed costs"
 
 
-def free_address():
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{free.getsockname()[1]}"
+class Counted(Foreground):
+    """A broker without an admin API, and what its log and /proc say about it."""
 
-
-def wait_until_stable(what, read, seconds):
-    """Waits until `read` has returned the same value for `seconds`."""
-    last, since = None, 0
-
-    def is_stable():
-        nonlocal last, since
-        if (value := read()) != last:
-            last, since = value, time.monotonic()
-        return time.monotonic() - since > seconds
-
-    wait_until(f"{what} is stable", is_stable, seconds=300)
-
-
-class Broker:
-    """A broker process, which is killed when the `with` block ends."""
-
-    def __init__(self, command, shards, engine, directory):
-        self.address, self.directory, self.log = free_address(), Path(directory), Path(directory, "log")
-        flags = ["--listen", self.address, "--data-dir", "data", "--wal-size", "32MiB"]
-        flags += ["--shards", str(shards), "--engine", engine, "--poll", "park", "--memory", "4GiB"]
-        flags += ["--set", "group.initial.rebalance.delay.ms=0"]
+    def __init__(self, work, shards, prefix=()):
+        self.bootstrap = free_address()
+        self.directory = work
+        words = ["serve", "--listen", self.bootstrap, "--data-dir", "data", "--wal-size", "32MiB", "--memory", "4GiB"]
+        words += ["--shards", shards, "--engine", os.environ.get("TAILWATER_ENGINE", "epoll"), "--poll", "park"]
+        words += ["--set", "group.initial.rebalance.delay.ms=0"]
         # Shards that share a CPU stall each other, and logging that would add to the counts.
-        env = {**os.environ, "TAILWATER_LOG": "error,tailwater::counters=info"}
-        with self.log.open("w") as log:
-            self.process = subprocess.Popen([*command, "serve", *flags], stdout=log, stderr=log, cwd=directory, env=env)
+        super().__init__(work / "broker.log", words, prefix, {"TAILWATER_LOG": "error,tailwater::counters=info"})
         self.proc = Path(f"/proc/{self.process.pid}")
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        self.process.kill()
-        self.process.wait()
-
-    def is_ready(self):
-        if self.process.poll() is not None:
-            sys.exit(f"the broker exited:\n{self.log.read_text()[-2000:]}")
-        # The last line of the startup banner.
-        return "\n  recovered " in self.log.read_text()
 
     def wait_until_started(self):
         """Waits until the broker is ready and has preallocated its WAL files."""
-        wait_until("the broker is ready", self.is_ready, seconds=300)
+        # The last line of the startup banner.
+        self.shown(r"\n  (recovered) ", seconds=300)
         wait_until_stable("the size of the data directory", self.disk_mib, seconds=1)
 
     def wait_until_synced(self):
@@ -139,12 +117,12 @@ def increase(before, after):
     return [late - early for early, late in zip(before, after, strict=True)]
 
 
-def count_events(broker, shards, workloads, requests):
+def count_events(broker, shards, requests):
     """Yields the table, row and value of each count from the broker's counters and /proc."""
     yield FIXED, "Private memory after startup, MiB", broker.memory_mib()
-    load = Workloads(broker.address)
+    load = Workloads(broker.bootstrap)
     broker.wait_until_synced()
-    for name, run, _ in workloads:
+    for name, run, _ in WORKLOADS:
         counters, wakeups = broker.counters(), broker.wakeups()
         for _ in range(requests):
             run(load)
@@ -164,18 +142,18 @@ def count_events(broker, shards, workloads, requests):
     yield FIXED, "Idle cross-shard messages per second", increase(counters, broker.counters())[0] / IDLE_SECONDS
 
 
-def count_instructions(broker, _shards, workloads, requests):
+def count_instructions(broker, requests):
     """Like `count_events`, for a broker that runs under callgrind."""
-    load, pid = Workloads(broker.address), str(broker.process.pid)
-    for number, (name, run, _) in enumerate(workloads, 1):
+    load = Workloads(broker.bootstrap)
+    for number, (name, run, _) in enumerate(WORKLOADS, 1):
         # A shard's first request of each kind allocates its latency histograms.
         for _ in range(WIDTH):
             run(load)
-        control(broker.directory, "-i", "on", pid)
+        control(broker, "-i", "on")
         for _ in range(requests):
             run(load)
-        control(broker.directory, "-i", "off", pid)
-        control(broker.directory, "-d", pid)
+        control(broker, "-i", "off")
+        control(broker, "-d")
         instructions, allocations, _ = counted(broker.directory / f"out.{number}")
         yield INSTRUCTIONS, name, instructions / requests / 1000
         # The release build inlines its allocator, so nothing is counted.
@@ -191,46 +169,44 @@ def print_table(title, rows, shard_counts):
     print()
 
 
-def violations(tables):
+@pytest.fixture(scope="module")
+def tables():
+    """The counts by table, row and shard count, which are printed after the last test."""
+    tables = collections.defaultdict(lambda: collections.defaultdict(dict))
+    yield tables
+    print()
+    for title, rows in tables.items():
+        print_table(title, rows, sorted({shards for values in rows.values() for shards in values}))
+
+
+def violations(tables, shards):
     """Yields a message for each count that contradicts the model."""
     for name, _, model in WORKLOADS:
         for index, (title, factor) in enumerate([(MESSAGES, 1), (FSYNCS, IDLE_FSYNC_FACTOR)]):
-            for shards, count in tables[title][name].items():
-                limit = model(shards)[index] * factor
-                # With several shards, a count of zero means that the counter is missing.
-                if count > limit + max(limit, 1) * TOLERANCE or (shards > 1 and limit > 0 and count == 0):
-                    yield f"{title}: {name} takes {count:.2f} with {shards} shards; the model's limit is {limit}"
+            count = tables[title][name][shards]
+            limit = model(shards)[index] * factor
+            # With several shards, a count of zero means that the counter is missing.
+            if count > limit + max(limit, 1) * TOLERANCE or (shards > 1 and limit > 0 and count == 0):
+                yield f"{title}: {name} takes {count:.2f} with {shards} shards; the model's limit is {limit}"
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("broker", nargs="?", default=ROOT / "target/release/tailwater", type=os.path.abspath)
-    parser.add_argument("--shards", nargs="+", type=int, default=[1, 2, 4, 8, 16, 32, 64], help="the shard counts")
-    parser.add_argument("--only", default="", metavar="REGEX", help="run only the workloads whose names match")
-    parser.add_argument("--requests", type=int, help="requests per workload (default: 128, or 2048 for --instructions)")
-    parser.add_argument("--engine", default="epoll", help="io_uring needs more locked memory (default: %(default)s)")
-    parser.add_argument("--instructions", action="store_true", help="count instructions and allocations with valgrind")
-    options = parser.parse_args()
-    # Unwind on SIGTERM too, so that the broker and its data are removed.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
-    workloads = [workload for workload in WORKLOADS if re.search(options.only, workload.name)]
-    command, count, requests = [options.broker], count_events, 2 * WIDTH
-    if options.instructions:
-        subprocess.run([ROOT / "tests/tools", "valgrind"], check=True)
-        command[:0] = ["valgrind", "--tool=callgrind", "--instr-atstart=no", "--callgrind-out-file=out"]
+@pytest.mark.parametrize("shards", SHARD_COUNTS)
+def test_messages_and_fsyncs_match_the_model(tables, work, shards):
+    with Counted(work, shards) as broker:
+        broker.wait_until_started()
+        for title, row, value in count_events(broker, shards, requests=2 * WIDTH):
+            tables[title][row][shards] = value
+        broker.kill()
+    assert not list(violations(tables, shards))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shards", SHARD_COUNTS)
+def test_instructions_are_counted(tables, work, shards):
+    with Counted(work, shards, callgrind(work)) as broker:
+        broker.wait_until_started()
         # Controlling callgrind takes seconds, in which the timers of all shards add instructions.
-        count, requests = count_instructions, 32 * WIDTH
-
-    tables = collections.defaultdict(lambda: collections.defaultdict(dict))
-    for shards in options.shards:
-        with tempfile.TemporaryDirectory() as directory, Broker(command, shards, options.engine, directory) as broker:
-            broker.wait_until_started()
-            for title, row, value in count(broker, shards, workloads, options.requests or requests):
-                tables[title][row][shards] = value
-    for title, rows in tables.items():
-        print_table(title, rows, options.shards)
-    sys.exit("\n".join(violations(tables)) or None)
-
-
-if __name__ == "__main__":
-    main()
+        for title, row, value in count_instructions(broker, requests=32 * WIDTH):
+            assert value > 0, f"callgrind saw nothing of {row}"
+            tables[title][row][shards] = value
+        broker.kill()

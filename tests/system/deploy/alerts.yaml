@@ -1,6 +1,6 @@
 # Unit tests of the alert rules, for `promtool test rules`. Series have one sample a minute. Each step lists all alerts
 # that fire at that time, so it also shows that no others do.
-rule_files: [../../packaging/monitoring/alerts.yaml]
+rule_files: [../../../packaging/monitoring/alerts.yaml]
 evaluation_interval: 1m
 tests:
   - name: a broker is down for a restart and then for long

@@ -1,17 +1,12 @@
 """The clients of the scenarios: kcat as the producer and for metadata, and the command line for the rest."""
 import itertools
 import json
-import os
 import subprocess
 import threading
 
-from brokers import binary
-from tools import ROOT, run
-from waiting import wait_until
-
-
-def use_every_service(*arguments):
-    run(os.environ["SYSTEM_PYTHON"], "-B", ROOT / "tests/deploy/use_services.py", *arguments, env={**os.environ, "BROKER_BIN": str(binary())})
+from system.harness.cli import BINARY
+from system.harness.tools import run
+from system.harness.waiting import wait_until
 
 
 class Clients:
@@ -19,7 +14,7 @@ class Clients:
         self.options = ["-b", bootstrap, *(word for each in properties for word in ("-X", each))]
 
     def tailwater(self, *arguments):
-        return run(binary(), *arguments, *self.options)
+        return run(BINARY, *arguments, *self.options)
 
     def metadata(self):
         return json.loads(run("kcat", "-L", "-J", "-m", "60", *self.options))

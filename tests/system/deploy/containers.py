@@ -1,4 +1,4 @@
-"""Runs the broker as a container engine would, on the hosts of tests/system/harness/network.py.
+"""Runs the broker as a container engine would, on the hosts of harness/network.py.
 
 A container has its own network namespace and a read-only root with the files of packaging/image, and runs as that
 image's user. There are no cgroups, so its CPU and memory limits are passed as the settings that the broker would derive.
@@ -12,9 +12,10 @@ import subprocess
 import threading
 from pathlib import Path
 
+from system import ROOT
 from system.harness import network
-from brokers import binary
-from tools import ROOT, run
+from system.harness.cli import BINARY
+from system.harness.tools import run
 
 IMAGE_ENVIRONMENT = dict(re.findall(r"--config\.env (\w+)=(\S+)", (ROOT / "packaging/image").read_text()))
 # An unprivileged user namespace has only one user.
@@ -39,10 +40,10 @@ class Container:
         self.name, self.root, self.log = name, work / name, work / f"{name}.log"
         self.limits = {"TAILWATER_SHARDS": str(int(cpus)), "TAILWATER_MEMORY": f"{memory_bytes >> 21}MiB", **SMALL_DISK}
         self.host = self.process = self.environment = None
-        for library in re.findall(r"/\S+", run("ldd", binary())):
+        for library in re.findall(r"/\S+", run("ldd", BINARY)):
             shutil.copy(library, self.create(library))
         self.create("/etc/nsswitch.conf").write_text("hosts: files\n")
-        for source, target in ((binary(), "/usr/bin/tailwater"), ("/etc/hosts", "/etc/hosts")):
+        for source, target in ((BINARY, "/usr/bin/tailwater"), ("/etc/hosts", "/etc/hosts")):
             run("mount", "--bind", source, self.create(target))
         for directory in ("proc", "sys", "dev"):
             (self.root / directory).mkdir()

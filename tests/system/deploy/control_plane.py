@@ -6,11 +6,11 @@ import json
 import ssl
 import subprocess
 
-from chart import NAMESPACE, helm
-from deployments import certificate
+from system.deploy.chart import NAMESPACE, helm
+from system.deploy.release import certificate
 from system.harness import network
-from tools import run, tool
-from waiting import wait_until
+from system.harness.tools import run, tool
+from system.harness.waiting import wait_until
 
 TOKEN = "test"
 CORE, APPS = f"/api/v1/namespaces/{NAMESPACE}", f"/apis/apps/v1/namespaces/{NAMESPACE}"

@@ -5,9 +5,9 @@ import threading
 import time
 import traceback
 
-from containers import Container, publish
-from control_plane import CORE
-from release import DOMAIN, environment_of, http_get
+from system.deploy.containers import Container, publish
+from system.deploy.control_plane import CORE
+from system.deploy.release import DOMAIN, environment_of, http_get
 from system.harness import network
 
 HOOK_HOST = network.HOSTS[-1]

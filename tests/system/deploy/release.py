@@ -5,12 +5,15 @@ import ssl
 import urllib.error
 import urllib.request
 
+from system.deploy.chart import NAMESPACE, helm, render
+from system.deploy.containers import Container, forward, publish
 from system.harness import network
-from chart import NAMESPACE, helm, render
-from containers import Container, forward, publish
-from waiting import wait_until
+from system.harness.tools import run
+from system.harness.waiting import wait_until
 
 DOMAIN = f"{NAMESPACE}.svc.cluster.local"
+# Keeps a busy test machine from causing failovers and ISR changes.
+PATIENT = {"broker.session.timeout.ms": 5000, "controller.quorum.election.timeout.ms": 1000, "replica.stall.time.max.ms": 0}
 
 
 def http_get(url):
@@ -127,3 +130,18 @@ class Release:
         done = pod.container.execute(command.split())
         assert done.returncode == 0, done.stderr
         return done.stdout
+
+
+def install(work, values, secrets=None):
+    release = Release(work, values, secrets)
+    release.install()
+    return release
+
+
+def certificate(work, names):
+    """Returns the files of a TLS Secret."""
+    request = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "1"]
+    run(*request, "-subj", "/CN=CA", "-keyout", "ca.key", "-out", "ca.crt", cwd=work)
+    extensions = ["-addext", "basicConstraints=CA:FALSE", "-addext", "subjectAltName=" + ",".join(f"DNS:{name}" for name in names)]
+    run(*request, "-subj", "/CN=broker", "-keyout", "tls.key", "-out", "tls.crt", "-CA", "ca.crt", "-CAkey", "ca.key", *extensions, cwd=work)
+    return {name: (work / name).read_bytes() for name in ("tls.crt", "tls.key", "ca.crt")}

@@ -2,16 +2,17 @@
 import json
 import re
 import tomllib
+from pathlib import Path
 
 import kubernetes_validate
+import pytest
 import yaml
-from tools import ROOT, run, tool
 
-CHART = ROOT / "packaging/helm/tailwater"
-ALERTS, DASHBOARD = ROOT / "packaging/monitoring/alerts.yaml", ROOT / "packaging/monitoring/dashboard.json"
-NAMESPACE = "streams"
+from system import ROOT
+from system.deploy.chart import ALERTS, CHART, DASHBOARD, SERVICES, compose_services, helm, render, rules_of
+from system.harness.tools import run, tool
+
 KUBERNETES_VERSION = "1.32"
-SERVICES = ["registry", "http", "analytics", "mqtt", "amqp", "redis", "grpc", "graphql"]
 
 EVERY_OPTION = {
     "replicas": 5,
@@ -53,21 +54,7 @@ EVERY_OPTION = {
 NODE_PORTS = {"external": {"enabled": True, "type": "NodePort", "addresses": ["[2001:db8::1]:31000"], "allowUnauthenticated": True}}
 
 
-def helm(*arguments, values):
-    return run(tool("helm"), *arguments, CHART, "--namespace", NAMESPACE, "--values", "-", input=json.dumps(values))
-
-
-def render(values, *options):
-    """Returns the chart's resources by kind and name."""
-    resources = filter(None, yaml.safe_load_all(helm("template", "tailwater", *options, values=values)))
-    return {(each["kind"], each["metadata"]["name"]): each for each in resources}
-
-
-def compose_services():
-    return json.loads(run(tool("docker-compose"), "-f", ROOT / "packaging/compose.yaml", "config", "--format", "json"))["services"]
-
-
-def chart_matches_kubernetes_schema(_work):
+def test_chart_matches_kubernetes_schema():
     helm("lint", "--strict", values={})
     for values in ({}, {"replicas": 1, **NODE_PORTS}, EVERY_OPTION):
         for resource in render(values).values():
@@ -76,8 +63,7 @@ def chart_matches_kubernetes_schema(_work):
                 kubernetes_validate.validate(resource, KUBERNETES_VERSION, strict=True)
 
 
-def chart_rejects_bad_values(_work):
-    for values, expected in [
+@pytest.mark.parametrize(("values", "expected"), [
         ({"replicas": 2}, "at least 3"),
         ({"replicaCount": 3}, "replicaCount"),
         ({"tls": {"admin": True}}, "set tls.secretName"),
@@ -88,16 +74,13 @@ def chart_rejects_bad_values(_work):
         ({"services": {"enabled": ["http"]}, "sasl": {"enabled": True}}, "unencrypted"),
         (NODE_PORTS, "each of the 3 replicas"),
         ({"replicas": 1, "external": {"enabled": True, "addresses": ["a:1"]}}, "set sasl.enabled"),
-    ]:
-        try:
-            render(values)
-        except RuntimeError as error:
-            assert expected in str(error), error
-        else:
-            raise AssertionError(f"the chart accepts {values}")
+])
+def test_chart_rejects_bad_values(values, expected):
+    with pytest.raises(RuntimeError, match=re.escape(expected)):
+        render(values)
 
 
-def only_changed_settings_restart_pods(_work):
+def test_only_changed_settings_restart_pods():
     def pod(values):
         return render(values)["StatefulSet", "tailwater"]["spec"]["template"]
 
@@ -106,18 +89,18 @@ def only_changed_settings_restart_pods(_work):
     assert pod({"config": {"num.partitions": 6}}) != default
 
 
-def hook_pods_get_no_traffic(_work):
+def test_hook_pods_get_no_traffic():
     resources = render(EVERY_OPTION)
     selector = resources["Service", "tailwater"]["spec"]["selector"]
     for name in ("tailwater-apply", "tailwater-check-removal"):
         assert not selector.items() <= resources["Job", name]["spec"]["template"]["metadata"]["labels"].items()
 
 
-def workflows_pass_actionlint(_work):
+def test_workflows_pass_actionlint():
     run(tool("actionlint"), *(ROOT / ".github/workflows").iterdir())
 
 
-def options_reach_their_resources(work):
+def test_options_reach_their_resources(tmp_path):
     resources = render(EVERY_OPTION)
     settings = tomllib.loads(resources["ConfigMap", "tailwater"]["data"]["tailwater.toml"])
     assert repr([settings[each] for each in EVERY_OPTION["config"]]) == "[604800000, 'User:admin;User:ops', False]", settings
@@ -139,37 +122,21 @@ def options_reach_their_resources(work):
     assert endpoint["port"] in [port["name"] for port in service["spec"]["ports"]]
 
     rules = resources["PrometheusRule", "tailwater"]["spec"]
-    (work / "rules.yaml").write_text(yaml.safe_dump(rules))
-    run(tool("promtool"), "check", "rules", work / "rules.yaml")
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules))
+    run(tool("promtool"), "check", "rules", tmp_path / "rules.yaml")
     # Otherwise two releases would both alert for each cluster.
     selectors = {each for rule in rules_of(rules) for each in re.findall(r'job=~?"[^"]*"', rule["expr"])}
     assert selectors == {f'job="{endpoint["relabelings"][0]["replacement"]}"'}, selectors
 
 
-def versions_match_the_crate(_work):
+def test_versions_match_the_crate():
     version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == version
     assert {service["image"] for service in compose_services().values()} == {f"tailwater:{version}"}
 
 
-def rules_of(rule_file):
-    return [rule for group in rule_file["groups"] for rule in group["rules"]]
-
-
-def alerts_pass_unit_tests(_work):
-    tests = ROOT / "tests/deploy/alerts.yaml"
+def test_alerts_pass_unit_tests():
+    tests = Path(__file__).with_name("alerts.yaml")
     run(tool("promtool"), "test", "rules", tests)
     untested = [rule["alert"] for rule in rules_of(yaml.safe_load(ALERTS.read_text())) if f'"{rule["alert"]}"' not in tests.read_text()]
     assert not untested, f"no test makes these fire: {untested}"
-
-
-CASES = [
-    chart_matches_kubernetes_schema,
-    chart_rejects_bad_values,
-    only_changed_settings_restart_pods,
-    hook_pods_get_no_traffic,
-    workflows_pass_actionlint,
-    options_reach_their_resources,
-    versions_match_the_crate,
-    alerts_pass_unit_tests,
-]

@@ -1,20 +1,16 @@
 """Scenarios that start brokers from the chart and from the compose file."""
+
+import pytest
+
+from system.deploy.chart import compose_services
+from system.deploy.clients import Clients, Producer
+from system.deploy.containers import Container, forward, publish
+from system.deploy.release import DOMAIN, PATIENT, certificate, http_get, install
+from system.deploy.use_services import use_every_service
 from system.harness import network
-from chart import compose_services
-from clients import Clients, Producer, use_every_service
-from containers import Container, forward, publish
-from release import DOMAIN, Release, http_get
-from tools import run
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
-# Keeps a busy test machine from causing failovers and ISR changes.
-PATIENT = {"broker.session.timeout.ms": 5000, "controller.quorum.election.timeout.ms": 1000, "replica.stall.time.max.ms": 0}
-
-
-def install(work, values, secrets=None):
-    release = Release(work, values, secrets)
-    release.install()
-    return release
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 
 def restart_in_turn(release, producer):
@@ -31,7 +27,7 @@ def wait_for_console(url):
     wait_until("the console responds", lambda: http_get(url)[0] == 200)
 
 
-def standalone(work):
+def test_standalone(work):
     release = install(work, {"replicas": 1, "config": {"num.partitions": 2}, "console": {"enabled": True}})
     (pod,) = release.pods
     clients = Clients(f"tailwater.{DOMAIN}:9092")
@@ -47,7 +43,7 @@ def standalone(work):
     assert http_get(f"http://{pod.address('console')}")[0] == 0, "the console is reachable without port forwarding"
 
 
-def rolling_restart(work):
+def test_rolling_restart(work):
     release = install(work, {"config": {**PATIENT, "follower.replication.throttled.rate": 1000}})
     hosts = [f"{pod.name}.tailwater-pods.{DOMAIN}:9092" for pod in release.pods]
     clients = Clients(",".join(hosts))
@@ -72,16 +68,7 @@ def rolling_restart(work):
     assert Clients(hosts[2]).isrs("backlog") == [{0, 1, 2}] * 3
 
 
-def certificate(work, names):
-    """Returns the files of a TLS Secret."""
-    request = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "1"]
-    run(*request, "-subj", "/CN=CA", "-keyout", "ca.key", "-out", "ca.crt", cwd=work)
-    extensions = ["-addext", "basicConstraints=CA:FALSE", "-addext", "subjectAltName=" + ",".join(f"DNS:{name}" for name in names)]
-    run(*request, "-subj", "/CN=broker", "-keyout", "tls.key", "-out", "tls.crt", "-CA", "ca.crt", "-CAkey", "ca.key", *extensions, cwd=work)
-    return {name: (work / name).read_bytes() for name in ("tls.crt", "tls.key", "ca.crt")}
-
-
-def secure_external(work):
+def test_secure_external(work):
     addresses = [f"kafka.example:{31000 + each}" for each in range(3)]
     publish("kafka.example", network.BRIDGE)
     values = {
@@ -110,7 +97,7 @@ def secure_external(work):
     wait_for_console(f"https://{release.pods[0].address(port['targetPort'])}")
 
 
-def compose(work):
+def test_compose(work):
     services, containers = compose_services(), {}
     for host, (name, service) in enumerate(services.items(), 1):
         container = containers[name] = Container(work, name, cpus=service["cpus"], memory_bytes=int(service["mem_limit"]))
@@ -140,6 +127,3 @@ def compose(work):
     assert "orders" in containers["tailwater-1"].execute(["tailwater", "topics", "list"]).stdout
     wait_for_console("http://localhost:8080")
     use_every_service("localhost", "/data/analytics/tables")
-
-
-CASES = [standalone, rolling_restart, secure_external, compose]

@@ -5,14 +5,18 @@ import re
 import subprocess
 import urllib.parse
 
+import pytest
 import yaml
-from chart import ALERTS, DASHBOARD, rules_of
-from clients import Clients, Producer
-from deployments import PATIENT, install
-from release import DOMAIN, http_get
-from brokers import binary
-from tools import run, tool
-from waiting import wait_until
+
+from system.deploy.chart import ALERTS, DASHBOARD, rules_of
+from system.deploy.clients import Clients, Producer
+from system.deploy.release import DOMAIN, PATIENT, http_get, install
+from system.harness.cli import BINARY
+from system.harness.foreground import Foreground
+from system.harness.tools import run, tool
+from system.harness.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 ADDRESS = "127.0.0.1:9090"
 TIERED_BROKER = "127.0.0.1:9192"
@@ -23,9 +27,9 @@ def start_tiered_broker(work):
     """Starts a broker with a tiered topic, because the pods share no bucket. Returns a job for the series of that topic and of links."""
     address, admin = TIERED_BROKER, "127.0.0.1:9744"
     flags = ["--listen", address, "--admin", admin, "--shards", "1", "--wal-size", "64MiB", "--remote-storage", f"file://{work}/bucket"]
-    subprocess.Popen([binary(), "serve", "--data-dir", work / "tiered", *flags], stdout=subprocess.DEVNULL, stderr=(work / "tiered.log").open("w"))
+    Foreground(work / "tiered.log", ["serve", "--data-dir", work / "tiered", *flags])
     wait_until("the tiered broker is ready", lambda: http_get(f"http://{admin}/readyz")[0] == 200)
-    run(binary(), "topics", "create", "archive", "-c", "remote.storage.enable=true", "-b", address)
+    run(BINARY, "topics", "create", "archive", "-c", "remote.storage.enable=true", "-b", address)
     return {
         "job_name": "tiered",
         "static_configs": [{"targets": [admin], "labels": {"job": "tailwater"}}],
@@ -104,18 +108,18 @@ def wait_for_alerts(*expected, instance=None):
         raise AssertionError(f"firing: {firing}") from error
 
 
-def prometheus(work):
+def test_prometheus(work):
     release = install(work, {"config": {**PATIENT, "latency-target": "1s"}})
     start_prometheus(work, release)
     clients = Clients(",".join(f"{pod.name}.tailwater-pods.{DOMAIN}:9092" for pod in release.pods))
     clients.create_topic("orders")
     Producer(clients, "orders", work / "producer.log")
     for group in ("--group=billing", "--share-group=workers"):
-        subprocess.Popen([binary(), "consume", "orders", group, "--follow", *clients.options], stdout=subprocess.DEVNULL)
+        subprocess.Popen([BINARY, "consume", "orders", group, "--follow", *clients.options], stdout=subprocess.DEVNULL)
     # A client that keeps causing errors, by asking for a topic that does not exist.
     missing = "while :; do kcat -L -t missing -X allow.auto.create.topics=false \"$@\"; sleep 1; done"
     subprocess.Popen(["sh", "-c", missing, "sh", *clients.options], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    run(binary(), "links", "create", "pods", "--from", f"{release.pods[0].name}.tailwater-pods.{DOMAIN}:9092", "--topics", "orders", "-b", TIERED_BROKER)
+    run(BINARY, "links", "create", "pods", "--from", f"{release.pods[0].name}.tailwater-pods.{DOMAIN}:9092", "--topics", "orders", "-b", TIERED_BROKER)
     check_queries()
     wait_for_alerts()
 
@@ -136,6 +140,3 @@ def prometheus(work):
     for pod in (second, third):
         pod.container.process.kill()
     wait_until("the lost quorum alerts", lambda: query('ALERTS{alertname="TailwaterNoActiveController"}'), 120)
-
-
-CASES = [prometheus]

@@ -1,18 +1,22 @@
 """Scenarios that install and upgrade the chart with Helm, on a real API server."""
-import contextlib
-import subprocess
+import re
 
-from brokers import binary
-from chart import SERVICES
-from clients import Clients, Producer, use_every_service
-from containers import SMALL_DISK
-from control_plane import APPS, CORE, ControlPlane
-from deployments import PATIENT, certificate
-from kubelet import Kubelet
-from release import DOMAIN, http_get
+import pytest
+
+from system.deploy.chart import SERVICES
+from system.deploy.clients import Clients, Producer
+from system.deploy.containers import SMALL_DISK
+from system.deploy.control_plane import APPS, CORE, ControlPlane
+from system.deploy.kubelet import Kubelet
+from system.deploy.release import DOMAIN, PATIENT, certificate, http_get
+from system.deploy.use_services import use_every_service
 from system.harness import network
-from tools import run
-from waiting import wait_until
+from system.harness.cli import BINARY
+from system.harness.foreground import Foreground
+from system.harness.tools import run
+from system.harness.waiting import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 BOOTSTRAP_HOST = f"tailwater.{DOMAIN}"
 HOSTS = [f"tailwater-{ordinal}.tailwater-pods.{DOMAIN}" for ordinal in range(3)]
@@ -20,14 +24,8 @@ BROKERS = ",".join(f"{host}:9092" for host in HOSTS)
 VALUES = {"config": PATIENT, "minReadySeconds": 0}
 
 
-@contextlib.contextmanager
 def fails(message):
-    try:
-        yield
-    except RuntimeError as error:
-        assert message in str(error), error
-    else:
-        raise AssertionError(f"expected the error {message!r}")
+    return pytest.raises(RuntimeError, match=re.escape(message))
 
 
 def start_kubernetes(work):
@@ -35,7 +33,7 @@ def start_kubernetes(work):
     return api, Kubelet(work, api)
 
 
-def helm_scaling(work):
+def test_helm_scaling(work):
     api, kubelet = start_kubernetes(work)
     values = {**VALUES, "apply": {"file": {"topics": {"orders": {"partitions": 4, "configs": {"retention.ms": 2_592_000_000}}}}}}
     api.upgrade(values, "--wait")
@@ -66,7 +64,7 @@ def helm_scaling(work):
     producer.finish()
 
 
-def helm_rotation(work):
+def test_helm_rotation(work):
     api, kubelet = start_kubernetes(work)
     api.upgrade(VALUES, "--wait")
     installed, clients = api.secret("tailwater"), Clients(BROKERS)
@@ -92,18 +90,16 @@ def helm_rotation(work):
 def enroll_site(work):
     """Starts an upstream broker. Returns a function that runs commands on it, and the site's credentials."""
     flags = ["--secure", "--shards=1", "--memory=128MiB", f"--data-dir={work}/hub", f"--listen={network.address(network.BRIDGE)}:9092"]
-    with (work / "hub.log").open("w") as log:
-        subprocess.Popen([binary(), "serve", *flags], env=SMALL_DISK, stdout=log, stderr=log)
-    wait_until("the upstream broker has started", lambda: "client.properties" in (work / "hub.log").read_text())
+    Foreground(work / "hub.log", ["serve", *flags], environment=SMALL_DISK).shown(r"(client\.properties)")
 
     def hub(*words, **options):
-        return run(binary(), *words, "-F", work / "hub/secure/client.properties", **options)
+        return run(BINARY, *words, "-F", work / "hub/secure/client.properties", **options)
 
     hub("fleet", "enroll", "site", "--file", "-", cwd=work, input="{topics: {messages: {}}, edge: {forward: {messages: {}}}}")
     return hub, (work / "site.properties").read_bytes()
 
 
-def helm_services(work):
+def test_helm_services(work):
     api, _ = start_kubernetes(work)
     hub, upstream = enroll_site(work)
     login = ["security.protocol=SASL_SSL", "sasl.mechanism=SCRAM-SHA-256", "sasl.username=admin"]
@@ -127,7 +123,7 @@ def helm_services(work):
     }
     api.upgrade(values, "--wait")
     password = api.secret("tailwater")["admin-password"].decode()
-    use_every_service(BOOTSTRAP_HOST, "/data/analytics/tables", "--secure", work / "ca.crt", password)
+    use_every_service(BOOTSTRAP_HOST, "/data/analytics/tables", work / "ca.crt", password)
 
     clients = Clients(BROKERS, [*login, f"sasl.password={password}", f"ssl.ca.location={work}/ca.crt"])
     wait_until("the pipeline has used its secret", lambda: clients.values("polled"))
@@ -138,6 +134,3 @@ def helm_services(work):
         assert http_get(f"https://{host}:8080")[0] == 200
         assert bool(http_get(f"https://{host}:8085/ready")[0]) == (host == HOSTS[0])
     assert "mqtt" in hub("consume", "sites.site.messages", "-o", "start", "--follow", "-n", "6")
-
-
-CASES = [helm_scaling, helm_rotation, helm_services]

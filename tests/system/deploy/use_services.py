@@ -1,10 +1,10 @@
 """Uses the registry, the HTTP API, the analytics service and every gateway of a new deployment, on their usual ports.
 
-Needs the Python of tests/system, and the command line in $BROKER_BIN.
+packaging/check runs this as a program, with the command line in $BROKER_BIN:
+
+  python -m system.deploy.use_services HOST DIRECTORY
 """
-import argparse
 import json
-import os
 import ssl
 import sys
 from pathlib import Path
@@ -15,13 +15,12 @@ import proton
 import psycopg
 import redis
 from proton.utils import BlockingConnection
-from tools import ROOT, run
 
-# This directory's clients.py would hide the package tests/clients.
-sys.path[0] = str(ROOT / "tests")
-from system.gateways.api_clients import PRODUCE, basic, pb, stubs  # noqa: E402
-from system.harness.web import DISCONNECTED, request  # noqa: E402
-from waiting import wait_until  # noqa: E402
+from system.gateways.api_clients import PRODUCE, basic, pb, stubs
+from system.harness.cli import BINARY
+from system.harness.tools import run
+from system.harness.waiting import wait_until
+from system.harness.web import DISCONNECTED, request
 
 TOPIC = "messages"
 WRITERS = ["amqp", "graphql", "grpc", "http", "mqtt", "redis"]
@@ -51,7 +50,7 @@ class Deployment:
 
     def tailwater(self, *words):
         properties = ["security.protocol=SASL_SSL", f"ssl.ca.location={self.ca}", "sasl.username=admin", f"sasl.password={self.password}"]
-        return run(os.environ["BROKER_BIN"], *words, "-b", f"{self.host}:9092", *(f"-X{each}" for each in properties if self.ca))
+        return run(BINARY, *words, "-b", f"{self.host}:9092", *(f"-X{each}" for each in properties if self.ca))
 
     def analytics(self, *words):
         return self.tailwater(*words, "--analytics-url", self.url(8084))
@@ -108,22 +107,17 @@ class Deployment:
             self.wait_for_writers(table)
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("host")
-    parser.add_argument("directory", type=Path, help="where the service may write tables")
-    parser.add_argument("--secure", nargs=2, metavar=("CA_FILE", "ADMIN_PASSWORD"), default=(None, None))
-    arguments = parser.parse_args()
-    ca, password = arguments.secure
-    deployment = Deployment(arguments.host, ca and Path(ca), password)
+def use_every_service(host, directory, ca=None, password=None):
+    """`directory` is where the service may write tables. With TLS and SASL, give the CA's file and the administrator's password."""
+    deployment = Deployment(host, ca, password)
     deployment.tailwater("topics", "create", TOPIC, "--if-not-exists")
     for port in (8081, 8082, 8084, 1883, 5672, 6379, 50051, 4000):
         wait_until(f"port {port} is ready", lambda port=port: deployment.is_ready(port), TIMEOUT_S, 1)
     deployment.use_registry()
     deployment.write_through_each_protocol()
     deployment.wait_for_writers(TOPIC)
-    deployment.run_jobs(arguments.directory)
+    deployment.run_jobs(Path(directory))
 
 
 if __name__ == "__main__":
-    main()
+    use_every_service(*sys.argv[1:])

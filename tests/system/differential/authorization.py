@@ -1,13 +1,13 @@
-"""Differential ACL tests: every API and version, as a user without ACLs and as one with the minimum ACLs."""
+"""The users of test_authorization.py, and the ACLs that each API requires."""
 import base64
 import contextlib
 import hashlib
 import hmac
 import secrets
 
-import compare
-from protocol import Closed, Connection
-from waiting import wait_until
+from system.differential import compare
+from system.harness.protocol import Closed, Connection
+from system.harness.waiting import wait_until
 
 PASSWORD = secrets.token_hex(16)
 TOPIC, GROUP, CLUSTER, TRANSACTIONAL, USER = 2, 3, 4, 5, 7
@@ -54,7 +54,7 @@ class User(compare.Broker):
     """A connection authenticated as an ordinary user. `superuser` is a super user's connection to the same broker."""
 
     def __init__(self, superuser, address, name):
-        super().__init__(superuser.name, address, superuser.apis)
+        super().__init__(superuser.name, address)
         self.superuser, self.helper, self.user = superuser, superuser, name
         self.ids, self.producers = superuser.ids, superuser.producers
 
@@ -122,42 +122,6 @@ def set_acls(superuser, name, acls):
         wait_until(f"{superuser.name}: {name} has the new ACLs", lambda: entries(superuser, name)[1] == len(creations))
 
 
-def valid_requests(advertised, apis):
-    """Yields (API key, version, case) with one valid request for every API and version."""
-    for section in compare.SECTIONS.values():
-        for key, own in section.CASES.items():
-            if key in SKIPPED_APIS:
-                continue
-            first = max(advertised[1][key][0], min(apis[key]["request"]))
-            last = min(of[key][1] for of in advertised)
-            for version in range(first, last + 1):
-                yield key, version, next(c for c in own if c.good and c.versions[0] <= version <= c.versions[1])
-
-
-def run(superusers, addresses, verbose):
-    """Runs all requests as both users and returns the outcome counts."""
-    comparator = compare.Comparator()
-    total = {"same": 0, "explained": 0, "different": 0}
-    for section in compare.SECTIONS.values():
-        for superuser in superusers:
-            section.set_up(superuser)
-    requests = list(valid_requests([superuser.advertised() for superuser in superusers], superusers[0].apis))
-    for name in ("nobody", "somebody"):
-        for superuser, address in zip(superusers, addresses):
-            make_user(superuser, address, name)
-        pair = [User(superuser, address, name) for superuser, address in zip(superusers, addresses)]
-        key_before = None
-        for key, version, case in requests:
-            if name == "somebody" and key != key_before:
-                for superuser in superusers:
-                    set_acls(superuser, name, REQUIRED_ACLS.get(key, []))
-            key_before = key
-            where = f"{superusers[0].apis[key]['name']} v{version}, {name}, "
-            total[compare_case(comparator, pair, key, where, version, case, verbose)] += 1
-        print(f"{name}: {len(requests)} requests")
-    return total
-
-
 def tokens(superuser, address):
     """Returns the results of each delegation token API version for an unauthorized user, the token's requester and
     its owner.
@@ -189,19 +153,3 @@ def throttled(superuser, address):
     with contextlib.suppress(TimeoutError):
         return wait_until("the user is throttled", lambda: any(user.call(3, 12, {"topics": None})["throttle_time_ms"] for _ in range(100)), 30)
     return False
-
-
-def compare_case(comparator, pair, key, where, version, case, verbose):
-    outcomes = []
-    for user in pair:
-        response = user.outcome(key, version, case)
-        user.name_ids()
-        names = {v: k for k, v in user.ids.items()}
-        outcomes.append(compare.normalize(response, names, user.producers))
-    bad, explained = comparator.compare(pair[0].apis[key]["name"], case.name, *outcomes)
-    for line in bad:
-        print(f"  {where}{case.name}: {line}")
-    if verbose:
-        for line in explained:
-            print(f"  explained: {where}{case.name}: {line}")
-    return "different" if bad else "explained" if explained else "same"

@@ -6,11 +6,11 @@ modifies its encoded body. `ctx.id(topic)` returns the topic's ID on the broker 
 import struct
 import time
 import uuid
-from pathlib import Path
 
-from batches import batch, record, zstd
-from case import Case, good
-from waiting import wait_until
+from system import ROOT
+from system.differential.case import Case, good
+from system.harness.batches import batch, record, zstd
+from system.harness.waiting import wait_until
 
 T0 = int(time.time()) * 1000 - 60_000  # recent, so that retention does not delete the records
 UNKNOWN_TOPIC_ID = uuid.UUID("11111111-2222-4333-8444-555555555555")
@@ -60,7 +60,7 @@ NONE_ZSTD = zstd(record(0, 0, b"k0", b"a"))  # one record in an uncompressed zst
 
 def codec_cases():
     """Yields a case for each compression variant in the test data of src/record, at a single Produce version."""
-    table = Path(__file__).resolve().parents[3] / "src/record/testdata/codec-variants.txt"
+    table = ROOT / "src/record/testdata/codec-variants.txt"
     codecs = {"gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
     for row in table.read_text(encoding="utf-8").splitlines():
         if not row or row.startswith("#"):
@@ -292,7 +292,7 @@ NO_EFFECT_CONFIGS = [
 ]  # fmt: skip
 # The broker configs without effect are also compared, except those that these tests set when starting Kafka.
 STARTED_WITH = ("offsets.topic.replication", "transaction.state.log", "share.coordinator.state", "controller.quorum.voters")
-TABLE = Path(__file__).resolve().parents[3] / "src/metadata/src/config/without_effect.txt"
+TABLE = ROOT / "src/metadata/src/config/without_effect.txt"
 ROWS = [line.split() for line in TABLE.read_text(encoding="utf-8").splitlines() if line and line[0] not in "#="]
 BROKER_KEYS = [row[0] for row in ROWS if not row[0].startswith(STARTED_WITH)]
 # These have no effect without a bucket.

@@ -5,35 +5,32 @@ one of them is the controller, so node 1 forwards admin requests. Where a reques
 Tailwater is asked for three. Where a response then names all three nodes, they are reduced to node 1 again; a missing
 replica, ISR member, broker or voter therefore shows up as a difference.
 """
-import os
-import subprocess
-from pathlib import Path
+from system.differential import compare
+from system.harness.deployment import ACL_SETTINGS
 
-import brokers
-import compare
-from cli import BINARY
-from local_cluster import NODES, LocalCluster
-
-CREATE_TOPICS, CREATE_PARTITIONS, ALTER_PARTITION_REASSIGNMENTS, DESCRIBE_QUORUM = 19, 37, 45, 55
-QUORUM = {"topics": [{"topic_name": "__cluster_metadata", "partitions": [{"partition_index": 0}]}]}
+NODES = (1, 2, 3)
+CREATE_TOPICS, CREATE_PARTITIONS, ALTER_PARTITION_REASSIGNMENTS = 19, 37, 45
 
 
-def start(work, apis, started):
-    """Starts the cluster, adds it to `started`, and returns the address of node 1."""
-    secret = Path(work) / "cluster.secret"
-    secret.touch(0o600)
-    secret.write_text(os.urandom(24).hex())
-    cluster = LocalCluster(work, brokers.ACL_CONFIGS, ["--cluster-secret-file", str(secret)])
-    started.append(cluster)
-    cluster.form()
-    while compare.Broker("ours", cluster.address, apis).call(DESCRIBE_QUORUM, 0, QUORUM)["topics"][0]["partitions"][0]["leader_id"] == 1:
-        cluster.processes[1].terminate()
-        cluster.processes[1].wait()
-        cluster.start(1)
-        cluster.wait_until_formed()
-    for node in NODES[1:]:
-        subprocess.run([BINARY, "cluster", "maintenance", str(node), "--yes", "-b", cluster.address], check=True, capture_output=True)
-    return cluster.address
+def start(cluster):
+    """Starts an empty `StableCluster` as described above, and returns the address of node 1."""
+    cluster.shapes = ((None, 2),)
+    cluster.configure(ACL_SETTINGS)
+    # Without racks, like the Kafka broker.
+    nodes = [cluster.add(node_id, "--cluster-secret-file", cluster.secret_file()) for node_id in NODES]
+    for node in nodes:
+        node.flags += ["--voters", ",".join(voter.voter for voter in nodes)]
+        node.start()
+    cluster.wait_until_replicated()
+
+    first, *others = nodes
+    while cluster.controller() is first:
+        first.stop()
+        first.start()
+        cluster.wait_until_replicated()
+    for node in others:
+        cluster.command("cluster", "maintenance", node.id, "--yes", at=first)
+    return first.address
 
 
 def rewrite(value, replace):

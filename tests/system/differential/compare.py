@@ -3,17 +3,12 @@ import re
 import uuid
 from pathlib import Path
 
-import cases
-import groups
-import replicas
-import security
-import share_groups
-import streams_groups
-import transactions
-from batches import parsed
-from protocol import Closed, Connection, Malformed
-from waiting import wait_until
+from system.differential import cases, groups, replicas, security, share_groups, streams_groups, transactions
+from system.harness.batches import parsed
+from system.harness.protocol import Closed, Connection, Malformed, definitions
+from system.harness.waiting import wait_until
 
+APIS = definitions()
 HERE = Path(__file__).parent
 SECTIONS = {
     "general": cases, "groups": groups, "transactions": transactions, "security": security, "replicas": replicas,
@@ -26,8 +21,8 @@ class Broker:
 
     DIFFERENCES = ["differences.txt"]  # the files with its intended differences from Kafka
 
-    def __init__(self, name, address, apis):
-        self.name, self.address, self.apis = name, address, apis
+    def __init__(self, name, address):
+        self.name, self.address, self.apis = name, address, APIS
         self.connection = None
         self.helper = self  # the Broker used to set up a case
         self.requester = self  # the Broker that will send the request of the case being set up
@@ -217,63 +212,22 @@ class Comparator:
         return value
 
 
-def run(kafka, ours, apis, verbose, wanted=None):
-    """Runs every case (or one section) at every version, prints the matrix and returns the outcome counts."""
-    comparator = Comparator(ours.DIFFERENCES)
-    advertised = ours.advertised()
-    theirs_advertised = kafka.advertised()
-    total = {"same": 0, "explained": 0, "different": 0}
-    for key, versions in theirs_advertised.items():
-        first, last = advertised.get(key, (0, -1))
-        if first > versions[0] or last != versions[1]:
-            print(f"API {key}: Kafka advertises {versions}, Tailwater {advertised.get(key)}")
-            total["different"] += 1
-    for key in sorted(set(advertised) - {key for section in SECTIONS.values() for key in section.CASES}):
-        print(f"{apis[key]['name']:26} is advertised but has no cases")
-        total["different"] += 1
-    for title, section in SECTIONS.items():
-        for broker in (kafka, ours):
-            section.set_up(broker)
-        for key, own in section.CASES.items() if wanted in (None, title) else ():
-            name = apis[key]["name"]
-            if key not in advertised:
-                print(f"{name:26} is not advertised by Tailwater")
-                total["different"] += 1
-                continue
-            first = max(advertised[key][0], min(apis[key]["request"]))
-            last = min(advertised[key][1], theirs_advertised[key][1])
-            for version in range(first, last + 1):
-                cell = run_cell(comparator, kafka, ours, key, name, version, own, verbose)
-                for outcome, count in cell.items():
-                    total[outcome] += count
-    for i, (api, case, path, _) in enumerate(comparator.intended):
-        if i not in comparator.used and not wanted:
-            print(f"note: unused rule: {api} | {case.pattern} | {path.pattern}")
-    return total
+def check_case(comparator, pair, key, version, case):
+    """Sends a case to Kafka and to Tailwater. Returns the (unexplained, explained) differences as lists of lines."""
+    outcomes = []
+    for broker in pair:
+        response = broker.outcome(key, version, case)
+        broker.name_ids()
+        names = {topic_id: name for name, topic_id in broker.ids.items()}
+        outcomes.append(normalize(response, names, broker.producers))
+    return comparator.compare(APIS[key]["name"], case.name, *outcomes)
 
 
-def run_cell(comparator, kafka, ours, key, name, version, own, verbose):
-    counts = {"same": 0, "explained": 0, "different": 0}
-    selected = [c for c in own if c.versions[0] <= version <= c.versions[1]]
-    corrupted = [cases.Case(n, own[0].value, d) for n, d in cases.CORRUPTIONS]
-    good_cases = sum(case.good for case in selected)
-    bad_cases = len(selected) - good_cases + len(corrupted)
-    for case in selected + corrupted:
-        outcomes = []
-        for broker in (kafka, ours):
-            response = broker.outcome(key, version, case)
-            broker.name_ids()
-            outcomes.append(normalize(response, {v: k for k, v in broker.ids.items()}, broker.producers))
-        bad, explained = comparator.compare(name, case.name, *outcomes)
-        counts["different" if bad else "explained" if explained else "same"] += 1
-        for line in bad:
-            print(f"  {name} v{version}, {case.name}: {line}")
-        if verbose:
-            for line in explained:
-                print(f"  explained: {name} v{version}, {case.name}: {line}")
-    assert good_cases >= 1 and bad_cases >= 3, f"{name} v{version}: too few cases: {good_cases} valid, {bad_cases} invalid"
-    print(f"{name:26} v{version:<3} {counts['same']:3} same, {counts['explained']:2} explained, {counts['different']:2} different")
-    return counts
+def common_versions(kafka, ours, key):
+    """Returns the versions of an API that both brokers advertise and that messages.txt describes."""
+    our_first, our_last = ours.advertised()[key]
+    _, their_last = kafka.advertised()[key]
+    return range(max(our_first, min(APIS[key]["request"])), min(our_last, their_last) + 1)
 
 
 def with_wrong_error_code(value):

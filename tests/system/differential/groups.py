@@ -5,9 +5,9 @@ Member IDs are random, so a case that needs one first joins the group on the bro
 import struct
 import uuid
 
-from case import Case as bad
-from case import good
-from waiting import wait_until
+from system.differential.case import Case as bad
+from system.differential.case import good
+from system.harness.waiting import wait_until
 
 UNKNOWN_TOPIC_ID = uuid.UUID("11111111-2222-4333-8444-555555555555")
 TOPIC = "d-log"

@@ -6,10 +6,10 @@ get a new epoch after every transaction.
 """
 import time
 
-from batches import batch
-from case import Case as bad
-from case import good
-from waiting import wait_until
+from system.differential.case import Case as bad
+from system.differential.case import good
+from system.harness.batches import batch
+from system.harness.waiting import wait_until
 
 T0 = int(time.time()) * 1000 - 60_000  # recent, so that retention does not delete the records
 TOPIC = "d-txn"  # three partitions that are never written to

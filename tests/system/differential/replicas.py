@@ -1,6 +1,6 @@
 """Differential test cases for the APIs that manage replicas, the metadata quorum and features, on a single broker."""
-import cases
-from case import Case, good
+from system.differential import cases
+from system.differential.case import Case, good
 
 TOPIC, UNKNOWN = "r-two", "r-nowhere"
 METADATA_LOG = "__cluster_metadata"

@@ -1,8 +1,8 @@
 """Differential test cases for ACLs, SCRAM credentials, quotas, delegation tokens and SASL."""
 import hashlib
 
-from case import Case, good
-from waiting import wait_until
+from system.differential.case import Case, good
+from system.harness.waiting import wait_until
 
 TOPIC, CLUSTER, ANY, MATCH, LITERAL, PREFIXED = 2, 4, 1, 2, 3, 4
 READ, WRITE, ALLOW, DENY = 3, 4, 3, 2

@@ -3,12 +3,16 @@ import base64
 import itertools
 import uuid
 
-from batches import batch
-from case import Case as bad
-from case import good
-from cases import T0, create, produce
-from groups import STABLE_GROUP, TOPIC, UNKNOWN_TOPIC_ID  # the topic has batches of 4, 3 and 3 records
-from waiting import wait_until
+from system.differential.case import Case as bad
+from system.differential.case import good
+from system.differential.cases import T0, create, produce
+from system.differential.groups import (  # the topic has batches of 4, 3 and 3 records
+    STABLE_GROUP,
+    TOPIC,
+    UNKNOWN_TOPIC_ID,
+)
+from system.harness.batches import batch
+from system.harness.waiting import wait_until
 
 QUEUE = "d-queue"  # a stable share group with one member
 MEMBER, OTHER_MEMBER = (base64.urlsafe_b64encode(uuid.UUID(int=n).bytes).decode().rstrip("=") for n in (11, 12))

@@ -1,9 +1,9 @@
 """Differential test cases for streams groups (KIP-1071) and for group and telemetry configurations."""
-from case import Case as bad
-from case import good
-from groups import STABLE_GROUP, TOPIC
-from share_groups import MEMBER, OTHER_MEMBER, new_name
-from waiting import wait_until
+from system.differential.case import Case as bad
+from system.differential.case import good
+from system.differential.groups import STABLE_GROUP, TOPIC
+from system.differential.share_groups import MEMBER, OTHER_MEMBER, new_name
+from system.harness.waiting import wait_until
 
 APPLICATION = "d-application"  # a streams group with one member
 CLIENT_METRICS, GROUP = 16, 32

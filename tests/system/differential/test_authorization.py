@@ -1,52 +1,70 @@
-#!/usr/bin/env python3
 """Sends every API and version to Apache Kafka and to Tailwater, as a user without ACLs and as a user with the
-minimum ACLs. The responses must be the same.
-
-  tests/clients/authorization [--verbose]
-
-Intended differences are listed in diff/differences.txt. The last line of output is 'N passed, N failed'.
+minimum ACLs. The responses must be the same, apart from the intended differences in differences.txt.
 """
-import sys
-import tempfile
-from pathlib import Path
+from typing import NamedTuple
 
-HERE = Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE / "diff"), str(HERE / "python")]
-import brokers  # noqa: E402
-import compare  # noqa: E402
-import protocol  # noqa: E402
-import authorization  # noqa: E402
+import pytest
 
+from system.differential import authorization, compare
+from system.differential.authorization import REQUIRED_ACLS, SKIPPED_APIS, User
+from system.differential.compare import APIS, SECTIONS
+from system.harness.cluster import TwoShardBroker
+from system.harness.kafka import DefaultKafka
 
-def main():
-    apis = protocol.definitions()
-    started, superusers, sasl_addresses = [], [], []
-    with tempfile.TemporaryDirectory() as work:
-        try:
-            for name, start in (("Kafka", brokers.start_kafka), ("ours", brokers.start_ours)):
-                process, address, where = brokers.start_with_acls(start, work)
-                started.append(process)
-                sasl_addresses.append(where)
-                superusers.append(compare.Broker(name, address, apis))
-            for superuser in superusers:
-                compare.wait_until_ready(superuser)
-            total = authorization.run(superusers, sasl_addresses, "--verbose" in sys.argv)
-            theirs, ours = map(authorization.tokens, superusers, sasl_addresses)
-            for request, response in theirs.items():
-                total["same" if ours[request] == response else "different"] += 1
-                if ours[request] != response:
-                    print(f"  {request}: (error code, token count) is {ours[request]}, Kafka returned {response}")
-            for superuser, address in zip(superusers, sasl_addresses):
-                is_throttled = authorization.throttled(superuser, address)
-                print(f"{superuser.name}: the request_percentage quota is {'enforced' if is_throttled else 'NOT ENFORCED'}")
-                total["same" if is_throttled else "different"] += 1
-        finally:
-            for process in started:
-                process.kill()
-                process.wait()
-    print(f"{total['same'] + total['explained']} passed, {total['different']} failed")
-    sys.exit(1 if total["different"] else 0)
+pytestmark = pytest.mark.kafka
+
+USERS = ["nobody", "somebody"]
+SECTION_APIS = [pytest.param(title, key, id=f"{title}-{APIS[key]['name']}") for title, section in SECTIONS.items() for key in section.CASES if key not in SKIPPED_APIS]
 
 
-if __name__ == "__main__":
-    main()
+class Side(NamedTuple):
+    superuser: compare.Broker
+    sasl_address: str
+
+
+@pytest.fixture(scope="module")
+def sides(deploy):
+    """Kafka and Tailwater by name, with the state of all sections and with the users."""
+    with deploy("kafka", DefaultKafka) as kafka, deploy("tailwater", TwoShardBroker) as tailwater:
+        sides = {}
+        for name, broker in (("Kafka", kafka), ("Tailwater", tailwater)):
+            broker.enable_acls().start()
+            superuser = compare.Broker(name, broker.bootstrap)
+            compare.wait_until_ready(superuser)
+            sides[name] = Side(superuser, broker.sasl_bootstrap)
+        for section in SECTIONS.values():
+            for side in sides.values():
+                section.set_up(side.superuser)
+        for user in USERS:
+            for side in sides.values():
+                authorization.make_user(*side, user)
+        yield sides
+
+
+@pytest.mark.parametrize(("title", "key"), SECTION_APIS)
+@pytest.mark.parametrize("user", USERS)
+def test_responses_match(sides, user, title, key):
+    """Sends one valid request in every version. `nobody` has no ACLs, and `somebody` has the required ones."""
+    superusers = [side.superuser for side in sides.values()]
+    if user == "somebody":
+        for superuser in superusers:
+            authorization.set_acls(superuser, user, REQUIRED_ACLS.get(key, []))
+
+    comparator = compare.Comparator()
+    pair = [User(*side, user) for side in sides.values()]
+    differences = []
+    for version in compare.common_versions(*superusers, key):
+        case = next(case for case in SECTIONS[title].CASES[key] if case.good and case.versions[0] <= version <= case.versions[1])
+        unexplained, explained = compare.check_case(comparator, pair, key, version, case)
+        differences += [f"v{version}, {case.name}: {line}" for line in unexplained]
+        print(f"v{version}, {case.name}: explained differences: {explained}")
+    assert not differences, "\n".join(differences)
+
+
+def test_delegation_tokens_match(sides):
+    assert authorization.tokens(*sides["Tailwater"]) == authorization.tokens(*sides["Kafka"])
+
+
+@pytest.mark.parametrize("name", ["Kafka", "Tailwater"])
+def test_request_percentage_quota_is_enforced(sides, name):
+    assert authorization.throttled(*sides[name])

@@ -1,74 +1,110 @@
-#!/usr/bin/env python3
 """Sends the same requests, for every advertised API and version, to Apache Kafka and to Tailwater.
 
-  tests/clients/differential [--kafka HOST:PORT] [--ours HOST:PORT | --cluster] [--section NAME] [--verbose]
+The comparison skips only the fields in masks.txt, never an error code. Intended differences are listed with their
+reasons in differences.txt. The slow variant tests a cluster of three nodes, as cluster.py describes.
 
-Starts each broker whose address is not given (Kafka from the Maven jars) on a fresh directory. The comparison skips
-only the fields in diff/masks.txt, never an error code. Intended differences are listed with their reasons in
-diff/differences.txt. As a self-check, the run fails unless an injected wrong error code is detected.
-With --cluster, Tailwater is a cluster of three nodes, as diff/cluster.py describes.
-
-Both brokers enforce ACLs, and the requests come from a super user; tests/clients/authorization covers other users. Prints
-the result matrix, then 'N passed, N failed'.
+Both brokers enforce ACLs, and the requests come from a super user; test_authorization.py covers other users.
 """
-import argparse
-import sys
-import tempfile
-from pathlib import Path
+import collections
+import contextlib
 
-HERE = Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE / "diff"), str(HERE / "python")]
-import brokers  # noqa: E402
-import cases  # noqa: E402
-import cluster  # noqa: E402
-import compare  # noqa: E402
-import protocol  # noqa: E402
+import pytest
 
+from system.differential import cases, cluster, compare
+from system.differential.case import Case
+from system.differential.compare import APIS, SECTIONS
+from system.harness.cluster import StableCluster, TwoShardBroker
+from system.harness.kafka import DefaultKafka
 
-def main():
-    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("--kafka")
-    arguments.add_argument("--ours")
-    arguments.add_argument("--cluster", action="store_true", help="start three Tailwater nodes")
-    arguments.add_argument("--section", choices=compare.SECTIONS, help="run only this section's cases")
-    arguments.add_argument("--verbose", action="store_true")
-    given = arguments.parse_args()
-    apis = protocol.definitions()
-    started = []
-    with tempfile.TemporaryDirectory() as work:
-        try:
-            addresses = {"kafka": given.kafka, "ours": given.ours}
-            if given.cluster:
-                addresses["ours"] = cluster.start(work, apis, started)
-            for name, start in (("kafka", brokers.start_kafka), ("ours", brokers.start_ours)):
-                if not addresses[name]:
-                    process, addresses[name], _ = brokers.start_with_acls(start, work)
-                    started.append(process)
-            kafka = compare.Broker("Kafka", addresses["kafka"], apis)
-            ours = (cluster.ClusterBroker if given.cluster else compare.Broker)("ours", addresses["ours"], apis)
-            for broker in (kafka, ours):
-                compare.wait_until_ready(broker)
-            total = compare.run(kafka, ours, apis, given.verbose, given.section)
-            detected = injected_error_is_detected(kafka, ours, apis)
-        finally:
-            for process in started:
-                process.kill()
-                process.wait()
-    print("self-check: an injected wrong error code was " + ("detected" if detected else "NOT DETECTED"))
-    print(f"{total['same']} same, {total['explained']} intended differences, {total['different']} unexplained differences")
-    failed = total["different"] + (not detected)
-    print(f"{total['same'] + total['explained'] + detected} passed, {failed} failed")
-    sys.exit(1 if failed else 0)
+pytestmark = pytest.mark.kafka
+
+LIST_OFFSETS = 2
+SECTION_APIS = [pytest.param(title, key, id=f"{title}-{APIS[key]['name']}") for title, section in SECTIONS.items() for key in section.CASES]
 
 
-def injected_error_is_detected(kafka, ours, apis):
-    case = next(c for c in cases.CASES[2] if c.name == "latest")
-    answers = [b.outcome(2, 5, case) for b in (kafka, ours)]
+class Pair:
+    """The connections to both brokers, and the rules for comparing their responses."""
+
+    def __init__(self, kafka, ours):
+        self.kafka = kafka
+        self.ours = ours
+        self.comparator = compare.Comparator(ours.DIFFERENCES)
+        self.pending_sections = list(SECTIONS)
+        for broker in (kafka, ours):
+            compare.wait_until_ready(broker)
+
+    def set_up(self, title):
+        """Sets up a section once, after the earlier sections, whose topics and groups it may use."""
+        while title in self.pending_sections:
+            section = SECTIONS[self.pending_sections.pop(0)]
+            section.set_up(self.kafka)
+            section.set_up(self.ours)
+
+
+@pytest.fixture(scope="module", params=["standalone", pytest.param("cluster", marks=pytest.mark.slow)])
+def pair(request, deploy):
+    with contextlib.ExitStack() as running:
+        kafka = running.enter_context(deploy("kafka", DefaultKafka)).enable_acls().start()
+        if address := request.config.getoption("address"):
+            ours = compare.Broker("ours", address)
+        elif request.param == "cluster":
+            nodes = running.enter_context(deploy("cluster", StableCluster))
+            ours = cluster.ClusterBroker("ours", cluster.start(nodes))
+        else:
+            broker = running.enter_context(deploy("tailwater", TwoShardBroker)).enable_acls().start()
+            ours = compare.Broker("ours", broker.bootstrap)
+
+        pair = Pair(compare.Broker("Kafka", kafka.bootstrap), ours)
+        yield pair
+
+    for index, (api, case, path, _) in enumerate(pair.comparator.intended):
+        if index not in pair.comparator.used:
+            print(f"note: unused rule: {api} | {case.pattern} | {path.pattern}")
+
+
+def test_advertised_versions_cover_kafkas(pair):
+    advertised = pair.ours.advertised()
+    for key, (their_first, their_last) in pair.kafka.advertised().items():
+        first, last = advertised.get(key, (0, -1))
+        assert first <= their_first and last == their_last, f"API {key}"
+
+
+def test_exactly_the_advertised_apis_have_cases(pair):
+    assert set(pair.ours.advertised()) == {key for section in SECTIONS.values() for key in section.CASES}
+
+
+@pytest.mark.parametrize(("title", "key"), SECTION_APIS)
+def test_responses_match(pair, title, key):
+    pair.set_up(title)
+    name = APIS[key]["name"]
+    api_cases = SECTIONS[title].CASES[key]
+    corrupted = [Case(case_name, api_cases[0].value, corrupt) for case_name, corrupt in cases.CORRUPTIONS]
+
+    differences = []
+    for version in compare.common_versions(pair.kafka, pair.ours, key):
+        selected = [case for case in api_cases if case.versions[0] <= version <= case.versions[1]] + corrupted
+        valid_count = sum(case.good for case in selected)
+        assert valid_count >= 1 and len(selected) - valid_count >= 3, f"{name} v{version} has too few cases"
+
+        counts = collections.Counter()
+        for case in selected:
+            unexplained, explained = compare.check_case(pair.comparator, (pair.kafka, pair.ours), key, version, case)
+            counts["different" if unexplained else "explained" if explained else "same"] += 1
+            differences += [f"{name} v{version}, {case.name}: {line}" for line in unexplained]
+            for line in explained:
+                print(f"  explained: {name} v{version}, {case.name}: {line}")
+        print(f"{name:26} v{version:<3} {counts['same']:3} same, {counts['explained']:2} explained, {counts['different']:2} different")
+    assert not differences, "\n".join(differences)
+
+
+def test_injected_error_is_detected(pair):
+    """Checks the comparison itself."""
+    pair.set_up("general")
+    case = next(case for case in cases.CASES[LIST_OFFSETS] if case.name == "latest")
+    theirs = pair.kafka.outcome(LIST_OFFSETS, 5, case)
+    ours = pair.ours.outcome(LIST_OFFSETS, 5, case)
+
     comparator = compare.Comparator()
-    clean, _ = comparator.compare("ListOffsets", case.name, *answers)
-    injected, _ = comparator.compare("ListOffsets", case.name, answers[0], compare.with_wrong_error_code(answers[1]))
-    return not clean and any("error_code" in line for line in injected)
-
-
-if __name__ == "__main__":
-    main()
+    clean, _ = comparator.compare("ListOffsets", case.name, theirs, ours)
+    injected, _ = comparator.compare("ListOffsets", case.name, theirs, compare.with_wrong_error_code(ours))
+    assert not clean and any("error_code" in line for line in injected)

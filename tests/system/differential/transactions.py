@@ -2,16 +2,28 @@
 
 Each case has its own transactional ID, which is put into a given state before the request and described afterwards.
 """
-import cases
-import groups
-from batches import batch
-from case import Case as bad
-from case import good
-from producer import (
-    LONG, UNKNOWN_TXN_ID, STATES, UNKNOWN_PRODUCER_ID, T0, TOPIC, WRONG, Api, Producer, add_request, begun, committed, init_request, opened,
+from system.differential import cases, groups
+from system.differential.case import Case as bad
+from system.differential.case import good
+from system.differential.producer import (
+    LONG,
+    STATES,
+    T0,
+    TOPIC,
+    UNKNOWN_PRODUCER_ID,
+    UNKNOWN_TXN_ID,
+    WRONG,
+    Api,
+    Producer,
+    add_request,
+    begun,
+    committed,
+    init_request,
+    opened,
     produce_request,
 )  # fmt: skip
-from waiting import wait_until
+from system.harness.batches import batch
+from system.harness.waiting import wait_until
 
 AHEAD = T0 + 1_800_000  # later than the transaction markers, which use the broker's clock
 READ = "d-txn-read"  # see `fill`

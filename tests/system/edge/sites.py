@@ -1,8 +1,8 @@
 """An upstream cluster with edge sites."""
 import json
 
-from brokers import free_port
-from metrics_cases import Scrape
+from system.harness.ports import free_port
+from system.harness.metrics import Scrape
 
 from system.harness.cluster import Standalone
 from system.harness.deployment import unique

@@ -7,13 +7,13 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from browser import Browser
+from system.harness.browser import Browser
 from confluent_kafka import KafkaException, Producer
 from confluent_kafka.admin import ConfigResource
-from visitor import MARKUP, Visitor, field
+from system.harness.visitor import MARKUP, Visitor, field
 
-from cli import BINARY
-from system import TESTS
+from system.harness.cli import BINARY
+from system import ROOT
 from system.edge.sites import site_file
 from system.harness import network
 from system.harness.cluster import AUTHORIZER, Standalone
@@ -285,7 +285,7 @@ def test_console_rejects_a_form_of_an_older_revision(hub, new_site):
 
 @slow
 def test_example(tmp_path):
-    script = TESTS.parent / "examples/edge/run"
+    script = ROOT / "examples/edge/run"
     (tmp_path / "tailwater").symlink_to(BINARY)
     environment = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "TMPDIR": str(tmp_path)}
     words = [*network.isolate(), "sh", "-c", 'ip link set lo up && "$0"', script]

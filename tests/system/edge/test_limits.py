@@ -4,7 +4,7 @@ import os
 import time
 
 import pytest
-from clients.diff import protocol
+from system.harness import protocol
 from confluent_kafka.admin import ConfigResource
 
 from system.edge.sites import site_file

@@ -5,9 +5,14 @@ import urllib.error
 import urllib.request
 from collections import Counter
 
-import brokers
-from lane import PARTITIONS
-from waiting import wait_until
+import pytest
+
+from system.harness.group import PARTITIONS
+from system.harness.ports import free_port
+from system.harness.waiting import wait_until
+
+# The time depends on --records. A test fails sooner if its output stops.
+pytestmark = pytest.mark.timeout(7200)
 
 
 class FaultSchedule:
@@ -22,37 +27,39 @@ class FaultSchedule:
             self.done += 1
 
 
-def copy(place, lines, kills, protocol):
+@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+def test_copy(broker, applications, lines, kills, protocol):
     """Copies a topic while members join, leave and are killed. Each output partition must equal its input."""
     source, target = "lines", "copied"
-    place.world.topics([source, target])
-    place.fill(source, lines)
+    for topic in (source, target):
+        broker.topic(PARTITIONS, name=topic)
+    applications.fill(source, lines)
     names = iter(range(1_000_000))
 
     def join(name=None):
         name = name or f"member-{next(names)}"
-        place.java(name, "Copy", place.world.address, source, target, protocol, name)
+        applications.java(name, "Copy", broker.bootstrap, source, target, protocol, name)
 
     def restart_member():
         """Restarts a member with the same transactional ID, which ends the transaction that it left open."""
-        name = next(iter(place.programs))
-        place.kill(name)
+        name = next(iter(applications.programs))
+        applications.kill(name)
         join(name)
 
     def replace_member():
         """Replaces a member with one that has a new transactional ID, so its open transaction must time out."""
-        place.kill(next(iter(place.programs)))
+        applications.kill(next(iter(applications.programs)))
         join()
 
     def leaves():
         join()
-        place.leave(next(iter(place.programs)))
+        applications.leave(next(iter(applications.programs)))
 
     for _ in range(3):
         join()
-    all_kills = FaultSchedule(kills, len(lines), [place.restart_broker, restart_member, replace_member, leaves])
+    all_kills = FaultSchedule(kills, len(lines), [broker.restart, restart_member, replace_member, leaves])
     following, count = list(range(PARTITIONS)), 0
-    for messages in place.read(target):
+    for messages in applications.read(target):
         for message in messages:
             number, partition = int(message.key()), message.partition()
             assert number == following[partition], f"line {number} instead of {following[partition]} in partition {partition}"
@@ -60,44 +67,45 @@ def copy(place, lines, kills, protocol):
             following[partition] += PARTITIONS
         count += len(messages)
         all_kills.on_progress(count)
-        if count == len(lines) and place.programs:
-            place.leave(*place.programs)
-            place.end(target)
+        if count == len(lines) and applications.programs:
+            applications.leave(*applications.programs)
+            applications.end(target)
     assert count == len(lines), f"{count} lines"
-    return f"{count} records, each once and in order, {all_kills.done} kills"
+    print(f"{count} records, each once and in order, {all_kills.done} kills")
 
 
-def count_words(place, lines, kills):
+def test_streams_counts_words(broker, applications, lines, kills):
     """Runs a Kafka Streams word count. The final count of each word must equal a locally computed one."""
     source, target = "lines", "counts"
-    place.world.topics([source, target])
-    place.fill(source, lines)
+    for topic in (source, target):
+        broker.topic(PARTITIONS, name=topic)
+    applications.fill(source, lines)
     wanted = Counter(word for line in lines for word in re.findall("[A-Za-z]+", line))
     whole = wanted.total()
 
     def start():
-        place.java("words", "Words", place.world.address, source, target, place.world.work / "state")
+        applications.java("words", "Words", broker.bootstrap, source, target, broker.work / "state")
 
     def restart():
-        place.kill("words")
+        applications.kill("words")
         start()
 
     start()
     all_kills = FaultSchedule(kills, whole, [restart])
     got, count = {}, 0
-    for messages in place.read(target):
+    for messages in applications.read(target):
         for message in messages:
             word, value = message.key().decode(), int(message.value())
             assert value > got.get(word, 0), f"the count of {word} went from {got[word]} to {value}"
             count += value - got.get(word, 0)
             got[word] = value
         all_kills.on_progress(count)
-        if count >= whole and place.programs:
-            place.leave("words")
-            place.end(target)
+        if count >= whole and applications.programs:
+            applications.leave("words")
+            applications.end(target)
     wrong = [(word, got.get(word), wanted[word]) for word in {*wanted, *got} if got.get(word) != wanted[word]]
     assert not wrong, f"{len(wrong)} of {len(wanted)} words are wrong: {wrong[:5]}"
-    return f"{len(lines)} records, {whole} words, {len(got)} correct counts, {all_kills.done} kills"
+    print(f"{len(lines)} records, {whole} words, {len(got)} correct counts, {all_kills.done} kills")
 
 
 def call_rest_api(url, body=None):
@@ -111,17 +119,17 @@ def call_rest_api(url, body=None):
         return None
 
 
-def connect(place, lines, kills):
+def test_connect_reads_a_file(broker, applications, lines, kills):
     """Streams a file into a topic with Kafka Connect; each line must appear once and in order. The input is limited
     to ASCII, because the connector stores its position in characters but skips that many bytes on resume.
     """
     lines = [line.encode("ascii", "replace").decode() for line in lines]
-    place.world.topics(["file"], 1)
-    file, config = place.world.work / "lines", place.world.work / "worker.properties"
+    broker.topic(name="file")
+    file, config = broker.work / "lines", broker.work / "worker.properties"
     file.write_text("".join(f"{line}\n" for line in lines))
-    listener = f"http://127.0.0.1:{brokers.free_port()}"
+    listener = f"http://127.0.0.1:{free_port()}"
     worker = {
-        "bootstrap.servers": place.world.address,
+        "bootstrap.servers": broker.bootstrap,
         "group.id": "workers",
         "listeners": listener,
         "exactly.once.source.support": "enabled",
@@ -144,23 +152,23 @@ def connect(place, lines, kills):
     }
 
     def start():
-        place.java("worker", "org.apache.kafka.connect.cli.ConnectDistributed", config)
+        applications.java("worker", "org.apache.kafka.connect.cli.ConnectDistributed", config)
 
     def restart():
-        place.kill("worker")
+        applications.kill("worker")
         start()
 
     start()
     wait_until("the worker accepts the connector", lambda: call_rest_api(f"{listener}/connectors/file/config", connector))
-    all_kills = FaultSchedule(kills, len(lines), [restart, place.restart_broker])
+    all_kills = FaultSchedule(kills, len(lines), [restart, broker.restart])
     count = 0
-    for messages in place.read("file", 1):
+    for messages in applications.read("file", 1):
         for message in messages:
             assert count < len(lines), f"more than {count} lines: {message.value()}"
             assert message.value().decode() == lines[count], f"line {count} is {message.value()}, not {lines[count]!r}"
             count += 1
         all_kills.on_progress(count)
-        if count == len(lines) and place.programs:
-            place.leave("worker")
-            place.end("file", 1)
-    return f"{count} lines, each once and in order, {all_kills.done} kills"
+        if count == len(lines) and applications.programs:
+            applications.leave("worker")
+            applications.end("file", 1)
+    print(f"{count} lines, each once and in order, {all_kills.done} kills")

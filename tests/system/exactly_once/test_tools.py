@@ -11,8 +11,8 @@ LOG = "__transaction_state"
 ONGOING, COMPLETE_COMMIT, COMPLETE_ABORT = 1, 4, 5
 
 
-def producer_of(place, name):
-    producer = Producer({"bootstrap.servers": place.world.address, "transactional.id": name, "log_level": 0})
+def producer_of(broker, name):
+    producer = Producer({"bootstrap.servers": broker.bootstrap, "transactional.id": name, "log_level": 0})
     producer.init_transactions(20)
     return producer
 
@@ -23,17 +23,17 @@ def write(producer, value):
     assert producer.flush(20) == 0
 
 
-def tools(place):
+def test_kafka_transactions_tool(broker, applications):
     """Runs each kafka-transactions command and expects the same output as with Apache Kafka."""
 
     def rows(*words):
         """Runs the tool and returns its table rows, without the header and with cells stripped."""
-        output = place.tool("TransactionsCommand", "--bootstrap-server", place.world.address, *words)
+        output = applications.tool("TransactionsCommand", "--bootstrap-server", broker.bootstrap, *words)
         return [[cell.strip() for cell in line.split("\t")] for line in output.splitlines()[1:]]
 
     where = ["--topic", TOPIC, "--partition", 0]
-    place.world.topics([TOPIC], 1)
-    stuck, ended = producer_of(place, "stuck"), producer_of(place, "ended")
+    broker.topic(name=TOPIC)
+    stuck, ended = producer_of(broker, "stuck"), producer_of(broker, "ended")
     write(ended, "first")
     ended.commit_transaction(20)
     write(stuck, "never shown")
@@ -55,30 +55,28 @@ def tools(place):
         raise AssertionError("the producer was not fenced")
     except KafkaException as error:
         assert error.args[0].code() == KafkaError._FENCED, error  # noqa: SLF001 - there is no public alias
-    place.end(TOPIC, 1)
-    shown = [message.value() for messages in place.read(TOPIC, 1) for message in messages]
+    applications.end(TOPIC, 1)
+    shown = [message.value() for messages in applications.read(TOPIC, 1) for message in messages]
     assert shown == [b"first"], shown
-    return "all commands"
 
 
-def dump(place):
+def test_dump_log_segments(broker, applications):
     """Runs DumpLogSegments on __transaction_state, whose segments are complete after a clean shutdown."""
-    place.world.topics([TOPIC], 1)
+    broker.topic(name=TOPIC)
     for name, ends in (("commits", "commit_transaction"), ("aborts", "abort_transaction")):
-        producer = producer_of(place, name)
+        producer = producer_of(broker, name)
         write(producer, name)
         getattr(producer, ends)(20)
-    write(producer_of(place, "open"), "open")
-    topics = place.world.admin.describe_topics(TopicCollection([LOG]), request_timeout=20)
+    write(producer_of(broker, "open"), "open")
+    topics = broker.admin.describe_topics(TopicCollection([LOG]), request_timeout=20)
     topic = uuid.UUID(bytes=base64.urlsafe_b64decode(f"{topics[LOG].result(20).topic_id}=="))
-    place.world.broker.terminate()
-    assert place.world.broker.wait(30) == 0
-    segments = (place.world.work / "ours" / str(topic)).glob("*/*.log")
-    output = place.tool("DumpLogSegments", "--transaction-log-decoder", "--files", ",".join(map(str, segments)))
+    broker.node.stop()
+    segments = (broker.node.data / str(topic)).glob("*/*.log")
+    output = applications.tool("DumpLogSegments", "--transaction-log-decoder", "--files", ",".join(map(str, segments)))
     batches = re.findall(r"isvalid: (\w+)", output)
     assert batches and set(batches) == {"true"}, output
     states = {}
     for key, payload in re.findall(r" key: (\{.*?\}) payload: (\{.*\})$", output, re.MULTILINE):
         states[json.loads(key)["data"]["transactionalId"]] = json.loads(payload)["data"]["transactionStatus"]
     assert states == {"commits": COMPLETE_COMMIT, "aborts": COMPLETE_ABORT, "open": ONGOING}, states
-    return f"{len(batches)} batches"
+    print(f"{len(batches)} batches")

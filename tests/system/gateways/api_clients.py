@@ -18,11 +18,11 @@ from gql.transport.websockets import WebsocketsTransport
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
-from system import TESTS
+from system import ROOT
 from system.harness.installation import GRPCURL
 from system.harness.web import authority, request
 
-EXAMPLES, PROTO_DIR = TESTS.parent / "examples/gateways", TESTS.parent / "src/services/gateways/grpc/proto"
+EXAMPLES, PROTO_DIR = ROOT / "examples/gateways", ROOT / "src/services/gateways/grpc/proto"
 CURRENT, LEGACY = "graphql-transport-ws", "graphql-ws"
 PRODUCE = "mutation($topic: String!, $records: [RecordInput!]!) { produce(topic: $topic, records: $records) { partition offset } }"
 SUBSCRIBE = """subscription($topic: String!, $position: String, $earliest: Boolean = false) {

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 import paho.mqtt.client as paho
 from proton import Message
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.gateways import amqp_support
 from system.gateways.api_clients import PRODUCE, Graphql, Grpc

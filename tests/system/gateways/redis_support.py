@@ -2,7 +2,7 @@
 import socket
 import subprocess
 
-import brokers
+from system.harness.ports import free_port, wait_for_port
 import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
@@ -71,14 +71,14 @@ class RedisServer(RedisEndpoint, Process):
     """Redis, which runs as long as the deployment `broker`."""
 
     def __init__(self, broker, *flags):
-        RedisEndpoint.__init__(self, brokers.free_port())
+        RedisEndpoint.__init__(self, free_port())
         Process.__init__(self, broker.work / "redis.log")
         self.broker, self.flags = broker, flags
         broker.processes.append(self)
 
     def start(self):
         self.spawn("redis-server", "--bind", "127.0.0.1", "--port", self.port, "--save", "", *self.flags, cwd=self.broker.work)
-        brokers.wait_port(self.process, f"127.0.0.1:{self.port}", TIMEOUT_S)
+        wait_for_port(self.process, f"127.0.0.1:{self.port}", TIMEOUT_S)
         return self
 
     def wait_for_blocked(self, count):

@@ -7,7 +7,7 @@ import pytest
 from proton import Delivery, Message, byte, char, float32, int32, symbol, timestamp, ulong
 from proton.reactor import AtMostOnce
 
-from system import TESTS
+from system import ROOT
 from system.gateways.amqp_support import AmqpGateway, Client, start_at
 from system.harness.cluster import Standalone
 from system.harness.installation import CACHE
@@ -31,7 +31,7 @@ def client(server):
 
 
 def test_example(server, client):
-    command = [sys.executable, TESTS.parent / "examples/gateways/amqp_queue.py", server.url, queue := server.queue()]
+    command = [sys.executable, ROOT / "examples/gateways/amqp_queue.py", server.url, queue := server.queue()]
     assert subprocess.check_output(command, text=True) == "video-1 resize\nvideo-1 encode\n"
     assert client.bodies(queue) == []
 

@@ -5,13 +5,13 @@ from urllib.parse import urlsplit
 
 import paho.mqtt.client as paho
 import pytest
-from served import SMALL, started
+from system.harness.foreground import SMALL
 
-from system import TESTS
+from system import ROOT
 from system.gateways.mqtt_servers import *  # noqa: F403
 from system.harness.deployment import unique
 
-EXAMPLE, EXAMPLE_OUTPUT = TESTS.parent / "examples/gateways/mqtt.sh", "rooms/kitchen/temperature 21.5\n"
+EXAMPLE, EXAMPLE_OUTPUT = ROOT / "examples/gateways/mqtt.sh", "rooms/kitchen/temperature 21.5\n"
 TIMEOUT_S = 60
 
 
@@ -71,7 +71,7 @@ def test_example(server):
     assert run(EXAMPLE, "-p", urlsplit(server.urls["mqtt"]).port) == EXAMPLE_OUTPUT
 
 
-def test_playground_needs_no_settings():
+def test_playground_needs_no_settings(started):
     with started("serve", "--playground", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", *SMALL) as playground:
         # It is 1883 unless that port is in use.
         flags = ["-p", playground.shown(r"mqtt://\S+:(\d+)\s")]

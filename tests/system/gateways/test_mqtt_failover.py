@@ -5,7 +5,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.gateways.mqtt_client import PUBCOMP, PUBLISH, PUBREC, PUBREL, will
 from system.gateways.mqtt_gateway import PERSISTENT, SHUTTING_DOWN, TAKEN_OVER, UNAVAILABLE, UNSPECIFIED, Gateway, closing_reason, payloads_before

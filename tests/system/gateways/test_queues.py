@@ -3,8 +3,8 @@ import contextlib
 import re
 
 import pytest
-from clients.diff.batches import record
-from metrics_cases import Scrape
+from system.harness.batches import record
+from system.harness.metrics import Scrape
 from proton import ConnectionException, Delivery
 
 from system.gateways.amqp_support import AmqpGateway, Client, body_of, detached

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import grpc
 import pytest
 import redis
-from clients.diff.batches import batch, record, zigzag
+from system.harness.batches import batch, record, zigzag
 from proton.utils import LinkDetached
 
 from system.gateways import amqp_support, mqtt_client

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import redis
-from served import SMALL, started
+from system.harness.foreground import SMALL
 
 from system.gateways.redis_support import RedisEndpoint, RedisGateway
 from system.harness.cluster import Standalone
@@ -305,7 +305,7 @@ def test_tls(deploy):
         assert endpoint.client(f"admin:{password}", ssl=True, ssl_ca_certs=broker.ca).xrange("s") == [(b"1-0", {b"a": LARGE.encode()})]
 
 
-def test_playground():
+def test_playground(started):
     with started("serve", "--playground", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", *SMALL) as playground:
         endpoint = RedisEndpoint(playground.shown(r"redis://127.0.0.1:(\d+)\n"))
         assert endpoint.redis_cli("PUBLISH", "greetings", "hello") == ["0"]

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import redis
 
-from system import TESTS
+from system import ROOT
 from system.gateways.redis_support import RedisGateway, RedisServer
 from system.harness.deployment import unique
 
@@ -34,7 +34,7 @@ def name():
 
 
 def test_example_with_default_settings(server):
-    printed = subprocess.check_output([sys.executable, TESTS.parent / "examples/gateways/redis_streams.py", f"redis://127.0.0.1:{server.port}"], text=True)
+    printed = subprocess.check_output([sys.executable, ROOT / "examples/gateways/redis_streams.py", f"redis://127.0.0.1:{server.port}"], text=True)
     assert printed.endswith("-0 order-1 shipped\nsensors/kitchen 21.5\n")
 
 

@@ -6,7 +6,7 @@ import select
 import subprocess
 import tempfile
 
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 
 class Browser:

@@ -5,11 +5,8 @@ import re
 import subprocess
 from pathlib import Path
 
-import brokers
-
-BINARY = str(brokers.binary())
-# The interpreter that has confluent-kafka.
-PYTHON = Path(os.environ.get("CLIENTS_DIR") or Path.home() / ".cache" / "tailwater-clients") / "python/venv/bin/python"
+# tests/system/run sets the variable.
+BINARY = str(Path(os.environ["BROKER_BIN"]).resolve())
 
 
 class Cli:
@@ -21,7 +18,7 @@ class Cli:
 
     def start(self, *words, **options):
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **options}
-        return subprocess.Popen([str(BINARY), *map(str, words)], env=self.environment, **pipes)
+        return subprocess.Popen([BINARY, *map(str, words)], env=self.environment, **pipes)
 
     def run(self, *words, status=0, says="", stdin=None):
         """Runs a command and returns its stdout. Asserts the exit status, and that stderr matches the regex `says`."""

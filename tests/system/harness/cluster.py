@@ -2,20 +2,16 @@
 import os
 import subprocess
 
-import brokers
-from clients.groups.clients import JAVA, SCRATCH
-from local_cluster import PATIENT
-
-from cli import BINARY
-from system.harness.deployment import Deployment
+from system.harness.cli import BINARY
+from system.harness.deployment import AUTHORIZER_CLASS, Deployment
+from system.harness.installation import CLASSPATH, JAVA
 from system.harness.node import NamespaceNode, Node
 from system.harness.process import TIMEOUT_S
 
-CLASSPATH = f"{SCRATCH}/classes/java:{SCRATCH}/java/jars/*"
 # The voters of a `NamespaceCluster`.
 VOTERS = "1@h1:9093,2@h2:9093,3@h3:9093"
 # Settings with which ACLs are enforced, but the test's clients need no credentials.
-AUTHORIZER = {"authorizer.class.name": brokers.AUTHORIZER, "super.users": "User:ANONYMOUS"}
+AUTHORIZER = {"authorizer.class.name": AUTHORIZER_CLASS, "super.users": "User:ANONYMOUS"}
 
 
 class Cluster(Deployment):
@@ -151,7 +147,7 @@ class StableCluster(Cluster):
 
     def __init__(self, work):
         super().__init__(work)
-        self.configure(line.split("=") for line in PATIENT)
+        self.configure({"broker.session.timeout.ms": 30_000, "controller.quorum.election.timeout.ms": 3000, "replica.stall.time.max.ms": 30_000})
 
 
 class Standalone(Cluster):
@@ -172,8 +168,8 @@ class Standalone(Cluster):
 
     def start(self, *flags):
         """Starts the broker. `flags` also apply to later startups."""
-        if self.sasl_bootstrap:
-            self.node.listeners = f"PLAINTEXT://{self.bootstrap},SASL_PLAINTEXT://{self.sasl_bootstrap}"
+        if self.listeners:
+            self.node.listeners = self.listener_list()
         self.node.flags += flags
         self.node.start_and_wait()
         return self
@@ -182,3 +178,14 @@ class Standalone(Cluster):
         """Kills the broker and starts it again."""
         self.node.kill()
         self.start()
+
+
+class TwoShardBroker(Standalone):
+    """A standalone broker whose requests cross shards, and which logs its counters."""
+
+    shapes = ((None, 2),)
+    memory, wal_size = "1GiB", "64MiB"
+
+    def __init__(self, work):
+        super().__init__(work)
+        self.node.environment["TAILWATER_LOG"] += ",tailwater::counters=info"

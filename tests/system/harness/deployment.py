@@ -2,18 +2,28 @@
 import contextlib
 import functools
 import json
+import os
 import time
 import uuid
 
-import brokers
-from clients.diff import protocol
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
-from waiting import wait_until
 
-from cli import Cli
+from system.harness import protocol
+from system.harness.cli import Cli
+from system.harness.ports import free_address
 from system.harness.process import TIMEOUT_S
+from system.harness.waiting import wait_until
 from system.harness.web import DISCONNECTED
+
+AUTHORIZER_CLASS = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
+# Clients of the plaintext listener are super users; a SASL listener requires a password.
+ACL_SETTINGS = {
+    "authorizer.class.name": AUTHORIZER_CLASS,
+    "super.users": "User:ANONYMOUS",
+    "sasl.enabled.mechanisms": "SCRAM-SHA-256,SCRAM-SHA-512",
+    "delegation.token.secret.key": os.urandom(16).hex(),
+}
 
 
 def unique(prefix):
@@ -33,9 +43,10 @@ class Deployment:
         self.work = work
         self.processes = []  # every `Process`, running or not
         self.settings, self.overrides = {}, {}  # the test's broker settings, and those of --set
-        self.environment = {}  # variables for the Tailwater processes that are added later
+        self.environment = {}  # variables for the processes that are added later
         self.secure = None  # the `secure` directory of `serve --secure`
         self.sasl_bootstrap = None  # see `enable_acls`
+        self.listeners = {}  # a single broker's addresses besides `bootstrap`, by listener name
         self.monitors = []  # functions that raise if something has failed; called during every wait
         self.cleanup = contextlib.ExitStack()  # closed before the processes are killed
 
@@ -71,10 +82,20 @@ class Deployment:
     def setting_lines(self):
         return [f"{key}={value}" for key, value in {**self.settings, **self.overrides}.items()]
 
+    def add_listener(self, name):
+        """Gives a single broker another listener, and returns its address."""
+        self.listeners[name] = free_address()
+        return self.listeners[name]
+
+    def listener_list(self):
+        """Returns the value of Kafka's `listeners` for the clients of a single broker."""
+        listeners = {"PLAINTEXT": self.bootstrap, **self.listeners}
+        return ",".join(f"{name}://{address}" for name, address in listeners.items())
+
     def enable_acls(self):
         """Gives a single broker ACLs, and a SASL listener at `sasl_bootstrap`. Clients of `bootstrap` may do everything."""
-        self.sasl_bootstrap = f"127.0.0.1:{brokers.free_port()}"
-        return self.configure(line.split("=", 1) for line in brokers.ACL_CONFIGS)
+        self.sasl_bootstrap = self.add_listener("SASL_PLAINTEXT")
+        return self.configure(ACL_SETTINGS)
 
     @property
     def ca(self):
@@ -88,7 +109,7 @@ class Deployment:
     @functools.cached_property
     def cli(self):
         """The command line, for the brokers that exist at its first use."""
-        cli = Cli("Tailwater", self.bootstrap, str(self.work))
+        cli = Cli("Tailwater" if self.is_tailwater else "Kafka", self.bootstrap, str(self.work))
         cli.environment.update(self.environment)
         return cli
 

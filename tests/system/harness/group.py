@@ -25,7 +25,7 @@ class CheckFailed(Exception):
     pass
 
 
-class TestGroup:
+class Group:
     def __init__(self, client, protocol, topic, errors):
         self.label = f"{client.name} {protocol}"
         self.client, self.protocol = client, protocol
@@ -80,9 +80,12 @@ class TestGroup:
                 raise CheckFailed(f"{name} exited with status {status}")
             self.left.append(name)
 
-    def end(self):
+    def kill_members(self):
         for name in list(self.members):
             self.kill(name)
+
+    def end(self):
+        self.kill_members()
         os.close(self.writer)
 
     # Member events.

@@ -1,15 +1,28 @@
-"""Installs what the system tests need into a cache that is kept between runs, and prints the virtual environment."""
+"""Installs what the system tests need into a cache that is kept between runs, and prints the virtual environment.
+
+  python3 -m system.harness.installation         everything
+  python3 -m system.harness.installation base    only pytest and the Kafka clients
+"""
 import hashlib
+import os
 import shutil
 import subprocess
 import sys
-
-from clients.groups.clients import SCRATCH
+from pathlib import Path
 
 from system import TESTS
 from system.harness.stores import Azurite, SeaweedFs
 
+SCRATCH = Path(os.environ.get("CLIENTS_DIR") or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tailwater-clients")
+# Kafka's jars, and the same with the compiled programs of tests/clients/java.
+JARS = f"{SCRATCH}/java/jars/*"
+CLASSPATH = f"{SCRATCH}/classes/java:{JARS}"
+# These JVMs are short-lived, so optimize for startup time.
+# JVMs in different PID namespaces would share a performance data file, and warn about it on standard output.
+JAVA = ["java", "-XX:-UsePerfData", "-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
+
 CACHE = SCRATCH / "system"
+BASE_REQUIREMENTS = TESTS / "system/requirements-base.txt"
 VENV, MYSQL = CACHE / "python", CACHE / "mysql-9.6"
 REQUIREMENTS, SERVICES = TESTS / "system/requirements.txt", TESTS / "system/services"
 GRPCURL = CACHE / "grpcurl-1.9.3"
@@ -31,9 +44,12 @@ def once(name, files, install):
         stamp.touch()
 
 
-def python(directory):
-    run(sys.executable, "-m", "venv", directory)
-    run(directory / "bin/pip", "install", "-q", "--disable-pip-version-check", "--no-compile", "-r", REQUIREMENTS)
+def python(requirements):
+    def install(directory):
+        run(sys.executable, "-m", "venv", directory)
+        run(directory / "bin/pip", "install", "-q", "--disable-pip-version-check", "--no-compile", "-r", requirements)
+
+    return install
 
 
 def node(directory):
@@ -82,10 +98,17 @@ def jar(artifact):
     return lambda directory: run("mvn", "-q", "-B", "dependency:copy", f"-Dartifact={artifact}", f"-DoutputDirectory={directory}")
 
 
-def install():
-    run(TESTS / "tools", "venv", "java", "mvn", "node", "npm", "go", "chromium", "psql", "postgresql", "mariadb-install-db", "my_print_defaults", "mosquitto", "mosquitto_pub", "redis-server", "cc", "pkg-config", "libssl-dev", "python3-dev", "openssl", "curl", "ip", "unshare")
-    run(TESTS / "clients/run", "install")
-    once(VENV.name, [REQUIREMENTS], python)
+def install_base():
+    """Installs what the suites of the default edition need."""
+    run(TESTS / "tools", "venv", "java", "mvn", "node", "npm", "go", "kcat", "chromium", "openssl", "curl", "ip")
+    run(TESTS / "clients/install")
+    once(VENV.name, [BASE_REQUIREMENTS], python(BASE_REQUIREMENTS))
+
+
+def install_rest():
+    """Installs the object stores, databases and clients that the services are tested with."""
+    run(TESTS / "tools", "psql", "postgresql", "mariadb-install-db", "my_print_defaults", "mosquitto", "mosquitto_pub", "redis-server", "cc", "pkg-config", "libssl-dev", "python3-dev", "unshare")
+    once(VENV.name, [REQUIREMENTS], python(REQUIREMENTS))
     once("node", [SERVICES / "node/package-lock.json"], node)
     once("go", (SERVICES / "go").rglob("*.*"), go)
     once("guests", GUESTS.iterdir(), guests)
@@ -99,5 +122,7 @@ def install():
 
 
 if __name__ == "__main__":
-    install()
+    install_base()
+    if sys.argv[1:] != ["base"]:
+        install_rest()
     print(VENV)

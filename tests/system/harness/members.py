@@ -1,16 +1,13 @@
 """Command lines for each client's group member. The arguments are: BOOTSTRAP TOPIC GROUP PROTOCOL NAME SESSION_MS
 [INSTANCE].
 """
-import os
 import re
 import sys
-from pathlib import Path
 
-HERE = Path(__file__).resolve().parents[1]
-SCRATCH = Path(os.environ.get("CLIENTS_DIR") or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tailwater-clients")
-# These JVMs are short-lived, so optimize for startup time.
-# JVMs in different PID namespaces would share a performance data file, and warn about it on standard output.
-JAVA = ["java", "-XX:-UsePerfData", "-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
+from system import TESTS
+from system.harness.installation import CLASSPATH, JAVA, SCRATCH
+
+PROGRAMS = TESTS / "clients"
 
 
 class Client:
@@ -58,19 +55,18 @@ class Kcat(Client):
         return f"{name} {line}" if line.startswith("R ") else f"{name} E {line}"
 
 
-def clients(bootstrap, classes):
-    jars = SCRATCH / "java" / "jars"
+def clients(bootstrap):
     return {
         each.name: each
         for each in (
-            Client("java", bootstrap, [*JAVA, "-cp", f"{classes}:{jars}/*", "Member"]),
-            Client("confluent", bootstrap, [sys.executable, HERE / "python" / "member_confluent.py"]),
-            Client("aiokafka", bootstrap, [sys.executable, HERE / "python" / "member_aio.py"]),
+            Client("java", bootstrap, [*JAVA, "-cp", CLASSPATH, "Member"]),
+            Client("confluent", bootstrap, [sys.executable, PROGRAMS / "python" / "member_confluent.py"]),
+            Client("aiokafka", bootstrap, [sys.executable, PROGRAMS / "python" / "member_aio.py"]),
             Client("franz-go", bootstrap, [SCRATCH / "go" / "matrix", "member"]),
             Client(
                 "kafkajs",
                 bootstrap,
-                ["env", f"NODE_PATH={SCRATCH}/node/node_modules", "node", HERE / "node" / "member.js"],
+                ["env", f"NODE_PATH={SCRATCH}/node/node_modules", "node", PROGRAMS / "node" / "member.js"],
             ),
             Kcat("kcat", bootstrap, []),
         )

@@ -4,11 +4,10 @@ import os
 import shutil
 import subprocess
 
-import brokers
-from waiting import wait_until
-
 from system.harness.deployment import unique
+from system.harness.ports import free_port
 from system.harness.process import TIMEOUT_S, Process
+from system.harness.waiting import wait_until
 
 
 def self_signed_certificate(directory, name="server"):
@@ -33,7 +32,7 @@ class Mosquitto(Process):
         self.urls, self.database = {}, directory / "mosquitto.db"
         lines = [f"user {getpass.getuser()}", f"allow_anonymous {str(not users).lower()}", "set_tcp_nodelay true", "persistence true", f"persistence_location {directory}/"]
         for scheme in ("ws", "wss", "mqtt", "mqtts"):
-            port = brokers.free_port()
+            port = free_port()
             self.urls[scheme] = f"{scheme}://127.0.0.1:{port}"
             lines += [f"listener {port} 127.0.0.1", "socket_domain ipv4", f"protocol {'websockets' if 'ws' in scheme else 'mqtt'}"]
             if scheme in ("wss", "mqtts"):

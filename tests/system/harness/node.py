@@ -8,12 +8,10 @@ import re
 import ssl
 from dataclasses import dataclass
 
-from brokers import free_port
-from clients.diff import protocol
-from metrics_cases import Scrape
-
-from cli import BINARY
-from system.harness import network
+from system.harness import network, protocol
+from system.harness.cli import BINARY
+from system.harness.metrics import Scrape
+from system.harness.ports import free_port
 from system.harness.process import Process
 
 APIS = protocol.definitions()

@@ -32,9 +32,10 @@ class Process:
     def __repr__(self):
         return self.log.stem
 
-    def spawn(self, *words, cwd=None):
+    def spawn(self, *words, cwd=None, stdout=None):
+        """Starts a program. Its standard output also goes to the log, unless `stdout` is an open file."""
         with self.log.open("a") as log:
-            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            streams = {"stdin": subprocess.DEVNULL, "stdout": stdout or log, "stderr": log}
             self.process = subprocess.Popen([*CHILD, *map(str, words)], cwd=cwd, env={**os.environ, **self.environment}, **streams)
 
     def wait_for_exit(self):

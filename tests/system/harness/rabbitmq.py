@@ -2,15 +2,15 @@
 import contextlib
 import os
 
-import brokers
 from proton import Message
 from proton.reactor import AtMostOnce, LinkOption
 from proton.utils import BlockingConnection
-from waiting import wait_until
 
 from system.harness.deployment import unique
 from system.harness.installation import RABBITMQ, once, rabbitmq
+from system.harness.ports import free_port
 from system.harness.process import TIMEOUT_S, Process
+from system.harness.waiting import wait_until
 
 
 class ManagementLink(LinkOption):
@@ -23,7 +23,7 @@ class RabbitMq(Process):
     """One node with default settings, at `url`. As a context manager, it starts and kills itself."""
 
     def __init__(self, work, port=None):
-        directory, port = work / unique("rabbitmq"), port or brokers.free_port()
+        directory, port = work / unique("rabbitmq"), port or free_port()
         directory.mkdir()
         (directory / "rabbitmq.conf").write_text(f"listeners.tcp.default = 127.0.0.1:{port}\ndistribution.listener.interface = 127.0.0.1\n")
         files = {"CONFIG_FILE": "rabbitmq.conf", "MNESIA_BASE": "data", "LOG_BASE": "logs", "ENABLED_PLUGINS_FILE": "plugins"}
@@ -31,8 +31,8 @@ class RabbitMq(Process):
             "PATH": f"{RABBITMQ}/env/lib/rabbitmq/sbin:{RABBITMQ}/env/bin:{os.environ['PATH']}",
             "HOME": str(directory),
             "ERL_EPMD_ADDRESS": "127.0.0.1",
-            "ERL_EPMD_PORT": str(brokers.free_port()),
-            "RABBITMQ_DIST_PORT": str(brokers.free_port()),
+            "ERL_EPMD_PORT": str(free_port()),
+            "RABBITMQ_DIST_PORT": str(free_port()),
             "RABBITMQ_NODENAME": "rabbit@localhost",
             "RABBITMQ_LOGS": "-",
             # Makes the script replace itself with the server, so that it can be killed.

@@ -1,12 +1,13 @@
 """The services, supervised by a broker or in their own processes."""
+import contextlib
 import os
 import signal
+from pathlib import Path
 
-from services_cases import services_process
-
-from cli import BINARY
+from system.harness.cli import BINARY
 from system.harness.deployment import unique
 from system.harness.process import Process
+from system.harness.waiting import wait_until
 from system.harness.web import authority, local_url, request
 
 # The documented permissions of the services that have their own user.
@@ -21,6 +22,20 @@ GRANTS = {
 def create_service_users(broker, names):
     """Creates the users that these services need, and returns the flags with their credentials."""
     return [f"--{name}-client-config={broker.properties(broker.user(name, *GRANTS[name]))}" for name in names if name in GRANTS]
+
+
+def services_process(parent, other_than=None):
+    """Waits until `parent` has a services process that has finished its setup, and returns its PID."""
+
+    def find():
+        for entry in Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(OSError):
+                pid, name, _, ppid = (entry / "stat").read_text().split()[:4]
+                if (name, int(ppid)) == ("(tailwater-svc)", parent.process.pid) and int(pid) != other_than:
+                    return int(pid)
+        return None
+
+    return wait_until("the services process runs", find)
 
 
 class Endpoints:

@@ -13,11 +13,10 @@ import urllib.request
 from pathlib import Path
 from xml.etree import ElementTree
 
-from brokers import free_port
-from deploy import tools
-from waiting import wait_until
-
+from system.harness import tools
+from system.harness.ports import free_port
 from system.harness.process import TIMEOUT_S, Process
+from system.harness.waiting import wait_until
 
 AZURITE_VERSION = "3.37.0"
 BUCKET, USER, SECRET = "tiered", "tailwater", "dGFpbHdhdGVy"

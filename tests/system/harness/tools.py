@@ -1,6 +1,6 @@
 """Installs the programs that these tests need into the user's cache, and runs commands.
 
-As a script, prints the path of the named program.
+As a program, `python3 -m system.harness.tools NAME` prints the path of the named program.
 """
 import functools
 import os
@@ -10,7 +10,6 @@ import sys
 import tempfile
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tailwater"
 CONDA_PACKAGES = {
     "actionlint": ("actionlint", "1.7.12"),

@@ -4,7 +4,7 @@ import re
 import ssl
 from urllib.parse import urlencode
 
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 MARKUP = "<img id=injected src=x>"
 

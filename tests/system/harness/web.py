@@ -5,9 +5,10 @@ import http.client
 import json
 import ssl
 import urllib.parse
+import urllib.request
 from dataclasses import dataclass
 
-import brokers
+from system.harness.ports import free_port
 
 # What a client sees while a server is down, or is killed in mid-response.
 DISCONNECTED = (OSError, http.client.HTTPException)
@@ -59,6 +60,13 @@ def request(*arguments, **options):
         return Response(response.status, response.headers, response.read())
 
 
+def get(url, ca=None):
+    """Returns the text of a page. Follows redirects, and raises `HTTPError` for an error status."""
+    context = ca and ssl.create_default_context(cafile=ca)
+    with urllib.request.urlopen(url, timeout=60, context=context) as response:
+        return response.read().decode()
+
+
 def events(response):
     """Yields the type, ID and data of each Server-Sent Event, and "keep-alive" for a comment."""
     assert response.status == 200, (response.status, response.read())
@@ -77,7 +85,7 @@ def events(response):
 
 
 def local_url(scheme="http"):
-    return f"{scheme}://127.0.0.1:{brokers.free_port()}"
+    return f"{scheme}://127.0.0.1:{free_port()}"
 
 
 def authority(url):

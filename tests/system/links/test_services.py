@@ -70,7 +70,7 @@ def test_sink_that_runs_during_a_failover_repeats_nothing(east, west, cleanup):
 
 
 @pytest.mark.parametrize("committed", [0, 5])
-def test_failover_fences_other_sinks_until_the_topic_returns(new, lakehouse, cleanup, committed):
+def test_failover_fences_other_sinks_until_the_topic_returns(new, lakehouse, cleanup, committed):  # noqa: F811
     east, west, north = sides = [new(name) for name in ("east", "west", "north")]
     for side in sides:
         side.environment.update(lakehouse.client_environment())

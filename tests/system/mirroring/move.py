@@ -4,8 +4,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import NewTopic
-from sides import LINK, QUIET
-from waiting import wait_until
+
+from system.harness.waiting import wait_until
+from system.mirroring.sides import LINK, QUIET
 
 TOPIC = "orders.moved"
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
@@ -58,7 +59,7 @@ def move(source, mirror, records):
         for shards in (1, 2):
             writing = pool.submit(writers.write, records // 2)
             wait_until("half of the records are written", lambda: writing.done() or len(counts) >= records * (2 * shards - 1) // 4, 600)
-            mirror.down()
+            mirror.node.kill()
             mirror.up(shards)
             writing.result()
         batches = mirror.same_segments(source, TOPIC)

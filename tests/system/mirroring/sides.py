@@ -3,21 +3,26 @@ import re
 import signal
 import subprocess
 import uuid
-from pathlib import Path
 
-import brokers
-from cli import Cli
 from confluent_kafka import TopicCollection
 from confluent_kafka.admin import AdminClient
-from waiting import wait_until
+
+from system.harness.cli import Cli
+from system.harness.deployment import ACL_SETTINGS
+from system.harness.installation import JARS, JAVA
+from system.harness.kafka import SASL_SETTINGS, KafkaNode
+from system.harness.ports import free_address, free_port
+from system.harness.waiting import wait_until
 
 CONTROLLER = 9
 LINK = "old"
 QUIET = {"log_level": 0}
+# Small internal topics, and short intervals for elections, compaction and retention.
+SOURCE_SETTINGS = {"auto.create.topics.enable": "false", "offsets.topic.num.partitions": 2, "transaction.state.log.num.partitions": 2, "broker.heartbeat.interval.ms": 500, "broker.session.timeout.ms": 5000, "unclean.leader.election.interval.ms": 500, "log.cleaner.backoff.ms": 300, "log.cleaner.dedupe.buffer.size": 8_000_000, "log.retention.check.interval.ms": 300, "log.initial.task.delay.ms": 0}
 
 
 def java(*words):
-    return ["java", "-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", brokers.jars(), *map(str, words)]
+    return [*JAVA, "-Xmx512m", "-cp", JARS, *map(str, words)]
 
 
 def tool(name, *words):
@@ -27,46 +32,37 @@ def tool(name, *words):
 class Source(Cli):
     """The source cluster. Clients of `address` are super users; broker 1 also has a SASL listener at `sasl_address`."""
 
-    def __init__(self, work):
-        self.work, self.processes = Path(work), {}
-        self.at = {node: f"127.0.0.1:{brokers.free_port()}" for node in (1, 2, CONTROLLER)}
-        self.sasl_address = f"localhost:{brokers.free_port()}"
-        super().__init__("Kafka", f"{self.at[1]},{self.at[2]}", work)
+    def __init__(self, deployment):
+        self.deployment = deployment
+        self.nodes = {}
+        self.at = {node_id: free_address() for node_id in (1, 2, CONTROLLER)}
+        self.sasl_address = f"localhost:{free_port()}"
+        super().__init__("Kafka", f"{self.at[1]},{self.at[2]}", str(deployment.work))
         self.admin = AdminClient({"bootstrap.servers": self.address, **QUIET})
+        deployment.configure({**ACL_SETTINGS, **SASL_SETTINGS, **SOURCE_SETTINGS, "controller.quorum.voters": f"{CONTROLLER}@{self.at[CONTROLLER]}"})
 
-    def properties(self, node):
-        listeners = {1: f"PLAINTEXT://{self.at[1]},SASL_PLAINTEXT://{self.sasl_address}", 2: f"PLAINTEXT://{self.at[2]}"}
-        module = "org.apache.kafka.common.security.scram.ScramLoginModule required;"
-        return [
-            f"process.roles={'broker' if node in listeners else 'controller'}",
-            f"node.id={node}",
-            f"listeners={listeners.get(node, f'CONTROLLER://{self.at[node]}')}",
-            f"controller.quorum.voters={CONTROLLER}@{self.at[CONTROLLER]}",
-            f"log.dirs={self.work}/{node}",
-            *brokers.ACL_CONFIGS,
-            *(f"listener.name.sasl_plaintext.scram-sha-{bits}.sasl.jaas.config={module}" for bits in (256, 512)),
-            *"""controller.listener.names=CONTROLLER auto.create.topics.enable=false group.initial.rebalance.delay.ms=0
-            listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT
-            offsets.topic.replication.factor=1 offsets.topic.num.partitions=2 transaction.state.log.num.partitions=2
-            transaction.state.log.replication.factor=1 transaction.state.log.min.isr=1 broker.heartbeat.interval.ms=500
-            broker.session.timeout.ms=5000 unclean.leader.election.interval.ms=500 log.cleaner.backoff.ms=300
-            log.cleaner.dedupe.buffer.size=8000000 log.retention.check.interval.ms=300 log.initial.task.delay.ms=0""".split(),
-        ]
+    def settings(self, node_id):
+        if node_id == CONTROLLER:
+            return {"process.roles": "controller", "listeners": f"CONTROLLER://{self.at[node_id]}"}
+        sasl = f",SASL_PLAINTEXT://{self.sasl_address}" if node_id == 1 else ""
+        return {"process.roles": "broker", "listeners": f"PLAINTEXT://{self.at[node_id]}{sasl}"}
 
-    def up(self, *nodes):
-        for node in nodes:
-            config = self.work / f"{node}.properties"
-            if not config.exists():
-                config.write_text("\n".join(self.properties(node)))
-                subprocess.run(java("kafka.tools.StorageTool", "format", "-t", brokers.CLUSTER_ID, "-c", config), check=True, capture_output=True)
-            self.processes[node] = subprocess.Popen(java("kafka.Kafka", config), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        for node in set(nodes) - {CONTROLLER}:
-            wait_until(f"broker {node} is ready", lambda at=self.at[node]: at.encode() in self.start("info", "-b", at).communicate()[0], 180)
+    def running_brokers(self):
+        return [node_id for node_id, node in self.nodes.items() if node.process and node_id != CONTROLLER]
 
-    def down(self, node, how=signal.SIGKILL):
-        process = self.processes.pop(node)
-        process.send_signal(how)
-        process.wait()
+    def up(self, *node_ids):
+        """Starts those of the nodes that are not running, and waits for all brokers."""
+        for node_id in node_ids:
+            if node_id not in self.nodes:
+                self.nodes[node_id] = KafkaNode(self.deployment, node_id, self.settings(node_id))
+            if not self.nodes[node_id].process:
+                self.nodes[node_id].start()
+        for node_id in self.running_brokers():
+            wait_until(f"broker {node_id} is ready", lambda at=self.at[node_id]: at.encode() in self.start("info", "-b", at).communicate()[0], 180)
+
+    def down(self, node_id, how=signal.SIGKILL):
+        self.nodes[node_id].process.send_signal(how)
+        self.nodes[node_id].wait_for_exit()
 
     def partitions(self, topic):
         return self.admin.list_topics(topic, 60).topics[topic].partitions
@@ -74,44 +70,30 @@ class Source(Cli):
     def create(self, new):
         self.admin.create_topics([new])[new.topic].result(60)
         wait_until(f"{new.topic} exists", lambda: self.partitions(new.topic))
-        for node in set(self.processes) - {CONTROLLER}:
+        for node in self.running_brokers():
             listed = lambda at=self.at[node]: self.start("topics", "list", "-b", at).communicate()[0].split()
             wait_until(f"broker {node} knows {new.topic}", lambda listed=listed: new.topic.encode() in listed())
 
     def segments(self, topic, index):
         """Returns the segment files of the partition's leader."""
-        return sorted((self.work / str(self.partitions(topic)[index].leader) / f"{topic}-{index}").glob("*.log"))
+        return sorted((self.nodes[self.partitions(topic)[index].leader].data / f"{topic}-{index}").glob("*.log"))
 
 
 class Mirror(Cli):
-    """A Tailwater broker with a link that has `flags`, used as a context manager."""
+    """A Tailwater broker with a link that has `flags`. This starts the broker and creates the link."""
 
-    def __init__(self, work, *flags, secrets=None):
-        self.secrets = secrets or work
-        self.work, self.flags, self.admin_address = Path(work), flags, f"127.0.0.1:{brokers.free_port()}"
-        super().__init__("mirror", f"127.0.0.1:{brokers.free_port()}", str(work))
-        self.work.mkdir()
-
-    def __enter__(self):
-        self.up()
-        # The command fails if the link does not work yet, which some cases expect.
-        self.start("links", "create", LINK, *self.flags, "--refresh", "500ms", "--on-source-loss", "follow", "--timeout", "1s").communicate()
-        return self
-
-    def __exit__(self, failed, *_):
-        if failed:
-            print(self.start("links", "status", LINK).communicate()[0].decode(), (self.work / "log").read_text()[-3000:])
-        self.down()
+    def __init__(self, broker, *flags, secrets=None):
+        super().__init__("mirror", broker.bootstrap, str(broker.work))
+        self.work = broker.work
+        self.node = broker.node
+        broker.wal_size = "128MiB"
+        broker.start("--link-secrets-dir", secrets or broker.work)
+        # The command fails if the link does not work yet, which some tests expect.
+        self.start("links", "create", LINK, *flags, "--refresh", "500ms", "--on-source-loss", "follow", "--timeout", "1s").communicate()
 
     def up(self, shards=2):
-        own = ["--listen", self.address, "--admin", self.admin_address, "--data-dir", self.work / "data", "--shards", shards]
-        with (self.work / "log").open("a") as log:
-            self.process = self.start("serve", *own, "--wal-size", "128MiB", "--link-secrets-dir", self.secrets, stdout=log, stderr=log)
-        brokers.wait_port(self.process, self.address)
-
-    def down(self, how=signal.SIGKILL):
-        self.process.send_signal(how)
-        self.process.wait()
+        self.node.shards = shards
+        self.node.start_and_wait()
 
     def status(self, topic):
         return next((row for row in self.rows("links", "status", LINK) if row["topic"] == topic), {})
@@ -141,12 +123,12 @@ class Mirror(Cli):
             rows = self.wait_in_sync(topic)
             own = admin.describe_topics(TopicCollection([topic]))[topic].result(60).topic_id
             own = uuid.UUID(int=own.get_most_significant_bits() % 2**64 << 64 | own.get_least_significant_bits() % 2**64)
-            places += [(row["from"], source.segments(topic, row["partition"]), self.work / f"data/{own}/{row['partition']}") for row in rows]
+            places += [(row["from"], source.segments(topic, row["partition"]), self.node.data / f"{own}/{row['partition']}") for row in rows]
         theirs = dump([(start, files) for start, files, _ in places])
 
         def is_same():
             # Shutdown flushes to segments only within a time limit; the next shutdown continues the flush.
-            self.down(signal.SIGTERM)
+            self.node.stop()
             ours = dump([(start, sorted(folder.glob("*.log"))) for start, _, folder in places])
             self.up()
             return ours == theirs

@@ -1,34 +1,47 @@
-#!/usr/bin/env python3
-"""Tests mirroring an Apache Kafka cluster, first with one source broker and then with two.
-
-  tests/clients/links [--only NAME] [--records N]    N: records in the migration test (default: 10,000,000)
-
-Uses the binary of tests/broker-bin and the clients installed by `tests/clients/run install`. The last
-line of output is 'N passed, N failed'.
-"""
-import argparse
-import os
+"""Tests mirroring an Apache Kafka cluster, first with one source broker and then with two."""
+import contextlib
 import signal
-import subprocess
-import sys
-import tempfile
 import time
-import traceback
 import urllib.request
-from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-PYTHON = Path(os.environ.get("CLIENTS_DIR") or Path.home() / ".cache" / "tailwater-clients") / "python/venv"
-if Path(sys.prefix) != PYTHON:
-    os.execv(PYTHON / "bin/python", [str(PYTHON / "bin/python"), *sys.argv])
-sys.path[:0] = [str(HERE / each) for each in ("mirroring", "python")]
-import brokers  # noqa: E402
-from cli import Cli  # noqa: E402
-from confluent_kafka import KafkaException, Producer  # noqa: E402
-from confluent_kafka.admin import AclBinding, NewTopic  # noqa: E402
-from move import move  # noqa: E402
-from sides import CONTROLLER, LINK, QUIET, Mirror, Source, tool  # noqa: E402
-from waiting import wait_until  # noqa: E402
+import pytest
+from confluent_kafka import Producer
+from confluent_kafka.admin import AclBinding, NewTopic
+
+from system.harness.cluster import TwoShardBroker
+from system.harness.deployment import Deployment
+from system.harness.waiting import wait_until
+from system.mirroring.move import move
+from system.mirroring.sides import CONTROLLER, LINK, QUIET, Mirror, Source, tool
+
+pytestmark = pytest.mark.kafka
+
+
+@pytest.fixture(scope="module")
+def source(deploy):
+    """The source cluster, with broker 1. The last tests add broker 2."""
+    with deploy("source", Deployment) as deployment:
+        source = Source(deployment)
+        source.up(CONTROLLER, 1)
+        yield source
+
+
+@pytest.fixture
+def mirrored(deploy):
+    """A context manager for a new `Mirror`, from a name and the arguments of its link."""
+
+    @contextlib.contextmanager
+    def create(name, *flags, **options):
+        with deploy(name, TwoShardBroker) as broker:
+            yield Mirror(broker, *flags, **options)
+
+    return create
+
+
+@pytest.fixture
+def mirror(source, mirrored):
+    with mirrored("mirror", "--from", source.address, "--topics", "orders.*", "--groups", ".*") as mirror:
+        yield mirror
 
 
 def write(side, topic, word, count=100, *flags):
@@ -43,7 +56,7 @@ def configs(side, topic):
     return {row["config"]: row["value"] for row in side.rows("topics", "describe", topic, "--configs")}
 
 
-def topics(source, mirror):
+def test_topics(source, mirror):
     """The mirror follows topic creation, added partitions, config changes, deletion and re-creation."""
     source.create(NewTopic("other", 1, 1))
     source.create(NewTopic("orders", 2, 1, config={"retention.ms": "7200000"}))
@@ -51,14 +64,14 @@ def topics(source, mirror):
     mirror.wait_in_sync("orders")
     assert not mirror.status("other") and configs(mirror, "orders")["retention.ms"] == "7200000"
     mirror.run("produce", "orders", "x", status=1, says="POLICY_VIOLATION.*mirror")
-    metrics = lambda: urllib.request.urlopen(f"http://{mirror.admin_address}/metrics").read().decode()  # noqa: E731
+    metrics = lambda: urllib.request.urlopen(f"http://{mirror.node.admin}/metrics").read().decode()  # noqa: E731
     wait_until("the lag metric is 0", lambda: 'tailwater_link_lag_records{link="old",topic="orders"} 0.0\n' in metrics())
     source.run("topics", "add-partitions", "orders", 1)
     source.run("topics", "alter", "orders", "-c", "max.message.bytes=3000000")
     wait_until("the config change is mirrored", lambda: configs(mirror, "orders").get("max.message.bytes") == "3000000")
     write(source, "orders", "third", 100, "-p", 2)
     assert len(mirror.wait_in_sync("orders")) == 3
-    mirror.down()
+    mirror.node.kill()
     source.run("topics", "delete", "orders", "-y")
     wait_until("the topic is deleted on the source", lambda: not source.partitions("orders"))
     source.create(NewTopic("orders", 1, 1))
@@ -69,7 +82,7 @@ def topics(source, mirror):
     wait_until("the topic is deleted on the mirror", lambda: not mirror.status("orders"))
 
 
-def deletions(source, mirror):
+def test_deletions(source, mirror, mirrored):
     """DeleteRecords, retention and compaction are mirrored both by a running mirror and by one started afterwards."""
     names = trimmed, aged, compacted = "orders.trimmed", "orders.aged", "orders.compacted"
     cleans = {"cleanup.policy": "compact", "segment.ms": "100", "min.cleanable.dirty.ratio": "0", "min.compaction.lag.ms": "3600000"}
@@ -94,14 +107,14 @@ def deletions(source, mirror):
     source.run("topics", "alter", compacted, "-c", "min.compaction.lag.ms=3600000")
     mirror.wait_in_sync(compacted)
     mirror.same_segments(source, trimmed, aged)
-    with Mirror(mirror.work / "second", "--from", source.address, "--topics", ",".join(names)) as second:
+    with mirrored("second", "--from", source.address, "--topics", ",".join(names)) as second:
         second.same_segments(source, *names)
         for name in names:
             assert second.text("consume", name, "-f", "%o %k %v\n") == source.text("consume", name, "-f", "%o %k %v\n")
         assert not second.status(compacted)["message"]
 
 
-def authorization(source, mirror):
+def test_authorization(source, mirror, mirrored):
     """READ permission is enough to mirror a topic. Missing ACLs, unknown topics and wrong addresses are reported."""
     source.run("users", "add", "reader", stdin=b"only for this test\n")
     for topic, operation in (("readable", "READ"), ("listed", "DESCRIBE"), ("hidden", None), ("misspelt", "READ")):
@@ -113,34 +126,29 @@ def authorization(source, mirror):
             source.admin.create_acls([acl])[acl].result(60)
     login = mirror.work / "login"
     login.write_text("security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\nsasl.username=reader\nsasl.password=only for this test\n")
-    with Mirror(mirror.work / "reader", "--from", source.sasl_address, "--topics", "readable,listed,hidden,misspelt", "--secret", login.name, secrets=login.parent) as reader:
+    with mirrored("reader", "--from", source.sasl_address, "--topics", "readable,listed,hidden,misspelt", "--secret", login.name, secrets=login.parent) as reader:
         reader.wait_in_sync("readable", "--from-config", login)
         for topic, words in (("readable", "DESCRIBE_CONFIGS"), ("listed", "READ permission"), ("hidden", "READ permission"), ("misspelt", "does not exist on the source")):
             reader.wait_for_message(topic, words)
-    for number, (address, words) in enumerate(((mirror.admin_address, "not a plaintext Kafka listener"), ("127.0.0.1:1", "cannot connect to broker"), (source.address, "no source topic matches"))):
-        with Mirror(mirror.work / str(number), "--from", address, "--topics", "none.*") as lost:
+    for number, (address, words) in enumerate(((mirror.node.admin, "not a plaintext Kafka listener"), ("127.0.0.1:1", "cannot connect to broker"), (source.address, "no source topic matches"))):
+        with mirrored(f"lost-{number}", "--from", address, "--topics", "none.*") as lost:
             wait_until(words, lambda: words in lost.text("links", "status", LINK))
     mirror.run("links", "create", "other", "--from", source.address, "--topics", "*", status=2, says="to match all names")
     mirror.run("links", "failover", LINK, "--topics", "none", status=1, says="has no topic none")
     source.run("links", "status", LINK, status=1, says="not its source")
 
 
-def encrypted(_, mirror):
+def test_encrypted(deploy, mirrored):
     """Mirrors a Tailwater source over SASL_SSL."""
-    process, address = brokers.start_ours(mirror.work, ["--secure"])
-    try:
-        brokers.wait_port(process, address)
-        [login] = (mirror.work / "ours").rglob("kcat*")
-        source = Cli("Tailwater", address, str(mirror.work))
-        write(source, "secret", "s", 5000, "-F", login)
-        with Mirror(mirror.work / "tls", "--from", address, "--topics", "secret", "--secret", login.name, secrets=login.parent) as own:
+    with deploy("secure-source", TwoShardBroker) as source:
+        source.enable_secure_mode().start()
+        [login] = source.secure.glob("kcat*")
+        write(source.cli, "secret", "s", 5000, "-F", login)
+        with mirrored("tls", "--from", source.bootstrap, "--topics", "secret", "--secret", login.name, secrets=login.parent) as own:
             own.wait_in_sync("secret", "--from-config", login)
-    finally:
-        process.kill()
-        process.wait()
 
 
-def open_transaction(source, mirror):
+def test_open_transaction(source, mirror):
     """A switchover refuses an open transaction. A failover aborts it and reports that."""
     source.create(NewTopic("orders.open", 1, 1))
     producer = Producer({"bootstrap.servers": source.address, "transactional.id": "open", **QUIET})
@@ -159,25 +167,25 @@ def open_transaction(source, mirror):
     assert mirror.text("consume", "orders.open") == "behind\nown\n"
 
 
-def election(source, mirror):
+def test_election(source, mirror, mirrored):
     """Kills the source leader so that an unclean election truncates the log, then migrates a Java consumer group."""
+    source.up(2)
     topic = "orders.elected"
     source.create(NewTopic(topic, 1, replica_assignment=[[1, 2]], config={"unclean.leader.election.enable": "true"}))
     write(source, topic, "kept")
     source.down(2, signal.SIGTERM)
     write(source, topic, "lost")
-    with Mirror(mirror.work / "promoted", "--from", source.address, "--topics", topic) as promoted:
+    with mirrored("promoted", "--from", source.address, "--topics", topic) as promoted:
         assert mirror.wait_in_sync(topic)[0]["to"] == promoted.wait_in_sync(topic)[0]["to"] == 200
         source.down(1)
         assert promoted.rows("links", "failover", LINK)[0]["offset"] == 200, "promotion works while the source is down"
-        mirror.process.send_signal(signal.SIGSTOP)
-        source.up(2)
-        write(source, topic, "new", 150)
-        mirror.process.send_signal(signal.SIGCONT)
+        with mirror.node.paused():
+            source.up(2)
+            write(source, topic, "new", 150)
         assert "differs at offset 100" in promoted.text("links", "verify", LINK, "--topics", topic, status=1)
     source.up(1)
     mirror.same_segments(source, topic)
-    assert "source log was truncated" in (mirror.work / "log").read_text()
+    assert "source log was truncated" in mirror.node.log.read_text()
     group = ["--topic", topic, "--group", "java", "--from-beginning", "--timeout-ms", 120_000]
     read = lambda side, count: tool("org.apache.kafka.tools.consumer.ConsoleConsumer", "--bootstrap-server", side.address, *group, "--max-messages", count)  # noqa: E731
     seen = read(source, 120)
@@ -190,34 +198,7 @@ def election(source, mirror):
     assert seen == mirror.text("consume", topic) and "lost" not in seen, seen
 
 
-def main():
-    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("--only", default="")
-    arguments.add_argument("--records", type=int, default=10_000_000)
-    given = arguments.parse_args()
-    passed = failed = 0
-    with tempfile.TemporaryDirectory() as work:
-        source = Source(work)
-        try:
-            for nodes, cases in (((CONTROLLER, 1), [topics, deletions, authorization, encrypted, open_transaction]), ((2,), [election, move])):
-                source.up(*nodes)
-                for case in (case for case in cases if given.only in case.__name__):
-                    began = time.monotonic()
-                    try:
-                        with Mirror(Path(work) / case.__name__, "--from", source.address, "--topics", "orders.*", "--groups", ".*") as mirror:
-                            summary = case(source, mirror, given.records) if case is move else case(source, mirror)
-                        passed += 1
-                        print(f"PASS {case.__name__}{f': {summary}' if summary else ''}, {time.monotonic() - began:.1f} s", flush=True)
-                    except (AssertionError, KafkaException, subprocess.SubprocessError, TimeoutError) as error:
-                        failed += 1
-                        traceback.print_exc()
-                        print(f"FAIL {case.__name__}: {error}", flush=True)
-        finally:
-            for node in list(source.processes):
-                source.down(node)
-    print(f"{passed} passed, {failed} failed")
-    return failed > 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+@pytest.mark.timeout(7200)
+def test_move(source, mirror, pytestconfig):
+    source.up(2)
+    print(move(source, mirror, pytestconfig.getoption("records") or 10_000_000))

@@ -6,7 +6,7 @@ import signal
 import time
 
 import pytest
-from clients.diff import protocol
+from system.harness import protocol
 from confluent_kafka import ShareConsumer
 
 from system.harness.cluster import StableCluster

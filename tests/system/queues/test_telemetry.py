@@ -2,9 +2,9 @@
 import subprocess
 import uuid
 
-from clients.groups.clients import JAVA
+from system.harness.installation import JAVA
 
-from system.harness.cluster import CLASSPATH
+from system.harness.installation import CLASSPATH
 
 METRIC = "client_metric"
 

@@ -1,7 +1,4 @@
-#!/usr/bin/env python3
 """Runs the examples of README.md and of the tutorials, in the order of the book, against a playground broker.
-
-  tests/clients/readme
 
 Each `$ ` line of a `console` block must exit with status 0 and print exactly the lines shown below it. An HTML
 comment on the line before a block changes that:
@@ -13,8 +10,6 @@ comment on the line before a block changes that:
 Output that ends with the line `...` varies, and may have further tables. Any other code block is a failure. An `export`
 lasts until the end of its page, and so does a broker that is started with `&`. The ports of 127.0.0.1
 are replaced with free ones, and /tmp/tutorial with a temporary directory.
-
-Uses the binary of tests/broker-bin, built with --features full. The last line of output is 'N passed, N failed'.
 """
 import collections
 import contextlib
@@ -26,27 +21,32 @@ import shlex
 import signal
 import subprocess
 import sys
-import tempfile
 import tty
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from string import Template
+from typing import NamedTuple
 
-HERE = Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE / "python")]
-import brokers  # noqa: E402
+import pytest
 
-# Importing `cli` would otherwise select the default edition.
-brokers.binary("--features", "full")
-from cli import BINARY, Cli  # noqa: E402
-from waiting import wait_until  # noqa: E402
+from system import ROOT
+from system.harness.cli import BINARY, Cli
+from system.harness.foreground import Foreground
+from system.harness.ports import free_address, free_port, wait_for_port
+from system.harness.waiting import wait_until
 
-ROOT = HERE.parents[1]
-PYTHON = Path(os.environ.get("CLIENTS_DIR") or Path.home() / ".cache" / "tailwater-clients") / "python/venv/bin/python"
 BLOCK = re.compile(r"^(?:<!-- test: (?P<marker>[^\n]*) -->\n)? *```(?P<language>[^\n]*)\n(?P<body>.*?)^ *```$", re.M | re.S)
 # A busy test machine must not cause fencing. A killed process is still noticed at once.
 LONG_SESSION = ["--set", "broker.session.timeout.ms=5000"]
 TABLE_HEADER = re.compile(r"[A-Z][A-Z0-9_]*( +[A-Z][A-Z0-9_]*)+")
+TUTORIALS = re.findall(r"\((tutorials/.+)\)", (ROOT / "docs/SUMMARY.md").read_text())
+
+
+class Playground(NamedTuple):
+    # The variables of every example.
+    environment: dict
+    # The broker's ports, by the port that the pages show.
+    ports: dict
 
 
 def read_all(terminal):
@@ -101,53 +101,47 @@ def check(command, shown, varies, environment):
     return None
 
 
-def run_block(body, varies, environment, background):
-    """Yields each command of a block with its failure, or None. Adds to `environment` and to the ExitStack `background`."""
-    for example in re.split(r"^\$ ", body, flags=re.M)[1:]:
-        command, *shown = example.splitlines()
-        if variable := re.fullmatch(r"export (\w+)=(\S+)", command):
-            environment[variable[1]] = variable[2]
-        elif started := re.fullmatch(r"tailwater serve (.*) &", command):
-            flags = shlex.split(Template(started[1]).substitute(environment))
-            broker = background.enter_context(serve(flags + LONG_SESSION, environment, subprocess.PIPE))
-            # Its data is temporary, and the last nodes of a cluster would wait for a controller before they stop.
-            background.callback(broker.kill)
-            yield command, None if broker.stdout.readline() else "exited without printing its banner"
-        else:
-            yield command, check(command, shown, varies, environment)
+class Shell:
+    """The state that the examples of one page share: variables, and the brokers that run in the background."""
+
+    def __init__(self, environment, started, cleanup):
+        self.environment = dict(environment)
+        self.started = started
+        self.cleanup = cleanup
+
+    def serve(self, flags):
+        words = ["serve", "--disk-reserve", "64MiB", *flags, *LONG_SESSION]
+        return self.started(*words, environment=self.environment)
+
+    def run_block(self, body, varies):
+        """Yields each command of a block with its failure, or None."""
+        for example in re.split(r"^\$ ", body, flags=re.M)[1:]:
+            command, *shown = example.splitlines()
+            if variable := re.fullmatch(r"export (\w+)=(\S+)", command):
+                self.environment[variable[1]] = variable[2]
+            elif background := re.fullmatch(r"tailwater serve (.*) &", command):
+                flags = shlex.split(Template(background[1]).substitute(self.environment))
+                broker = self.cleanup.enter_context(self.serve(flags))
+                # Its data is temporary, and the last nodes of a cluster would wait for a controller before they stop.
+                self.cleanup.callback(broker.kill)
+                broker.shown(r"(.*)\n")
+                yield command, None
+            else:
+                yield command, check(command, shown, varies, self.environment)
+
+    def run_cluster_block(self, body):
+        """Like `run_block`, against a playground of three nodes."""
+        port = free_port(9)
+        flags = ["--playground", "--nodes", "3", "--listen", f"127.0.0.1:{port}", "--admin", f"127.0.0.1:{port + 6}"]
+        with self.serve(flags) as cluster:
+            kill = cluster.shown(r"(kill -9 \d+)\s")
+            body = re.sub(r":(909[246])\b", lambda found: f":{port + int(found[1]) - 9092}", body)
+            yield from self.run_block(re.sub(r"kill -9 \d+", kill, body), False)
 
 
-@contextlib.contextmanager
-def serve(flags, environment, stdout):
-    words = [str(BINARY), "serve", "--disk-reserve", "64MiB", *flags]
-    process = subprocess.Popen(words, env=environment, stdin=subprocess.DEVNULL, stdout=stdout)
-    try:
-        yield process
-    finally:
-        # SIGTERM lets the playground delete its data directory.
-        process.terminate()
-        try:
-            process.wait(timeout=60)
-        finally:
-            process.kill()
-
-
-def run_cluster_block(body, environment, background):
-    """Like `run_block`, against a playground of three nodes."""
-    port = brokers.free_port(9)
-    flags = ["--nodes", "3", "--listen", f"127.0.0.1:{port}", "--admin", f"127.0.0.1:{port + 6}"]
-    with serve(["--playground", *flags, *LONG_SESSION], environment, subprocess.PIPE) as cluster:
-        kill = next(filter(None, (re.search(r"kill -9 \d+", line.decode()) for line in cluster.stdout)), None)
-        if not kill:
-            yield "the playground cluster", "it exited without printing how to kill a node"
-            return
-        body = re.sub(r":(909[246])\b", lambda found: f":{port + int(found[1]) - 9092}", body)
-        yield from run_block(re.sub(r"kill -9 \d+", kill[0], body), False, environment, background)
-
-
-def run_page(page, ports, environment, background):
+def run_page(page, ports, shell):
     """Runs a page's examples in order. Yields a name and a failure (or None) for each command and each invalid block."""
-    text = page.read_text().replace("/tmp/tutorial", f"{environment['TMPDIR']}/tutorial")
+    text = page.read_text().replace("/tmp/tutorial", f"{shell.environment['TMPDIR']}/tutorial")
     for block in BLOCK.finditer(text):
         line = text.count("\n", 0, block.start()) + 1
         marker = block["marker"] or ""
@@ -158,53 +152,45 @@ def run_page(page, ports, environment, background):
         elif block["language"] != "console" or not block["body"].startswith("$ "):
             yield f"line {line}", "not a console example, and not marked with <!-- test: skip, REASON -->"
         elif marker == "cluster":
-            yield from run_cluster_block(block["body"], environment, background)
+            yield from shell.run_cluster_block(block["body"])
         else:
             body = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda found: str(ports[int(found[0])]), block["body"])
-            yield from run_block(body, marker == "output varies", environment, background)
+            yield from shell.run_block(body, marker == "output varies")
 
 
-def results(playground_ports, environment):
-    """Like `run_page`, for all pages."""
-    tutorials = re.findall(r"\((tutorials/.+)\)", (ROOT / "docs/SUMMARY.md").read_text())
-    if not tutorials:
-        yield "docs/SUMMARY.md", "lists no tutorials"
-    for page in ["README.md", *(f"docs/{each}" for each in tutorials)]:
-        print(f"== {page}", flush=True)
-        ports = collections.defaultdict(brokers.free_port, playground_ports)
-        with contextlib.ExitStack() as background:
-            yield from run_page(ROOT / page, ports, dict(environment), background)
+@pytest.fixture(scope="module")
+def playground(work_dir):
+    """The playground broker, which all pages share."""
+    with work_dir("readme") as work:
+        (work / "tailwater").symlink_to(BINARY)
+        ports = {9092: free_port(), 8082: free_port()}
+        admin, registry, analytics = (free_address() for _ in range(3))
+        cli = Cli("Tailwater", f"127.0.0.1:{ports[9092]}", f"{work}/config")
+        cli.environment |= {"TAILWATER_LOG": "error", "TAILWATER_REGISTRY_URL": f"http://{registry}", "TAILWATER_ANALYTICS_URL": f"http://{analytics}"}
+        # The examples' `python3` is this one, which has confluent-kafka.
+        path = os.pathsep.join([str(work), str(Path(sys.executable).parent), os.environ["PATH"]])
+        environment = {**cli.environment, "TAILWATER_ADMIN_URL": admin, "PATH": path, "NO_COLOR": "1", "TMPDIR": str(work)}
 
-
-def main():
-    if not PYTHON.exists():
-        raise SystemExit(f"{PYTHON} is missing: run `tests/clients/run install`")
-    passed = failed = 0
-    with tempfile.TemporaryDirectory() as work:
-        port = brokers.free_port()
-        address, admin = f"127.0.0.1:{port}", f"127.0.0.1:{brokers.free_port()}"
-        Path(work, "tailwater").symlink_to(Path(BINARY).resolve())
-        cli = Cli("Tailwater", address, f"{work}/config")
-        cli.environment["TAILWATER_LOG"] = "error"
-        registry, http_port = f"127.0.0.1:{brokers.free_port()}", brokers.free_port()
-        cli.environment["TAILWATER_REGISTRY_URL"] = f"http://{registry}"
-        flags = ["--listen", address, "--admin", admin, "--shards", "2", "--registry", registry, "--http", f"127.0.0.1:{http_port}"]
-        analytics = f"127.0.0.1:{brokers.free_port()}"
-        flags += ["--analytics", analytics]
-        cli.environment["TAILWATER_ANALYTICS_URL"] = f"http://{analytics}"
-        path = os.pathsep.join([work, str(PYTHON.parent), os.environ["PATH"]])
-        environment = {**cli.environment, "TAILWATER_ADMIN_URL": admin, "PATH": path, "NO_COLOR": "1", "TMPDIR": work}
-        with serve(["--playground", *flags], cli.environment, subprocess.DEVNULL) as broker:
-            brokers.wait_port(broker, address)
+        words = ["serve", "--playground", "--disk-reserve", "64MiB", "--shards", "2", "--listen", cli.address, "--admin", admin]
+        words += ["--registry", registry, "--http", f"127.0.0.1:{ports[8082]}", "--analytics", analytics]
+        with Foreground(work / "playground.log", words, environment=cli.environment) as broker:
+            wait_for_port(broker.process, cli.address)
             wait_until("the demo topic has records", lambda: cli.start("consume", "orders").communicate()[0].count(b"\n") >= 5)
             wait_until("the demo topic is indexed", lambda: cli.start("indexes", "status", "demo", "--wait").wait() == 0)
             wait_until("the demo view has rows", lambda: cli.start("views", "get", "sales", "lamp").wait() == 0)
-            for name, failure in results({9092: port, 8082: http_port}, environment):
-                passed, failed = passed + (not failure), failed + bool(failure)
-                print(f"FAIL {name}: {failure}" if failure else f"PASS {name}", flush=True)
-    print(f"{passed} passed, {failed} failed")
-    return failed > 0 or passed == 0
+            yield Playground(environment, ports)
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+def test_the_book_lists_tutorials():
+    assert TUTORIALS
+
+
+@pytest.mark.parametrize("page", ["README.md", *(f"docs/{tutorial}" for tutorial in TUTORIALS)])
+def test_examples_print_what_the_page_shows(playground, started, cleanup, report, page):
+    ports = collections.defaultdict(free_port, playground.ports)
+    results = run_page(ROOT / page, ports, Shell(playground.environment, started, cleanup))
+    count = 0
+    for name, failure in results:
+        report(name, failure is None, failure)
+        count += 1
+    assert count or page != "README.md", "the README has no examples"

@@ -2,17 +2,14 @@
 import json
 import os
 import struct
-import subprocess
-import tempfile
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-import brokers
-import protocol
-from cli import Cli
-from waiting import wait_until
+import pytest
 
-from .sasl import CREATE_ACLS, CREATE_TOPICS, METADATA, Connection, array, string
+from system.harness import protocol
+from system.harness.cluster import TwoShardBroker
+from system.harness.sasl import CREATE_ACLS, CREATE_TOPICS, METADATA, Connection, array, string
+from system.harness.waiting import wait_until
 
 PASSWORD, BEARER = "password-hunter2", "aGVhZGVy.Y2xhaW1z.aHVudGVyMg"
 FLOOD = 10_001
@@ -21,16 +18,16 @@ DELETE_GROUPS, INCREMENTAL_ALTER_CONFIGS, OFFSET_DELETE = 42, 44, 47
 ELECT_LEADERS, ALTER_PARTITION_REASSIGNMENTS, UPDATE_FEATURES, UNREGISTER_BROKER, ADD_VOTER, REMOVE_VOTER = 43, 45, 57, 64, 80, 81
 
 
-def start(work, log):
-    """Starts the broker. Returns the process, the super user listener's address and the SASL listener's address."""
-    port, sasl = brokers.free_port(), f"127.0.0.1:{brokers.free_port()}"
-    (work / "jwks.json").write_text('{"keys":[]}')
-    configs = [
-        *brokers.ACL_CONFIGS[:2], brokers.ACL_CONFIGS[-1], f"listeners=PLAINTEXT://127.0.0.1:{port},SASL_PLAINTEXT://{sasl}",
-        "sasl.enabled.mechanisms=SCRAM-SHA-256,PLAIN,OAUTHBEARER", f"sasl.oauthbearer.jwks.endpoint.url=file://{work}/jwks.json",
-    ]  # fmt: skip
-    flags = ["--shards", "1", "--audit-log", f"{work}/audit", *(word for line in configs for word in ("--set", line))]
-    return *brokers.start_ours(work, flags, port, log), sasl
+@pytest.fixture
+def broker(request, deploy):
+    """A broker with ACLs and an audit log, which is not running yet."""
+    with deploy(request.node.name, TwoShardBroker) as broker:
+        broker.node.shards = 1
+        broker.node.flags += ["--audit-log", broker.work / "audit"]
+        jwks = broker.work / "jwks.json"
+        jwks.write_text('{"keys":[]}')
+        settings = {"sasl.enabled.mechanisms": "SCRAM-SHA-256,PLAIN,OAUTHBEARER", "sasl.oauthbearer.jwks.endpoint.url": f"file://{jwks}"}
+        yield broker.enable_acls().configure(settings)
 
 
 def create_topic(name, timeout_ms):
@@ -157,47 +154,36 @@ def check_events(report, lines, token):
     report("audit: authentication by delegation token names the owner", by_token == 1, str(by_token))
 
 
-def check_stalled_sink(report):
+def test_stalled_sink(report, broker):
     """The audit log is a pipe that has no reader until its queue is full."""
-    with tempfile.TemporaryDirectory() as scratch, ThreadPoolExecutor() as threads:
-        work = Path(scratch)
-        os.mkfifo(work / "audit")
-        process, address, sasl = start(work, subprocess.DEVNULL)
+    os.mkfifo(broker.work / "audit")
+    cli = broker.start().cli
+    cli.run("users", "add", "bob", stdin=b"secret\n")
+    with ThreadPoolExecutor() as threads:
         try:
-            brokers.wait_port(process, sasl)
-            cli = Cli("Tailwater", address, scratch)
-            cli.run("users", "add", "bob", stdin=b"secret\n")
-            with Connection(address) as admin, Connection(sasl) as bob:
+            with Connection(broker.bootstrap) as admin, Connection(broker.sasl_bootstrap) as bob:
                 acls = [b"\2" + string(f"t{n}") + b"\3" + string("User:bob") + string("*") + b"\3\3" for n in range(1500)]
                 admin.call(CREATE_ACLS, 1, array(acls))
                 waiting = threads.submit(admin.call, CREATE_TOPICS, 2, create_topic("late", 60_000))
                 served = bob.scram("bob", "secret") == 0 and "late" not in cli.text("topics", "list")
                 report("audit: a stalled sink delays only administrative requests", served and not waiting.done(), "")
-                written = threads.submit((work / "audit").read_text)
+                written = threads.submit((broker.work / "audit").read_text)
                 waiting.result()
         finally:
-            process.terminate()
-            process.wait()
+            # The reader of the pipe finishes only when the broker has closed it.
+            broker.node.stop()
         apis = [line["api"]["operation"] for line in map(json.loads, written.result().splitlines()) if line.get("message") == "change"]
         report("audit: a stalled sink loses no change", (apis.count("CreateAcls"), apis.count("CreateTopics")) == (1500, 1), str(len(apis)))
 
 
-def run(report):
-    """Runs all cases, calling `report(name, passed, details)` for each."""
-    check_stalled_sink(report)
-    with tempfile.TemporaryDirectory() as scratch, open(Path(scratch) / "log", "wb") as log:
-        work = Path(scratch)
-        process, address, sasl = start(work, log)
-        try:
-            brokers.wait_port(process, sasl)
-            cli = Cli("Tailwater", address, scratch)
-            wait_until("the broker has started", lambda: cli.start("topics", "list").wait() == 0)
-            fail_to_authenticate(sasl)
-            token, token_password = administer(cli, sasl)
-        finally:
-            process.terminate()
-            process.wait()
-        audit, logged = (work / "audit").read_text(), (work / "log").read_text()
+def test_logs_record_changes_and_failures(report, broker):
+    broker.start()
+    fail_to_authenticate(broker.sasl_bootstrap)
+    token, token_password = administer(broker.cli, broker.sasl_bootstrap)
+    broker.node.stop()
+
+    audit = (broker.work / "audit").read_text()
+    logged = broker.node.log.read_text()
     lines = [json.loads(line) for line in audit.splitlines()]
     check_changes(report, lines, token)
     check_events(report, lines, token)

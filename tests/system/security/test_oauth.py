@@ -6,16 +6,13 @@ import base64
 import json
 import os
 import subprocess
-import tempfile
 import time
-from pathlib import Path
-from unittest import mock
 
-import brokers
-from cli import Cli
-from waiting import wait_until
+import pytest
 
-from .sasl import AUTHENTICATION_FAILED, Connection
+from system.harness.deployment import AUTHORIZER_CLASS
+from system.harness.sasl import AUTHENTICATION_FAILED, Connection
+from system.harness.waiting import wait_until
 
 PACKAGE = "org.apache.kafka.common.security.oauthbearer"
 MODULE = f"{PACKAGE}.OAuthBearerLoginModule required"
@@ -33,6 +30,8 @@ LISTENERS = {
 # The smallest P-256 private key whose public x coordinate begins with a zero byte, in SEC 1 DER.
 SHORT_EC_KEY = bytes.fromhex("30310201010420") + (379).to_bytes(32, "big") + bytes.fromhex("a00a06082a8648ce3d030107")
 TOKEN_REQUEST_NOT_ALLOWED, INVALID_PRINCIPAL_TYPE = 64, 67
+
+pytestmark = pytest.mark.brokers("standalone", "kafka")
 
 
 def openssl(*words, data=None):
@@ -138,13 +137,58 @@ def outcome(address, authenticate):
             return "expired"
 
 
-def check_tokens(check, addresses, provider):
+@pytest.fixture(scope="module")
+def provider(work_dir):
+    with work_dir("provider") as work:
+        yield Provider(work)
+
+
+@pytest.fixture(scope="module")
+def broker(unstarted_broker, provider):
+    """A broker with one listener for each entry of LISTENERS."""
+    broker = unstarted_broker
+    for listener, own in LISTENERS.items():
+        broker.add_listener(listener.upper())
+        broker.configure({f"listener.name.{listener}.{key}": value for key, value in own.items()})
+    protocols = "".join(f",{name}:SASL_PLAINTEXT" for name in broker.listeners)
+    settings = {
+        "listener.security.protocol.map": f"PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT{protocols}",
+        "sasl.enabled.mechanisms": "OAUTHBEARER",
+        "sasl.oauthbearer.jwks.endpoint.url": f"file://{provider.jwks}",
+        "connection.failed.authentication.delay.ms": 0,
+        "delegation.token.secret.key": os.urandom(16).hex(),
+    }
+    if broker.is_tailwater:
+        broker.node.shards = 2
+        broker.memory = "512MiB"
+        settings |= {"roles": "limited=Group:contractors", "authorizer.class.name": AUTHORIZER_CLASS, "super.users": "User:ANONYMOUS;User:alice"}
+    else:
+        broker.environment["JAVA_TOOL_OPTIONS"] = f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls=file://{provider.jwks}"
+    broker.configure(settings).start()
+
+    token = provider.token(email="a")
+    wait_until("the JWKS is loaded", lambda: outcome(broker.listeners["RENAMED"], lambda connection: connection.oauth(token)) == "a")
+    return broker
+
+
+@pytest.fixture
+def address(broker):
+    """The listener with the default settings."""
+    return broker.listeners["DEFAULTS"]
+
+
+@pytest.fixture
+def check(report):
+    return lambda case, found, expected: report(case, found == expected, f"{found!r}, expected {expected!r}")
+
+
+def test_tokens(check, broker, address, provider):
     for listener, changes, expected in token_cases(provider.now):
         token = provider.token(**changes)
         if expected and changes.get("exp", provider.now) < provider.now:
             expected = "expired"
-        check(f"{listener} {changes}", outcome(addresses[listener], lambda c, token=token: c.oauth(token)), expected)
-    alice, address = provider.token(), addresses["defaults"]
+        check(f"{listener} {changes}", outcome(broker.listeners[listener.upper()], lambda c, token=token: c.oauth(token)), expected)
+    alice = provider.token()
     check("a forged signature", outcome(address, lambda c: c.oauth(alice[:-20] + "A" * 20)), None)
     check("OAuth with its own authzid", outcome(address, lambda c: c.oauth(alice, "alice")), "alice")
     check("OAuth with another authzid", outcome(address, lambda c: c.oauth(alice, "admin")), None)
@@ -154,8 +198,8 @@ def check_tokens(check, addresses, provider):
         check("the session ends with the token", 0 < connection.session_lifetime_ms <= 7_200_000, True)
 
 
-def check_scram(check, address, cli):
-    cli.run("users", "add", "bob", stdin=b"secret\n")
+def test_scram(check, broker, address):
+    broker.cli.run("users", "add", "bob", stdin=b"secret\n")
 
     def scram(*words, **options):
         return outcome(address, lambda connection: connection.scram(*words, **options))
@@ -176,7 +220,8 @@ def check_scram(check, address, cli):
         check("a delegation token cannot create another", connection.create_token()[0], TOKEN_REQUEST_NOT_ALLOWED)
 
 
-def check_stricter_than_kafka(check, address, provider, cli):
+@pytest.mark.brokers("standalone")
+def test_stricter_than_kafka(check, broker, address, provider):
     for name in ("*", "ANONYMOUS"):
         check(f"the reserved name {name}", outcome(address, lambda c, name=name: c.oauth(provider.token(sub=name))), None)
     with Connection(address) as connection:
@@ -187,49 +232,6 @@ def check_stricter_than_kafka(check, address, provider, cli):
         with Connection(address) as connection:
             connection.oauth(provider.token(groups=groups))
             check(f"a delegation token for a member of {groups!r}", connection.create_token()[0], expected)
-    removed = outcome(address, lambda c: c.scram("bob", "secret", before_proof=lambda: cli.run("users", "remove", "bob", "-y")))
+    broker.cli.run("users", "add", "carol", stdin=b"secret\n")
+    removed = outcome(address, lambda c: c.scram("carol", "secret", before_proof=lambda: broker.cli.run("users", "remove", "carol", "-y")))
     check("a user who is removed during the exchange", removed, None)
-
-
-def start(name, work, jwks):
-    """Starts a broker. Returns the process, the plaintext address and the address of each listener."""
-    addresses = {listener: f"127.0.0.1:{brokers.free_port()}" for listener in LISTENERS}
-    listeners = "".join(f",{listener.upper()}://{address}" for listener, address in addresses.items())
-    protocols = "".join(f",{listener.upper()}:SASL_PLAINTEXT" for listener in LISTENERS)
-    configs = [
-        f"listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT{protocols}", "sasl.enabled.mechanisms=OAUTHBEARER",
-        f"sasl.oauthbearer.jwks.endpoint.url=file://{jwks}", "connection.failed.authentication.delay.ms=0",
-        f"delegation.token.secret.key={os.urandom(16).hex()}",
-        *(f"listener.name.{listener}.{key}={value}" for listener, own in LISTENERS.items() for key, value in own.items()),
-    ]  # fmt: skip
-    if name == "Kafka":
-        with mock.patch.dict(os.environ, JAVA_TOOL_OPTIONS=f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls=file://{jwks}"):
-            return *brokers.start_kafka(work, configs, listeners), addresses
-    port = brokers.free_port()
-    configs += [f"listeners=PLAINTEXT://127.0.0.1:{port}{listeners}", "roles=limited=Group:contractors"]
-    configs += [f"authorizer.class.name={brokers.AUTHORIZER}", "super.users=User:ANONYMOUS;User:alice"]
-    return *brokers.start_ours(work, [word for line in configs for word in ("--set", line)], port), addresses
-
-
-def run(report, names=("Tailwater", "Kafka")):
-    """Runs all cases, calling `report(name, passed, details)` for each."""
-    with tempfile.TemporaryDirectory() as scratch:
-        provider = Provider(Path(scratch))
-        for name in names:
-            process, plaintext, addresses = start(name, scratch, provider.jwks)
-
-            def check(case, found, expected, name=name):
-                report(f"{name}: {case}", found == expected, f"{found!r}, expected {expected!r}")
-
-            try:
-                for address in (plaintext, *addresses.values()):
-                    brokers.wait_port(process, address)
-                cli = Cli(name, plaintext, scratch)
-                wait_until(f"{name} has loaded the JWKS", lambda: outcome(addresses["renamed"], lambda c: c.oauth(provider.token(email="a"))) == "a")
-                check_tokens(check, addresses, provider)
-                check_scram(check, addresses["defaults"], cli)
-                if name == "Tailwater":
-                    check_stricter_than_kafka(check, addresses["defaults"], provider, cli)
-            finally:
-                process.kill()
-                process.wait()

@@ -11,13 +11,14 @@ import socket
 import ssl
 import struct
 import subprocess
-import tempfile
-from pathlib import Path
 
-import brokers
-from cli import BINARY
+import pytest
 
-from .sasl import Connection
+from system.harness.cli import BINARY
+from system.harness.foreground import refused, serve
+from system.harness.ports import free_address, wait_for_port
+from system.harness.sasl import Connection
+from system.harness.waiting import wait_until
 
 STORE_PASSWORD, KEY_PASSWORD = "store-hunter2", "key-hunter2"
 REJECTED, ANONYMOUS = "(rejected)", "(anonymous)"
@@ -75,9 +76,9 @@ keytool -exportcert -rfc -alias own -keystore ec.jks -storepass $STORE | cat - x
 
 
 def store(kind, file, password=STORE_PASSWORD):
-    """Returns the settings for a keystore or truststore in the working directory."""
+    """Returns the settings for a keystore or truststore in the directory of MATERIAL."""
     kind_of_file = {"p12": "PKCS12", "jks": "JKS", "jceks": "JCEKS"}.get(file.split(".")[-1], "PEM")
-    settings = {f"ssl.{kind}.location": f"$WORK/{file}", f"ssl.{kind}.type": kind_of_file}
+    settings = {f"ssl.{kind}.location": f"$MATERIAL/{file}", f"ssl.{kind}.type": kind_of_file}
     return settings | ({f"ssl.{kind}.password": password} if password and kind_of_file != "PEM" else {})
 
 
@@ -90,17 +91,17 @@ def mutual(file, password=STORE_PASSWORD, rules="DEFAULT"):
     return keystore("broker.pem") | store("truststore", file, password) | required
 
 
-def inline(work, *files):
+def inline(material, *files):
     """Returns PEM files as one property value with continuation lines."""
-    return " \\\n  ".join(line for file in files for line in (work / file).read_text().splitlines())
+    return " \\\n  ".join(line for file in files for line in (material / file).read_text().splitlines())
 
 
-def inline_stores(work, key, chain, trust):
+def inline_stores(material, key, chain, trust):
     values = {"ssl.keystore.key": key, "ssl.keystore.certificate.chain": chain, "ssl.truststore.certificates": trust}
-    return {"ssl.keystore.type": "PEM", "ssl.truststore.type": "PEM"} | {name: inline(work, file) for name, file in values.items()}
+    return {"ssl.keystore.type": "PEM", "ssl.truststore.type": "PEM"} | {name: inline(material, file) for name, file in values.items()}
 
 
-def listeners(work):
+def listeners(material):
     """Returns each listener's settings and the expected principal per client certificate (None: no certificate)."""
     serves = {None: ANONYMOUS}
     only_y = {"of-y": "CN=of-y", "of-x": REJECTED, "broker": "CN=broker", "of-broker": REJECTED, None: REJECTED}
@@ -119,7 +120,7 @@ def listeners(work):
         "group": (mutual("y.crt", rules="RULE:.*CN=(?<cn>[^,]+).*/${cn}/U"), {"of-y": "OF-Y", "named": "JÜRGEN", "nameless": REJECTED}),
         "ascii": (mutual("y.crt", rules=r"RULE:.*CN=([\\w-]+)(,.*)?/$1/,RULE:(O=.*)/$10/"), {"of-y": "of-y", "named": REJECTED, "nameless": "O=nameless0"}),
         "norules": (mutual("y.crt", rules=""), {"of-y": REJECTED}),
-        "inline": (inline_stores(work, "broker.key", "broker.crt", "y.crt") | {"ssl.client.auth": "required"}, {"of-y": "CN=of-y", "of-x": REJECTED}),
+        "inline": (inline_stores(material, "broker.key", "broker.crt", "y.crt") | {"ssl.client.auth": "required"}, {"of-y": "CN=of-y", "of-x": REJECTED}),
         "jks": (keystore("both.jks", KEY_PASSWORD), serves),
         "jksec": (keystore("ec.jks"), serves),
         "legacy": (keystore("legacy.p12"), serves),
@@ -138,33 +139,57 @@ VERSIONS = {"TLSv1.2": ssl.TLSVersion.TLSv1_2, "TLSv1.3": ssl.TLSVersion.TLSv1_3
 DISABLED_VERSIONS = {"tls12": "TLSv1.3", "tls13": "TLSv1.2"}
 
 
-def lines(work, settings, prefix=""):
-    return [f"{prefix}{key}={value.replace('$WORK', str(work))}" for key, value in settings.items()]
+def lines(material, settings, prefix=""):
+    return [f"{prefix}{key}={value.replace('$MATERIAL', str(material))}" for key, value in settings.items()]
 
 
-def start(work, is_kafka, cases):
-    """Starts a broker with these listeners. Returns the process and the listeners' addresses."""
-    addresses = {name: f"127.0.0.1:{brokers.free_port()}" for name in cases}
-    more = "".join(f",{name.upper()}://{address}" for name, address in addresses.items())
-    config = [line for name, (settings, _) in cases.items() for line in lines(work, settings, f"listener.name.{name}.")]
+def listener_lines(material, cases):
+    """Returns the settings of a broker with these TLS listeners."""
+    config = [line for name, (settings, _) in cases.items() for line in lines(material, settings, f"listener.name.{name}.")]
     protocols = "".join(f",{name.upper()}:SSL" for name in cases)
     config.append(f"listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT{protocols}")
     config.append(f"delegation.token.secret.key={os.urandom(16).hex()}")
-    if is_kafka:
-        return brokers.start_kafka(work, [*config, "num.network.threads=1"], more)[0], addresses
-    (work / "ours.properties").write_text("\n".join(config))
-    flags = ["--config", f"{work}/ours.properties", "--set", f"listeners={more[1:]}"]
-    with open(work / "ours.log", "w") as log:
-        return brokers.start_ours(work, flags, log=log)[0], addresses
+    return config
 
 
-def principal(work, address, client, version):
+@pytest.fixture(scope="module")
+def material(work_dir):
+    """The directory with the files that MATERIAL writes."""
+    with work_dir("material") as material:
+        shell(material, MATERIAL)
+        yield material
+
+
+@pytest.fixture(scope="module")
+def cases(unstarted_broker, material):
+    return listeners(material) | (OURS_ONLY if unstarted_broker.is_tailwater else {})
+
+
+@pytest.fixture(scope="module")
+def addresses(unstarted_broker, material, cases):
+    """The address of each listener of a running broker."""
+    broker = unstarted_broker
+    addresses = {name: broker.add_listener(name.upper()) for name in cases}
+    config = listener_lines(material, cases)
+    if broker.is_tailwater:
+        broker.node.shards = 2
+        broker.memory = "512MiB"
+        # Only a file can have continuation lines.
+        file = broker.work / "listeners.properties"
+        file.write_text("\n".join(config))
+        broker.start("--config", file)
+    else:
+        broker.configure(line.split("=", 1) for line in [*config, "num.network.threads=1"]).start()
+    return addresses
+
+
+def principal(material, address, client, version):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.minimum_version = context.maximum_version = VERSIONS[version]
-    context.load_verify_locations(work / "brokers.crt")
+    context.load_verify_locations(material / "brokers.crt")
     if client:
-        context.load_cert_chain(work / f"{client}.pem")
+        context.load_cert_chain(material / f"{client}.pem")
     # CreateDelegationToken v1 without client ID and renewers.
     request = struct.pack(">hhihiq", 38, 1, 0, -1, 0, -1)
     host, port = address.split(":")
@@ -184,28 +209,30 @@ def principal(work, address, client, version):
     return name[2 : 2 + int.from_bytes(name[:2], "big")].decode()
 
 
-def check_listeners(report, work, broker, cases, addresses):
+@pytest.mark.brokers("standalone", "kafka")
+def test_listeners(report, material, cases, addresses):
     for name, (_, clients) in cases.items():
         for client, expected in clients.items():
-            found = {version: principal(work, addresses[name], client, version) for version in VERSIONS}
+            found = {version: principal(material, addresses[name], client, version) for version in VERSIONS}
             wanted = {version: REJECTED if DISABLED_VERSIONS.get(name) == version else expected for version in VERSIONS}
-            report(f"{broker}: listener {name}, certificate {client}: {expected}", found == wanted, str(found))
+            report(f"listener {name}, certificate {client}: {expected}", found == wanted, str(found))
 
 
-def command_line(work, address, settings):
+def command_line(material, address, settings):
     """Runs a command with these client settings. Returns its error output, or None if it succeeds."""
-    file = work / "client.properties"
-    file.write_text("\n".join(["security.protocol=SSL", *lines(work, settings)]))
-    env = {**os.environ, "HOME": str(work), "XDG_CONFIG_HOME": str(work)}
+    file = material / "client.properties"
+    file.write_text("\n".join(["security.protocol=SSL", *lines(material, settings)]))
+    env = {**os.environ, "HOME": str(material), "XDG_CONFIG_HOME": str(material)}
     done = subprocess.run([BINARY, "topics", "list", "-b", address, "-F", file], env=env, capture_output=True, text=True, check=False, timeout=120)
     return done.stderr if done.returncode else None
 
 
 def pem_client(key):
-    return store("truststore", "x.crt") | {"ssl.certificate.location": "$WORK/of-y.crt", "ssl.key.location": f"$WORK/{key}", "ssl.key.password": KEY_PASSWORD}
+    return store("truststore", "x.crt") | {"ssl.certificate.location": "$MATERIAL/of-y.crt", "ssl.key.location": f"$MATERIAL/{key}", "ssl.key.password": KEY_PASSWORD}
 
 
-def check_command_line(report, work, broker, addresses):
+@pytest.mark.brokers("standalone", "kafka")
+def test_command_line(report, material, addresses):
     trusts_x, any_host = store("truststore", "x.crt"), {"ssl.endpoint.identification.algorithm": ""}
     for name, listener, settings, error in [
         ("JKS truststore", "jks", store("truststore", "x.jks"), None),
@@ -215,7 +242,7 @@ def check_command_line(report, work, broker, addresses):
         ("legacy PKCS#12 keystore", "pem", trusts_x | keystore("client.p12", STORE_PASSWORD), None),
         ("JKS keystore with a key password", "leaf", trusts_x | keystore("both.jks", KEY_PASSWORD), None),
         ("encrypted PKCS#8", "pem", pem_client("client-aes.key"), None),
-        ("inline PEM", "pem", inline_stores(work, "client-aes.key", "of-y.crt", "x.crt") | {"ssl.key.password": KEY_PASSWORD}, None),
+        ("inline PEM", "pem", inline_stores(material, "client-aes.key", "of-y.crt", "x.crt") | {"ssl.key.password": KEY_PASSWORD}, None),
         ("v1 client certificate", "pem", trusts_x | keystore("v1.pem"), None),
         ("v1 broker without verification", "v1", {"enable.ssl.certificate.verification": "false"}, None),
         ("v1 broker without host name check", "v1", trusts_x | any_host, None),
@@ -224,20 +251,21 @@ def check_command_line(report, work, broker, addresses):
         ("PKCS#12 with an empty password", "pem", trusts_x | store("keystore", "open.p12", None), None),
         ("ssl.enabled.protocols", "tls12", trusts_x | {"ssl.enabled.protocols": "TLSv1.3"}, "TLS"),
     ]:
-        output = command_line(work, addresses[listener], settings)
-        report(f"{broker}: command line: {name}", output is None if error is None else error in (output or ""), str(output))
+        output = command_line(material, addresses[listener], settings)
+        report(f"command line: {name}", output is None if error is None else error in (output or ""), str(output))
 
 
-def shell(work, script, typed=()):
+def shell(material, script, typed=()):
     """Runs a script without a terminal, so that password prompts read the lines in `typed`."""
     env = {**os.environ, "STORE": STORE_PASSWORD, "KEY": KEY_PASSWORD}
     typed = "".join(f"{line}\n" for line in typed)
-    done = subprocess.run(["bash", "-ec", script], cwd=work, env=env, input=typed, text=True, capture_output=True, check=False, start_new_session=True)
+    done = subprocess.run(["bash", "-ec", script], cwd=material, env=env, input=typed, text=True, capture_output=True, check=False, start_new_session=True)
     assert done.returncode == 0, done.stderr[-2000:]
 
 
-def check_conversions(report, work, address):
+def test_conversions(report, material, addresses):
     """Each unsupported input gets its reason and a command, and the command's output is accepted."""
+    address = addresses["pem"]
     trusts_x, as_y = store("truststore", "x.crt"), keystore("of-y.pem")
     renewed = "openssl x509 -req -in new.csr -CA y.crt -CAkey y.key -set_serial 1 | cat - new-key.pem >new.pem"
     for reason, settings, typed, then, converted in [
@@ -249,138 +277,97 @@ def check_conversions(report, work, address):
         ("RSA with 1024 bits", trusts_x | keystore("rsa1024.pem"), [], renewed, trusts_x | keystore("new.pem")),
         ("marked as trusted", as_y | store("truststore", "unmarked.p12"), [STORE_PASSWORD] * 2, "", as_y | store("truststore", "truststore.p12")),
     ]:  # fmt: skip
-        output = command_line(work, address, settings) or ""
+        output = command_line(material, address, settings) or ""
         command = re.search(r"`((?:openssl|keytool) [^`]*)`", output)
         if reason in output and command:
-            shell(work, f"cp x.crt ca.pem; {command[1]}; {then}", typed)
-            output = command_line(work, address, converted)
+            shell(material, f"cp x.crt ca.pem; {command[1]}; {then}", typed)
+            output = command_line(material, address, converted)
         report(f"conversion: {reason}", output is None, str(output))
 
 
-def check_startup_errors(report, work):
-    key = (work / "broker.key").read_text()
-    (work / "truncated.pem").write_text((work / "broker.crt").read_text() + key.replace("\n", " ").split("-----END")[0])
+def test_startup_errors(subtests, material, work):
+    key = (material / "broker.key").read_text()
+    (material / "truncated.pem").write_text((material / "broker.crt").read_text() + key.replace("\n", " ").split("-----END")[0])
     secrets = [key.splitlines()[3], json.dumps(list(key.splitlines()[3].encode()))[1:-1], "hunter2"]
     for reason, settings in [
         ("malformed PEM", keystore("truncated.pem")),
-        ("in place of a file name", {"ssl.keystore.location": inline(work, "broker.key")}),
+        ("in place of a file name", {"ssl.keystore.location": inline(material, "broker.key")}),
         ("set ssl.key.password", keystore("aes.pem")),
         ("set ssl.key.password", keystore("both.jks")),
         ("ssl.key.password is wrong", keystore("3des.pem", "wrong-hunter2")),
         ("integrity check", store("keystore", "both.jks", "wrong-hunter2")),
         ("integrity check", mutual("both.p12", "wrong-hunter2")),
         ("are encrypted", mutual("both.p12", None)),
-        ("remove one of them", mutual("y.crt") | {"ssl.truststore.certificates": inline(work, "x.crt")}),
+        ("remove one of them", mutual("y.crt") | {"ssl.truststore.certificates": inline(material, "x.crt")}),
         ("ssl.client.auth", mutual("y.crt") | {"ssl.client.auth": "require"}),
         ("ssl.trustmanager.algorithm", mutual("y.crt") | {"ssl.trustmanager.algorithm": "Spiffe"}),
         ("lookaround", mutual("y.crt", rules="RULE:^CN=(?!admin)(.*)$/$1/")),
     ]:
-        process, addresses = start(work, False, {"bad": (settings, {})})
-        try:
-            brokers.wait_port(process, addresses["bad"])
-        except SystemExit:
-            pass
-        process.kill()
-        status, log = process.wait(), (work / "ours.log").read_text()
-        report(f"startup error without secrets: {reason}", status > 0 and reason in log and not any(secret in log for secret in secrets), log[-500:])
+        with subtests.test(f"startup error without secrets: {reason}"):
+            config = work / "bad.properties"
+            config.write_text("\n".join(listener_lines(material, {"bad": (settings, {})})))
+            message = refused(serve(work, "--config", config, "--listen", f"BAD://{free_address()}"), re.escape(reason))
+            assert not any(secret in message for secret in secrets)
 
 
-def start_with_jwks(work, endpoint, truststore, log=subprocess.DEVNULL):
-    """Starts a broker that fetches its JWKS by HTTPS from a listening socket. Returns the process."""
+def serve_with_jwks(work, endpoint, truststore):
+    """Returns the arguments for a broker that fetches its JWKS by HTTPS from a listening socket."""
     endpoint.settimeout(60)
-    options = f'ssl.truststore.location="{work / truststore}" ssl.truststore.password="{STORE_PASSWORD}"'
+    options = f'ssl.truststore.location="{truststore}" ssl.truststore.password="{STORE_PASSWORD}"'
     settings = [
-        f"listeners=SASL_PLAINTEXT://127.0.0.1:{brokers.free_port()}", "sasl.enabled.mechanisms=OAUTHBEARER",
+        "sasl.enabled.mechanisms=OAUTHBEARER",
         f"sasl.oauthbearer.jwks.endpoint.url=https://127.0.0.1:{endpoint.getsockname()[1]}/",
-    ]  # fmt: skip
+    ]
     module = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule"
     (work / "jwks.properties").write_text(f"listener.name.sasl_plaintext.oauthbearer.sasl.jaas.config={module} required {options};")
-    flags = ["--config", f"{work}/jwks.properties", *(word for one in settings for word in ("--set", one))]
-    return brokers.start_ours(work, flags, log=log)[0]
+    flags = ["--config", work / "jwks.properties", *(word for one in settings for word in ("--set", one))]
+    return serve(work, "--listen", f"SASL_PLAINTEXT://{free_address()}", *flags)
 
 
-def check_jwks_redirect(report, work):
+def test_jwks_redirect_to_http_is_not_followed(material, work, started):
     """Whoever could answer a redirect to plain HTTP could supply the signing keys."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(work / "of-x.pem")
+    context.load_cert_chain(material / "of-x.pem")
     with socket.create_server(("127.0.0.1", 0)) as endpoint, socket.create_server(("127.0.0.1", 0)) as plain:
-        process = start_with_jwks(work, endpoint, "x.jks", subprocess.PIPE)
-        try:
+        with started(*serve_with_jwks(work, endpoint, material / "x.jks")) as broker:
             with context.wrap_socket(endpoint.accept()[0], server_side=True) as peer:
                 peer.recv(4096)
                 location = f"http://127.0.0.1:{plain.getsockname()[1]}/"
                 peer.sendall(f"HTTP/1.1 302 Found\r\nLocation: {location}\r\nContent-Length: 0\r\n\r\n".encode())
-                error = next((line for line in process.stderr if b"JWKS" in line), b"")
-            is_followed = select.select([plain], [], [], 0)[0]
-        finally:
-            process.kill()
-            process.communicate()
-    report("JWKS endpoint: a redirect from HTTPS to HTTP is not followed", bool(error) and not is_followed, str(error))
+                wait_until("the error is logged", lambda: "JWKS" in broker.log.read_text())
+            assert not select.select([plain], [], [], 0)[0]
 
 
-def check_sasl_ignores_mapping(report, work):
+@pytest.mark.parametrize(("client", "expected"), [("of-y", 0), ("of-x", REJECTED)])
+def test_sasl_ignores_mapping(material, work, started, client, expected):
     """As in Kafka, the certificate on a SASL_SSL listener must be trusted, but need not match a mapping rule."""
-    address = f"127.0.0.1:{brokers.free_port()}"
-    config = lines(work, mutual("y.crt", rules="RULE:OU=(.*)/$1/"), "listener.name.sasl_ssl.")
-    (work / "sasl.properties").write_text("\n".join(config))
-    process, _ = brokers.start_ours(work, ["--config", f"{work}/sasl.properties", "--set", f"listeners=SASL_SSL://{address}"])
-    try:
-        brokers.wait_port(process, address)
-        for client, expected in [("of-y", 0), ("of-x", REJECTED)]:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            context.check_hostname = False
-            context.load_verify_locations(work / "brokers.crt")
-            context.load_cert_chain(work / f"{client}.pem")
-            try:
-                with Connection(address, context) as connection:
-                    found = connection.handshake("PLAIN")
-            except (ssl.SSLError, ConnectionError):
-                found = REJECTED
-            report(f"SASL_SSL with the unmapped certificate {client}: {expected}", found == expected, str(found))
-    finally:
-        process.kill()
-        process.wait()
+    config = work / "sasl.properties"
+    config.write_text("\n".join(lines(material, mutual("y.crt", rules="RULE:OU=(.*)/$1/"), "listener.name.sasl_ssl.")))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.load_verify_locations(material / "brokers.crt")
+    context.load_cert_chain(material / f"{client}.pem")
+
+    address = free_address()
+    with started(*serve(work, "--config", config, "--listen", f"SASL_SSL://{address}")) as broker:
+        wait_for_port(broker.process, address)
+        try:
+            with Connection(address, context) as connection:
+                found = connection.handshake("PLAIN")
+        except (ssl.SSLError, ConnectionError):
+            found = REJECTED
+    assert found == expected
 
 
-def check_jwks_truststore(report, work):
+@pytest.mark.parametrize(("file", "is_trusted"), [("x.jks", True), ("both.p12", False)])
+def test_jwks_truststore(material, work, started, file, is_trusted):
     """The JWKS endpoint, whose certificate is from X, is verified against the truststore in the JAAS options."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(work / "of-x.pem")
-    for file, is_trusted in [("x.jks", True), ("both.p12", False)]:
-        with socket.create_server(("127.0.0.1", 0)) as endpoint:
-            process = start_with_jwks(work, endpoint, file)
-            try:
-                with context.wrap_socket(endpoint.accept()[0], server_side=True) as peer:
-                    is_fetched = peer.recv(3) == b"GET"
-            except (ssl.SSLError, ConnectionError):
-                is_fetched = False
-            finally:
-                process.kill()
-                process.wait()
-        report(f"JWKS endpoint with the truststore {file}: {'trusted' if is_trusted else REJECTED}", is_fetched == is_trusted)
-
-
-def run(report):
-    """Calls report(name, passed, details) for each case."""
-    with tempfile.TemporaryDirectory() as scratch:
-        work = Path(scratch)
-        shell(work, MATERIAL)
-        common = listeners(work)
-        for broker, cases in [("tailwater", common | OURS_ONLY), ("kafka", common)]:
-            process, addresses = start(work, broker == "kafka", cases)
-            try:
-                for address in addresses.values():
-                    brokers.wait_port(process, address, 180)
-                check_listeners(report, work, broker, cases, addresses)
-                check_command_line(report, work, broker, addresses)
-                if broker == "tailwater":
-                    check_conversions(report, work, addresses["pem"])
-            except SystemExit as failure:
-                report(f"{broker} starts", False, f"{failure}: {(work / 'ours.log').read_text()[-500:]}")
-            finally:
-                process.kill()
-                process.wait()
-        check_jwks_truststore(report, work)
-        check_jwks_redirect(report, work)
-        check_sasl_ignores_mapping(report, work)
-        check_startup_errors(report, work)
+    context.load_cert_chain(material / "of-x.pem")
+    with socket.create_server(("127.0.0.1", 0)) as endpoint, started(*serve_with_jwks(work, endpoint, material / file)):
+        try:
+            with context.wrap_socket(endpoint.accept()[0], server_side=True) as peer:
+                is_fetched = peer.recv(3) == b"GET"
+        except (ssl.SSLError, ConnectionError):
+            is_fetched = False
+    assert is_fetched == is_trusted

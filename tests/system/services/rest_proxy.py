@@ -3,7 +3,7 @@ import base64
 import contextlib
 import json
 
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.harness.deployment import unique
 from system.harness.web import send_request

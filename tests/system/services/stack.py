@@ -1,5 +1,5 @@
 """Brokers with the registry and the HTTP API."""
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.harness.cluster import Standalone
 from system.harness.deployment import unique

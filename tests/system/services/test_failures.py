@@ -8,7 +8,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.harness.deployment import unique
 from system.harness.web import DISCONNECTED, events, open_request, request

@@ -9,12 +9,12 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from browser import Browser
-from waiting import wait_until
+from system.harness.browser import Browser
+from system.harness.waiting import wait_until
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
-from system import TESTS
+from system import ROOT
 from system.harness.deployment import unique
 from system.harness.web import authority, events, open_request, request
 from system.services.schemas import record
@@ -188,7 +188,7 @@ def test_browser_resumes_after_restarts(stack):
             pass
 
     host, port = authority(stack.origin).split(":")
-    handler, topic = functools.partial(Examples, directory=TESTS.parent / "examples"), stack.topic()
+    handler, topic = functools.partial(Examples, directory=ROOT / "examples"), stack.topic()
     with http.server.ThreadingHTTPServer((host, int(port)), handler) as pages, Browser() as browser:
         threading.Thread(target=pages.serve_forever, daemon=True).start()
         browser.open(f"{stack.origin}/browser.html?api={stack.api}&topic={topic}")

@@ -4,7 +4,7 @@ import json
 
 import confluent_kafka
 import pytest
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.harness.deployment import unique
 from system.harness.services import Endpoints

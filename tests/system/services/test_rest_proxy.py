@@ -5,7 +5,7 @@ import contextlib
 import json
 
 import pytest
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.harness.deployment import unique
 from system.services.rest_proxy import (

@@ -5,7 +5,7 @@ import re
 
 import pytest
 from confluent_kafka import KafkaException, Producer
-from waiting import wait_until
+from system.harness.waiting import wait_until
 
 from system.harness.deployment import unique
 from system.services.rest_proxy import call, fails, partitions_of, send

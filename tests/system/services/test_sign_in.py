@@ -5,7 +5,7 @@ import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-import brokers
+from system.harness.ports import free_port
 import pytest
 
 from system.harness.cluster import StableCluster
@@ -19,7 +19,7 @@ GUESSERS = 300
 def test_sustained_guesses_lock_nobody_out(deploy):
     with deploy("guesses", StableCluster) as cluster:
         for node in cluster.enable_acls().add_voters("--cluster-secret-file", cluster.secret_file()):
-            cluster.sasl_bootstrap = f"127.0.0.1:{brokers.free_port()}"
+            cluster.sasl_bootstrap = f"127.0.0.1:{free_port()}"
             node.listeners = f"PLAINTEXT://{node.address},SASL_PLAINTEXT://{cluster.sasl_bootstrap}"
             node.start()
         cluster.wait_until_replicated()

@@ -1,4 +1,4 @@
-"""Cases of tests/clients/services for the OpenTelemetry exporter."""
+"""The OpenTelemetry exporter."""
 import base64
 import contextlib
 import http.server
@@ -11,8 +11,10 @@ import threading
 from google.protobuf.json_format import ParseDict
 from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportMetricsServiceRequest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
-from served import certificates, get, refused, run, serve, started
-from waiting import wait_until
+
+from system.harness.foreground import refused, serve
+from system.harness.waiting import wait_until
+from system.harness.web import get
 
 MESSAGES = {"/v1/metrics": ExportMetricsServiceRequest, "/v1/traces": ExportTraceServiceRequest}
 
@@ -93,12 +95,12 @@ def counter(broker, series):
     return int(re.search(rf"(?m)^tailwater_otlp_{series} (\d+)$", get(broker.url("admin") + "/metrics"))[1])
 
 
-def otlp_exports_every_metric_and_slow_requests(work):
-    ca, certificate, key = certificates(work)
+def test_otlp_exports_every_metric_and_slow_requests(work, started, certificates):
+    ca, certificate, key = certificates
     (work / "headers").write_text("Authorization: Bearer a:b\n\nX-Tenant: one\n")
     flags = ["--otlp-ca", ca, "--otlp-headers", work / "headers", "--otlp-interval", "1s", "--otlp-slow-threshold", "1us", "--otlp-sample-rate", 0]
     with collecting(certificate, key) as (collector, url), started(*serve(work, "--admin", "127.0.0.1:0", "--otlp-endpoint", url, *flags)) as broker:
-        run("produce", "t", "x", "-b", broker.address(), "-X", "client.id=traced")
+        broker.cli().run("produce", "t", "x", "-X", "client.id=traced")
 
         def scraped_names():
             text = get(broker.url("admin") + "/metrics")
@@ -127,19 +129,19 @@ def otlp_exports_every_metric_and_slow_requests(work):
         assert counter(broker, 'export_failures_total{signal="metrics"}') == 0
 
 
-def otlp_samples_requests_without_the_admin_api(work):
+def test_otlp_samples_requests_without_the_admin_api(work, started):
     with collecting() as (collector, url), started(*serve(work, "--otlp-endpoint", url, "--otlp-slow-threshold", "3600s")) as broker:
-        run("topics", "list", "-b", broker.address())
+        broker.cli().run("topics", "list")
         [parent, *_] = wait_until("a request is sampled", collector.spans)
         assert attributes(parent)["tailwater.trace.reason"] == "sampled"
         wait_until("the metrics are exported", lambda: "tailwater_ready" in collector.metrics())
         broker.stop()
-        assert "OTLP" not in broker.err.read_text() and collector.metrics()["tailwater_ready"].gauge.data_points[0].as_int == 0
+        assert "OTLP" not in broker.log.read_text() and collector.metrics()["tailwater_ready"].gauge.data_points[0].as_int == 0
 
 
-def otlp_counts_failures(work):
+def test_otlp_counts_failures(work, started, certificates):
     flags = ["--admin", "127.0.0.1:0", "--otlp-interval", "1s", "--log-format", "json"]
-    _, certificate, key = certificates(work)
+    _, certificate, key = certificates
     with collecting() as (elsewhere, elsewhere_url):
         for response, tls, says in [
             ((307, {"Location": f"{elsewhere_url}/v1/metrics"}, b""), (), "307"),
@@ -152,25 +154,25 @@ def otlp_counts_failures(work):
                     [warning] = wait_until("the failure is logged", lambda broker=broker: broker.events("OTLP export failed"))
                     assert says in warning["error"], warning
                     if tls:
-                        run("topics", "list", "-b", broker.address())
+                        broker.cli().run("topics", "list")
                         wait_until("the trace is counted", lambda broker=broker: counter(broker, "traces_dropped_total"))
                         assert counter(broker, 'export_failures_total{signal="metrics"}') > 0
         assert not elsewhere.received
 
 
-def otlp_stalled_collector_blocks_nothing(work):
+def test_otlp_stalled_collector_blocks_nothing(work, started):
     with socket.create_server(("127.0.0.1", 0)) as stalled:
         url = f"http://127.0.0.1:{stalled.getsockname()[1]}"
         with started(*serve(work, "--admin", "127.0.0.1:0", "--otlp-endpoint", url, "--log-format", "json")) as broker:
             stalled.settimeout(60)
             with stalled.accept()[0]:
-                run("produce", "t", "x", "-b", broker.address())
+                broker.cli().run("produce", "t", "x")
                 assert "tailwater_ready 1" in get(broker.url("admin") + "/metrics")
                 broker.stop()
             assert broker.events("abandoned the last OTLP export")
 
 
-def otlp_invalid_settings_are_refused(work):
+def test_otlp_invalid_settings_are_refused(work):
     (work / "headers").write_text("hunter2\n")
     refused(serve(work, "--otlp-endpoint", "localhost:4318"), "otlp-endpoint.*http://")
     refused(serve(work, "--otlp-endpoint", "http://localhost:4318/v1/traces"), "base URL")
@@ -181,12 +183,3 @@ def otlp_invalid_settings_are_refused(work):
         (["--otlp-endpoint", "https://localhost", "--otlp-ca", work / "none.pem"], "otlp-ca.*none.pem"),
     ]:
         assert "hunter2" not in refused(serve(work, *flags), says)
-
-
-CASES = [
-    otlp_exports_every_metric_and_slow_requests,
-    otlp_samples_requests_without_the_admin_api,
-    otlp_counts_failures,
-    otlp_stalled_collector_blocks_nothing,
-    otlp_invalid_settings_are_refused,
-]

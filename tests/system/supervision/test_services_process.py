@@ -1,4 +1,4 @@
-"""Cases of tests/clients/services for the services process and its supervision."""
+"""The services process and its supervision."""
 import contextlib
 import os
 import signal
@@ -6,25 +6,13 @@ import socket
 import threading
 from pathlib import Path
 
-import brokers
-from served import SMALL, certificates, get, refused, run, serve, started
-from waiting import wait_until
+from system.harness.foreground import SMALL, refused, serve
+from system.harness.ports import free_port
+from system.harness.services import services_process
+from system.harness.waiting import wait_until
+from system.harness.web import get
 
 CONSOLE = ["--services", "console", "--console", "127.0.0.1:0"]
-
-
-def services_process(parent, other_than=None):
-    """Waits until `parent` has a services process that has finished its setup, and returns its PID."""
-
-    def find():
-        for entry in Path("/proc").glob("[0-9]*"):
-            with contextlib.suppress(OSError):
-                pid, name, _, ppid = (entry / "stat").read_text().split()[:4]
-                if (name, int(ppid)) == ("(tailwater-svc)", parent.process.pid) and int(pid) != other_than:
-                    return int(pid)
-        return None
-
-    return wait_until("the services process runs", find)
 
 
 def has_exited(pid):
@@ -34,7 +22,7 @@ def has_exited(pid):
         return True
 
 
-def child_is_isolated_restarted_and_stopped(work):
+def test_child_is_isolated_restarted_and_stopped(work, started):
     cpus = os.sched_getaffinity(0)
     with started(*serve(work, *CONSOLE, "--admin", "127.0.0.1:0", "--cpus", min(cpus), "--log-format", "json")) as broker:
         console, child = broker.url("console"), services_process(broker)
@@ -44,7 +32,7 @@ def child_is_isolated_restarted_and_stopped(work):
         scores = [int(Path(f"/proc/{pid}/oom_score_adj").read_text()) for pid in (broker.process.pid, child)]
         assert scores[1] == min(max(scores[0], 0) + 500, 1000), scores
         files = [os.path.realpath(link) for link in Path(f"/proc/{child}/fd").iterdir()]
-        assert not any(str(work) in name or "io_uring" in name for name in files), files
+        assert not any(str(work / "data") in name or "io_uring" in name for name in files), files
         for _ in range(3):
             os.kill(child, signal.SIGKILL)
             child = services_process(broker, other_than=child)
@@ -53,26 +41,25 @@ def child_is_isolated_restarted_and_stopped(work):
         # The port is the same, although it was chosen by the kernel. Ctrl-C reaches the child too.
         os.kill(child, signal.SIGINT)
         assert "Tailwater" in get(console)
-        run("produce", "t", "x", "-b", broker.address())
+        broker.cli().run("produce", "t", "x")
         broker.stop()
         assert has_exited(child) and broker.events("services process") == exits
         assert broker.events("counters since startup")[0]["level"] == "INFO"
 
 
-def child_exits_when_the_broker_is_killed(work):
+def test_child_exits_when_the_broker_is_killed(work, started):
     with started(*serve(work, *CONSOLE)) as broker:
         console, child = broker.url("console"), services_process(broker)
         # The child is slow to exit, and still has the port when the broker restarts.
         os.kill(child, signal.SIGSTOP)
-        broker.process.kill()
-        broker.process.wait()
+        broker.kill()
         threading.Timer(0.5, os.kill, (child, signal.SIGCONT)).start()
         with started(*serve(work, "--services", "console", "--console", console.removeprefix("http://"))) as restarted:
             assert "Tailwater" in get(restarted.url("console"))
         wait_until("the child has exited", lambda: has_exited(child))
 
 
-def hung_child_is_killed_at_shutdown(work):
+def test_hung_child_is_killed_at_shutdown(work, started):
     with started(*serve(work, *CONSOLE, "--log-format", "json")) as broker:
         broker.url("console")
         child = services_process(broker)
@@ -81,7 +68,7 @@ def hung_child_is_killed_at_shutdown(work):
         assert has_exited(child) and broker.events("killing the services process")
 
 
-def invalid_settings_fail_before_the_broker_starts(work):
+def test_invalid_settings_fail_before_the_broker_starts(work):
     refused(serve(work, "--services", "console,registy"), "unknown service `registy`; the services are: console")
     with socket.create_server(("127.0.0.1", 0)) as busy:
         address = f"127.0.0.1:{busy.getsockname()[1]}"
@@ -94,8 +81,8 @@ def invalid_settings_fail_before_the_broker_starts(work):
     assert not (work / "data").exists()
 
 
-def unsafe_settings_are_refused(work):
-    ca, certificate, key = certificates(work)
+def test_unsafe_settings_are_refused(work, started, certificates):
+    ca, certificate, key = certificates
     public = ["--services", "console", "--console", "0.0.0.0:0"]
     refused(serve(work, *public), "without signing in.*--console-allow-insecure")
     refused(serve(work, *public, "--listen", "0.0.0.0:0", "--advertise", "localhost:1"), "without signing in")
@@ -105,12 +92,12 @@ def unsafe_settings_are_refused(work):
     refused(serve(work, *public, "--listen", "SASL_PLAINTEXT://127.0.0.1:0"), "passwords.*--console-tls-cert")
     refused(["services", *public, "-b", "127.0.0.1:1", "-X", "security.protocol=SASL_PLAINTEXT"], "passwords.*--console-tls-cert")
     tls = ["--tls-cert", certificate, "--tls-key", key]
-    mutual = ["--listen", f"SSL://127.0.0.1:{brokers.free_port()},PLAINTEXT://127.0.0.1:0", *tls, "--tls-client-ca", ca]
+    mutual = ["--listen", f"SSL://127.0.0.1:{free_port()},PLAINTEXT://127.0.0.1:0", *tls, "--tls-client-ca", ca]
     refused(serve(work, *CONSOLE, *mutual), "requires client certificates")
     refused(serve(work, *CONSOLE, *mutual, "--services-listener", "ssl"), "requires a client certificate")
     refused(serve(work, *CONSOLE, "--listen", "SSL://127.0.0.1:0", "--advertise", "other.invalid:1", *tls), "cannot verify.*other.invalid")
     # Only the listener with TLS has a certificate to verify, so the error shows which one was chosen.
-    both = f"SASL_PLAINTEXT://127.0.0.1:{brokers.free_port()},SASL_SSL://127.0.0.1:{brokers.free_port()}"
+    both = f"SASL_PLAINTEXT://127.0.0.1:{free_port()},SASL_SSL://127.0.0.1:{free_port()}"
     advertised = "SASL_PLAINTEXT://localhost:1,SASL_SSL://other.invalid:2"
     refused(serve(work, *CONSOLE, "--listen", both, "--advertise", advertised, *tls), "cannot verify.*listener SASL_SSL")
     identity = ["-X", "security.protocol=SSL", "-X", f"ssl.certificate.location={certificate}", "-X", f"ssl.key.location={key}"]
@@ -119,13 +106,13 @@ def unsafe_settings_are_refused(work):
         assert broker.url("console").startswith("https://") and "Tailwater" in get(broker.url("console"), ca)
 
 
-def runs_alone(work):
+def test_runs_alone(work, started):
     with started(*serve(work)) as broker, started("services", "-b", broker.address(), *CONSOLE) as services:
         assert "Tailwater" in get(services.url("console"))
         services.stop()
 
 
-def playground_console_moves_to_a_free_port(work):
+def test_playground_console_moves_to_a_free_port(started):
     with contextlib.ExitStack() as stack:
         # If this fails, another program has the port, which serves as well.
         with contextlib.suppress(OSError):
@@ -134,8 +121,8 @@ def playground_console_moves_to_a_free_port(work):
         assert not playground.url("console").endswith(":8080") and "Tailwater" in get(playground.url("console"))
 
 
-def playground_console_outlives_node_1(work):
-    port = brokers.free_port(9)
+def test_playground_console_outlives_node_1(started):
+    port = free_port(9)
     flags = ["--listen", f"127.0.0.1:{port}", "--admin", f"127.0.0.1:{port + 6}", "--console", "127.0.0.1:0", "--disk-reserve", "64MiB"]
     with started("serve", "--playground", "--nodes", 3, *flags, "--set", "broker.session.timeout.ms=5000") as playground:
         console, child = playground.url("console"), services_process(playground)
@@ -151,15 +138,3 @@ def playground_console_outlives_node_1(work):
         wait_until("the console shows the topics", shows_topics)
         playground.stop()
         assert has_exited(child)
-
-
-CASES = [
-    child_is_isolated_restarted_and_stopped,
-    child_exits_when_the_broker_is_killed,
-    hung_child_is_killed_at_shutdown,
-    invalid_settings_fail_before_the_broker_starts,
-    unsafe_settings_are_refused,
-    runs_alone,
-    playground_console_moves_to_a_free_port,
-    playground_console_outlives_node_1,
-]

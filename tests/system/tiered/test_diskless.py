@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from brokers import free_port
+from system.harness.ports import free_port
 
 from system.cluster import workload
 from system.harness.process import TIMEOUT_S

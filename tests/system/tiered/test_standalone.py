@@ -3,7 +3,7 @@ import base64
 import json
 
 import pytest
-from brokers import free_port
+from system.harness.ports import free_port
 
 from system.harness.process import TIMEOUT_S
 from system.harness.stores import STORES, http

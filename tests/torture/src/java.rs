@@ -30,7 +30,7 @@ pub(crate) struct Java {
 }
 
 impl Java {
-    /// Starts the process. `jars` is the directory of Kafka client jars that `tests/clients/run` installs.
+    /// Starts the process. `jars` is the directory of Kafka client jars that `tests/clients/jars` installs.
     pub(crate) fn start(jars: &Path, bootstrap: &str, seed: u64) -> Result<Self, Failure> {
         let source = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/java/Load.java"));
         let mut child = Command::new("java")

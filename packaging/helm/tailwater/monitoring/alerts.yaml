@@ -1,5 +1,5 @@
 # Prometheus alert rules for Tailwater. They select the scrape jobs whose name contains "tailwater", and treat each job
-# as one cluster. The Helm chart replaces that selector with its own job. tests/deploy/alerts.yaml tests every rule.
+# as one cluster. The Helm chart replaces that selector with its own job. tests/system/deploy/alerts.yaml tests every rule.
 groups:
   - name: tailwater-availability
     rules:

@@ -1,11 +1,7 @@
 //! Validation of OAuth 2 bearer tokens (JWT, RFC 7519) against an identity provider's public keys.
 //!
-//! [`Validator::verify`] parses the token, selects a key by the token's header, verifies the
-//! signature, and only then validates the claims.
-//!
-//! The rules are those of Kafka's `BrokerJwtValidator` and
-//! `OAuthBearerUnsecuredValidatorCallbackHandler`. `tests/clients/security oauth` compares the two
-//! brokers.
+//! The rules are those of Kafka's `BrokerJwtValidator` and `OAuthBearerUnsecuredValidatorCallbackHandler`.
+//! `tests/system/security/test_oauth.py` compares the two brokers.
 
 mod claims;
 mod jwks;

@@ -1,5 +1,5 @@
-//! Tests of key rotation, and of time boundaries that need a fixed clock. `tests/clients/security oauth` covers the
-//! other inputs.
+//! Tests of key rotation, and of time boundaries that need a fixed clock.
+//! `tests/system/security/test_oauth.py` covers the other inputs.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

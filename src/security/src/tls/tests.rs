@@ -1,4 +1,5 @@
-//! Handshakes in memory, and over loopback for HTTPS. Files written by `openssl` and `keytool` are tested in `tests/clients/security`.
+//! Handshakes in memory, and over loopback for HTTPS. Files written by `openssl` and `keytool` are tested in
+//! `tests/system/security/test_tls.py`.
 
 use p12_keystore::{KeyStore, KeyStoreEntry, PrivateKey, PrivateKeyChain};
 use rcgen::{

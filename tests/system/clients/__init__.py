@@ -1,0 +1,1 @@
+"""Stock clients in five languages: records, transactions and consumer groups."""

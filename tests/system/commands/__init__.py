@@ -1,0 +1,1 @@
+"""The command line, against Tailwater and against Apache Kafka."""

@@ -1,0 +1,1 @@
+"""The Helm chart, the compose file, the dashboard and the alert rules."""

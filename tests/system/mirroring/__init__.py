@@ -1,0 +1,1 @@
+"""Mirrors of an Apache Kafka cluster."""

@@ -1,0 +1,1 @@
+"""TLS, SASL and the audit log, with stock clients and with hostile input."""

@@ -1,0 +1,1 @@
+"""The services process, the OpenTelemetry exporter and JSON logs."""
