@@ -4,6 +4,7 @@
 Each transaction commits the output records together with the input offsets, so a restart after a crash neither
 skips nor duplicates a record.
 """
+
 import argparse
 import os
 import sys

@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Produces two records with acks=all, then reads them back.
 
-  python3 examples/produce_consume.py HOST:PORT
+python3 examples/produce_consume.py HOST:PORT
 """
+
 import sys
 
 from confluent_kafka import Consumer, Producer, TopicPartition

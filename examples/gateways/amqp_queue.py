@@ -1,8 +1,9 @@
 """Sends two jobs to a queue, and then works them off.
 
-    pip install python-qpid-proton
-    python amqp_queue.py [URL] [ADDRESS]
+pip install python-qpid-proton
+python amqp_queue.py [URL] [ADDRESS]
 """
+
 import sys
 
 from proton import Message

@@ -1,4 +1,5 @@
 """Writes and reads a stream and a channel with redis-py: python redis_streams.py [redis://localhost:6379]"""
+
 import sys
 
 import redis

@@ -2,6 +2,7 @@
 
 Copy this file next to your tests. It loads $LIBTAILWATER, or else libtailwater.so from the library search path.
 """
+
 import ctypes
 import os
 from ctypes import POINTER, byref, c_char_p, c_int32, c_int64, c_size_t, c_uint32, c_void_p
@@ -62,7 +63,9 @@ class Broker:
     def produce(self, topic, value, key=None, partition=0):
         """Appends one record and returns its offset."""
         offset = c_int64()
-        check(lib.tailwater_produce(self.handle, topic.encode(), partition, Bytes.of(key), Bytes.of(value), byref(offset)))
+        check(
+            lib.tailwater_produce(self.handle, topic.encode(), partition, Bytes.of(key), Bytes.of(value), byref(offset))
+        )
         return offset.value
 
     def fetch(self, topic, offset=0, partition=0, wait_ms=0):

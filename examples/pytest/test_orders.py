@@ -1,4 +1,5 @@
 """Tests that use the `broker` fixture of conftest.py."""
+
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

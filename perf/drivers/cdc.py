@@ -1,4 +1,5 @@
 """The `cdc` scenarios: one workload on PostgreSQL, through a capture or through Debezium. Both write JSON without schemas."""
+
 import contextlib
 import json
 import os
@@ -36,12 +37,25 @@ class Run:
         self.stack, self.broker, self.url, self.pid = stack, broker, url, pid
         self.server = stack.enter_context(Postgres(wal_level="logical", ssl="off"))
         self.sql = stack.enter_context(self.server.connect()).execute
-        self.sql("CREATE TABLE orders (id bigserial PRIMARY KEY, customer text, count int, price numeric(10,2), at timestamptz, note text); CREATE TABLE pings (ns bigint PRIMARY KEY)")
-        self.consumer, self.observer = (stack.enter_context(contextlib.closing(Consumer({"bootstrap.servers": broker, "group.id": "cdc", "enable.auto.commit": False}))) for _ in range(2))
+        self.sql(
+            "CREATE TABLE orders (id bigserial PRIMARY KEY, customer text, count int, price numeric(10,2), at timestamptz, note text); CREATE TABLE pings (ns bigint PRIMARY KEY)"
+        )
+        self.consumer, self.observer = (
+            stack.enter_context(
+                contextlib.closing(
+                    Consumer({"bootstrap.servers": broker, "group.id": "cdc", "enable.auto.commit": False})
+                )
+            )
+            for _ in range(2)
+        )
         self.consumer.assign([TopicPartition(PINGS, 0, 0)])
 
     def request(self, path, body=None):
-        with urllib.request.urlopen(urllib.request.Request(f"{self.url}/{path}", body and json.dumps(body).encode(), {"Content-Type": "application/json"})) as response:
+        with urllib.request.urlopen(
+            urllib.request.Request(
+                f"{self.url}/{path}", body and json.dumps(body).encode(), {"Content-Type": "application/json"}
+            )
+        ) as response:
             status = json.load(response)["status"]
         assert status["state"] != "failed", status["error"]
         return status
@@ -51,13 +65,29 @@ class Run:
             # The heap of connect-standalone.sh.
             os.environ["JAVA_TOOL_OPTIONS"] = "-Xms256M -Xmx2G"
             worker = {f"{it}.converter.schemas.enable": "false" for it in ("key", "value")}
-            self.pid = self.stack.enter_context(debezium(SimpleNamespace(bootstrap=self.broker, work=Path.cwd()), self.server, "postgres", "shop", worker)).pid
+            self.pid = self.stack.enter_context(
+                debezium(
+                    SimpleNamespace(bootstrap=self.broker, work=Path.cwd()), self.server, "postgres", "shop", worker
+                )
+            ).pid
         else:
             url = f"postgres://postgres@127.0.0.1:{self.server.port}/postgres"
-            self.request("cdc", {"name": "shop", "cdc": {"postgres": url, "tables": ["public.orders", "public.pings"], "encoding": "schemaless-json"}})
+            self.request(
+                "cdc",
+                {
+                    "name": "shop",
+                    "cdc": {
+                        "postgres": url,
+                        "tables": ["public.orders", "public.pings"],
+                        "encoding": "schemaless-json",
+                    },
+                },
+            )
 
     def insert(self, rows):
-        self.sql(f"INSERT INTO orders (customer, count, price, at, note) SELECT 'user' || i, i % 8, random() * 500, now(), md5(random()::text) FROM generate_series(1, {rows}) i")
+        self.sql(
+            f"INSERT INTO orders (customer, count, price, at, note) SELECT 'user' || i, i % 8, random() * 500, now(), md5(random()::text) FROM generate_series(1, {rows}) i"
+        )
 
     def ping(self):
         self.sql(f"INSERT INTO pings VALUES ({time.monotonic_ns()})")
@@ -88,7 +118,11 @@ class Run:
 
     def cpu_rate(self, start, rows):
         samples = [(start, self.cpu_seconds())]
-        wait(lambda: samples.append((self.end_offset(), self.cpu_seconds())) or samples[-1][0] > start + rows * WARM_UP_SHARE)
+        wait(
+            lambda: (
+                samples.append((self.end_offset(), self.cpu_seconds())) or samples[-1][0] > start + rows * WARM_UP_SHARE
+            )
+        )
         offset, seconds = samples[-2]
         self.catch_up(start + rows)
         return (start + rows - offset) / (self.cpu_seconds() - seconds)
@@ -119,7 +153,7 @@ class Run:
             for _ in range(count):
                 time.sleep(random.expovariate(1 / PING_INTERVAL_S))
                 self.ping()
-            return delays.result()[int(count * WARM_UP_SHARE):]
+            return delays.result()[int(count * WARM_UP_SHARE) :]
 
     def transaction(self, system, rows):
         """Returns the sum of the processes' peak resident bytes."""
@@ -130,9 +164,12 @@ class Run:
 
     def merge(self, system, rows):
         """Returns the rows per second of loading a Delta table and of updating a tenth of it, and the bytes that the update rewrites."""
+
         def run_sink(name, count):
             began = time.monotonic()
-            self.request("sinks", {"name": name, "topic": ORDERS, "sink": {"delta": str(Path.cwd() / "orders"), "mode": "merge"}})
+            self.request(
+                "sinks", {"name": name, "topic": ORDERS, "sink": {"delta": str(Path.cwd() / "orders"), "mode": "merge"}}
+            )
             wait(lambda: self.request(f"sinks/{name}")["records_written"] == count)
             seconds = time.monotonic() - began
             rewritten = self.request(f"sinks/{name}").get("bytes_rewritten", 0)

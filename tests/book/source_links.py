@@ -1,4 +1,5 @@
 """An mdBook preprocessor that replaces links to files outside docs/ with their paths, because the book lacks them."""
+
 import json
 import os
 import re

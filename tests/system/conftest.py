@@ -1,4 +1,5 @@
 """The options and fixtures of all system tests."""
+
 import contextlib
 import functools
 import itertools
@@ -9,7 +10,20 @@ from pathlib import Path
 
 import pytest
 
-pytest.register_assert_rewrite("system.harness", "system.analytics", "system.clients", "system.cluster", "system.deploy", "system.edge", "system.exactly_once", "system.gateways", "system.links", "system.mirroring", "system.services", "system.tiered")
+pytest.register_assert_rewrite(
+    "system.harness",
+    "system.analytics",
+    "system.clients",
+    "system.cluster",
+    "system.deploy",
+    "system.edge",
+    "system.exactly_once",
+    "system.gateways",
+    "system.links",
+    "system.mirroring",
+    "system.services",
+    "system.tiered",
+)
 
 from system.harness import isolation, network, ports, stores  # noqa: E402
 from system.harness.cluster import Cluster, NamespaceCluster, StableCluster, Standalone  # noqa: E402
@@ -27,12 +41,22 @@ ISOLATING_FIXTURES = {"namespace_cluster", "namespace_work"}
 def pytest_addoption(parser):
     parser.addoption("--slow", action="store_true", help="also run the slow tests")
     parser.addoption("--kafka", action="store_true", help="also run the tests against Apache Kafka")
-    parser.addoption("--set", action="append", default=[], metavar="KEY=VALUE", help="override a setting of all brokers")
-    parser.addoption("--address", metavar="HOST:PORT", help="clients/test_matrix.py, differential/test_responses.py: test this running broker")
-    parser.addoption("--records", type=int, help="commands, exactly_once, mirroring: the number of records in the large tests")
+    parser.addoption(
+        "--set", action="append", default=[], metavar="KEY=VALUE", help="override a setting of all brokers"
+    )
+    parser.addoption(
+        "--address",
+        metavar="HOST:PORT",
+        help="clients/test_matrix.py, differential/test_responses.py: test this running broker",
+    )
+    parser.addoption(
+        "--records", type=int, help="commands, exactly_once, mirroring: the number of records in the large tests"
+    )
     parser.addoption("--kills", type=int, default=10, help="exactly_once: the number of kills in each test")
     parser.addoption("--screenshots", type=Path, metavar="DIR", help="console: save every page in both themes")
-    parser.addoption("--bounds", type=Path, default="counts/bounds-dev.tsv", metavar="FILE", help="counts: the limits per request")
+    parser.addoption(
+        "--bounds", type=Path, default="counts/bounds-dev.tsv", metavar="FILE", help="counts: the limits per request"
+    )
 
 
 def pytest_configure(config):
@@ -44,7 +68,10 @@ def pytest_configure(config):
 def pytest_generate_tests(metafunc):
     if "unstarted_broker" in metafunc.fixturenames:
         marker = metafunc.definition.get_closest_marker("brokers")
-        kinds = [pytest.param(kind, marks=pytest.mark.kafka if kind == "kafka" else ()) for kind in (marker.args if marker else ["standalone"])]
+        kinds = [
+            pytest.param(kind, marks=pytest.mark.kafka if kind == "kafka" else ())
+            for kind in (marker.args if marker else ["standalone"])
+        ]
         metafunc.parametrize("unstarted_broker", kinds, indirect=True)
 
 
@@ -55,7 +82,11 @@ def pytest_collection_modifyitems(config, items):
     excluded = [name for name in ("slow", "kafka") if not config.getoption(name)]
     deselected = [item for item in items if any(map(item.get_closest_marker, excluded))]
     config.hook.pytest_deselected(items=deselected)
-    items[:] = [isolation.isolated(item) if ISOLATING_FIXTURES & set(item.fixturenames) else item for item in items if item not in deselected]
+    items[:] = [
+        isolation.isolated(item) if ISOLATING_FIXTURES & set(item.fixturenames) else item
+        for item in items
+        if item not in deselected
+    ]
 
 
 @pytest.hookimpl(wrapper=True)

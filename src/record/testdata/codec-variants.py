@@ -4,6 +4,7 @@ invalid variants of each codec. Needs xxhash.
 
   codec-variants.py                 prints `codec | variant | bytes`
 """
+
 import struct
 import zlib
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """A consumer group member using aiokafka. The output format is documented in tests/system/harness/group.py."""
+
 import asyncio
 import os
 import signal

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """A consumer group member using confluent-kafka. The output format is documented in tests/system/harness/group.py."""
+
 import os
 import signal
 import sys

@@ -1,4 +1,5 @@
 """A confluent-kafka producer and consumer with default settings. See tests/system/cluster/test_client_failover.py."""
+
 import itertools
 import sys
 import time

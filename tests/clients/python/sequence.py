@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """An idempotent confluent-kafka producer of numbered records. See tests/system/cluster/workload.py."""
+
 import itertools
 import signal
 import sys
@@ -18,7 +19,12 @@ def report(error, message):
 
 stopping = threading.Event()
 signal.signal(signal.SIGTERM, lambda *_: stopping.set())
-timeouts = {"request.timeout.ms": 5000, "socket.timeout.ms": 5000, "message.timeout.ms": 0, "reconnect.backoff.max.ms": 500}
+timeouts = {
+    "request.timeout.ms": 5000,
+    "socket.timeout.ms": 5000,
+    "message.timeout.ms": 0,
+    "reconnect.backoff.max.ms": 500,
+}
 producer = Producer({"bootstrap.servers": BOOTSTRAP, "enable.idempotence": True, "acks": "all", **timeouts})
 for number in itertools.takewhile(lambda _: not stopping.is_set(), itertools.count()):
     for partition in range(int(PARTITIONS)):

@@ -1,4 +1,5 @@
 """A share consumer with default settings that prints the partition and offset of each record: worker.py BOOTSTRAP TOPIC GROUP."""
+
 import sys
 
 from confluent_kafka import ShareConsumer

@@ -1,35 +1,89 @@
 """The fixture `database`, and a table with all common types."""
+
 import json
 import re
 
-from system.harness.waiting import wait_until
-
 from system.harness.deployment import unique
+from system.harness.waiting import wait_until
 
 PASSWORD = "pa55 wörd"
 LARGE_TEXT = "(SELECT string_agg(md5(i::text), '') FROM generate_series(1, 300) i)"
 # Two values of each type.
 TYPES = {
-    "boolean": ("t", "f"), "smallint": ("-32768", "7"), "integer": ("2147483647", "0"), "bigint": ("-9223372036854775808", "9007199254740993"), "oid": ("4294967295", "1"),
-    "real": ("0.1", "NaN"), "float8": ("1.0000000000000002e300", "-Infinity"), "numeric(10,2)": ("-1.28", "12345678.90"), "numeric": ("123456789012345678901234567890123456789012.5", "-0.001"),
-    "money": ("1234.56", "-0.05"), "text": ('a "b"\\\n\t😀', ""), "varchar(9)": ("é", " "), "char(3)": ("a", "abc"), "bytea": ("\\x00ff80", ""),
-    "date": ("2026-02-28", "1969-12-31"), "time": ("23:59:59.999999", "24:00"), "time(3)": ("01:02:03.004", "00:00"), "time(0)": ("01:02:03", "00:00"), "timetz": ("01:02:03.5+05:30", "12:00Z"),
-    "timestamp": ("1969-12-31 23:59:59.000001", "infinity"), "timestamp(3)": ("2026-01-02 03:04:05.678", "-infinity"), "timestamp(0)": ("2026-01-02 03:04:05", "1900-01-01"),
-    "timestamptz": ("2026-01-02 03:04:05.1+02", "infinity"), "timestamptz(0)": ("2026-01-02 03:04:05Z", "1950-06-01Z"), "interval": ("1 year 2 months 3 days 04:05:06.78", "-1 day -00:00:00.5"),
-    "uuid": ("a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11",) * 2, "json": ('{"a":  1}', "null"), "jsonb": ('{"b": [1.50]}', '"x"'), "xml": ("<a/>", "<b>1</b>"), "inet": ("10.0.0.1", "::1"),
-    "macaddr": ("08:00:2b:01:02:03",) * 2, "int4range": ("[1,5)", "empty"), "bit(1)": ("1", "0"), "bit(10)": ("1000000011", "0000000001"), "varbit(20)": ("101", "100000000"),
-    "mood": ("good", "bad"), "price": ("1.50", "2"), "point": ("(1.5,-2)", "(0,0)"), "hstore": ('a=>1,"b \\"c"=>NULL', ""),
-    "int[]": ("{1,NULL,-3}", "{}"), "text[]": ('{"a,b","NULL",NULL,"\\"\\\\",""}', "{x}"), "numeric(4,1)[]": ("{1.5}", "{}"), "date[]": ("{2026-01-01}", "{}"), "uuid[]": ("{}", "{}"),
+    "boolean": ("t", "f"),
+    "smallint": ("-32768", "7"),
+    "integer": ("2147483647", "0"),
+    "bigint": ("-9223372036854775808", "9007199254740993"),
+    "oid": ("4294967295", "1"),
+    "real": ("0.1", "NaN"),
+    "float8": ("1.0000000000000002e300", "-Infinity"),
+    "numeric(10,2)": ("-1.28", "12345678.90"),
+    "numeric": ("123456789012345678901234567890123456789012.5", "-0.001"),
+    "money": ("1234.56", "-0.05"),
+    "text": ('a "b"\\\n\t😀', ""),
+    "varchar(9)": ("é", " "),
+    "char(3)": ("a", "abc"),
+    "bytea": ("\\x00ff80", ""),
+    "date": ("2026-02-28", "1969-12-31"),
+    "time": ("23:59:59.999999", "24:00"),
+    "time(3)": ("01:02:03.004", "00:00"),
+    "time(0)": ("01:02:03", "00:00"),
+    "timetz": ("01:02:03.5+05:30", "12:00Z"),
+    "timestamp": ("1969-12-31 23:59:59.000001", "infinity"),
+    "timestamp(3)": ("2026-01-02 03:04:05.678", "-infinity"),
+    "timestamp(0)": ("2026-01-02 03:04:05", "1900-01-01"),
+    "timestamptz": ("2026-01-02 03:04:05.1+02", "infinity"),
+    "timestamptz(0)": ("2026-01-02 03:04:05Z", "1950-06-01Z"),
+    "interval": ("1 year 2 months 3 days 04:05:06.78", "-1 day -00:00:00.5"),
+    "uuid": ("a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11",) * 2,
+    "json": ('{"a":  1}', "null"),
+    "jsonb": ('{"b": [1.50]}', '"x"'),
+    "xml": ("<a/>", "<b>1</b>"),
+    "inet": ("10.0.0.1", "::1"),
+    "macaddr": ("08:00:2b:01:02:03",) * 2,
+    "int4range": ("[1,5)", "empty"),
+    "bit(1)": ("1", "0"),
+    "bit(10)": ("1000000011", "0000000001"),
+    "varbit(20)": ("101", "100000000"),
+    "mood": ("good", "bad"),
+    "price": ("1.50", "2"),
+    "point": ("(1.5,-2)", "(0,0)"),
+    "hstore": ('a=>1,"b \\"c"=>NULL', ""),
+    "int[]": ("{1,NULL,-3}", "{}"),
+    "text[]": ('{"a,b","NULL",NULL,"\\"\\\\",""}', "{x}"),
+    "numeric(4,1)[]": ("{1.5}", "{}"),
+    "date[]": ("{2026-01-01}", "{}"),
+    "uuid[]": ("{}", "{}"),
 }
 
 
 def comparable(message, prefix):
     """Removes times, positions, the order of tables and the producer's name, and the defaults and descriptions in Debezium's schemas."""
+
     def stable(members):
-        ignored = {"ts_ms", "ts_us", "ts_ns", "lsn", "sequence", "txId", "pos", "row", "thread", "default", "doc", "connector" in members and "version"}
+        ignored = {
+            "ts_ms",
+            "ts_us",
+            "ts_ns",
+            "lsn",
+            "sequence",
+            "txId",
+            "pos",
+            "row",
+            "thread",
+            "default",
+            "doc",
+            "connector" in members and "version",
+        }
         return {key: value for key, value in members.items() if key not in ignored}
 
-    parts = [it and json.loads(it.decode().replace(f'"name":"{prefix}', '"name":"').replace("_in_data_collection", ""), object_hook=stable) for it in (message.key(), message.value())]
+    parts = [
+        it
+        and json.loads(
+            it.decode().replace(f'"name":"{prefix}', '"name":"').replace("_in_data_collection", ""), object_hook=stable
+        )
+        for it in (message.key(), message.value())
+    ]
     return parts, [it for it in message.headers() or [] if not it[0].startswith("__debezium.context.")]
 
 
@@ -43,7 +97,11 @@ class Database:
         cleanup.callback(service.request, "DELETE", f"/v1/cdc/{self.name}")
 
     def create(self):
-        self.kind, self.schema, self.url = "postgres", "public", f"postgres://cdc@127.0.0.1:{self.server.port}/{self.name}"
+        self.kind, self.schema, self.url = (
+            "postgres",
+            "public",
+            f"postgres://cdc@127.0.0.1:{self.server.port}/{self.name}",
+        )
         with self.server.connect() as connection:
             connection.execute(f"CREATE DATABASE {self.name} OWNER cdc")
 
@@ -54,7 +112,9 @@ class Database:
             return cursor.description and cursor.fetchall()
 
     def create_types(self):
-        self.sql("CREATE EXTENSION hstore; CREATE TYPE mood AS ENUM ('good', 'bad'); CREATE DOMAIN price AS numeric(6,2)")
+        self.sql(
+            "CREATE EXTENSION hstore; CREATE TYPE mood AS ENUM ('good', 'bad'); CREATE DOMAIN price AS numeric(6,2)"
+        )
         self.sql(f"""CREATE TABLE types (id serial PRIMARY KEY, {", ".join(f'"{it}" {it}' for it in TYPES)})""")
         self.insert_types()
 
@@ -63,10 +123,29 @@ class Database:
             self.sql(f"INSERT INTO types VALUES (DEFAULT{', %s' * len(TYPES)})", row)
 
     def post(self, *tables, **settings):
-        return self.service.request("POST", "/v1/cdc", {"name": self.name, "cdc": {self.kind: self.url, "password_secret": "database", "tables": tables, **settings}})
+        return self.service.request(
+            "POST",
+            "/v1/cdc",
+            {
+                "name": self.name,
+                "cdc": {self.kind: self.url, "password_secret": "database", "tables": tables, **settings},
+            },
+        )
 
     def capture(self, tables, *flags):
-        self.cli.run("cdc", "create", self.name, f"--{self.kind}", self.url, "--password-secret", "database", "--tables", tables, *flags, "--wait")
+        self.cli.run(
+            "cdc",
+            "create",
+            self.name,
+            f"--{self.kind}",
+            self.url,
+            "--password-secret",
+            "database",
+            "--tables",
+            tables,
+            *flags,
+            "--wait",
+        )
 
     def command(self, action, *flags):
         return self.cli.text("cdc", action, self.name, *flags)
@@ -87,6 +166,7 @@ class Database:
 
     def check_ddl_repeats_rows_only_on_request(self):
         """Alters the captured table `t`, which has one row and the column `v`."""
+
         def operations():
             return "".join(op for op, _ in self.changes("t"))
 
@@ -104,7 +184,9 @@ class Database:
 
     def check_added_columns_reach_the_lake(self, lake, *definitions):
         """Adds columns with these definitions and common ones, and changes no row."""
-        self.sql("CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1), (2, 2); CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (1)")
+        self.sql(
+            "CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1), (2, 2); CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (1)"
+        )
         self.post(f"{self.schema}.t", f"{self.schema}.u").ok(201)
         self.command("status", "--wait")
         tables = lake.caught_up(lake.create(self.topic("t"), lake.mutable_formats(), mode="merge"))
@@ -132,7 +214,10 @@ class Database:
         self.post(f"{self.schema}.t").ok(201)
         self.wait(lambda status: status["records_written"])
         self.sql("ALTER TABLE t ADD b int")
-        wait_until("the job has yielded", lambda: "let another session alter" in self.service.log.read_text().partition(self.name)[2])
+        wait_until(
+            "the job has yielded",
+            lambda: "let another session alter" in self.service.log.read_text().partition(self.name)[2],
+        )
 
     def topic(self, table):
         return f"{self.name}.{self.schema}.{table}"

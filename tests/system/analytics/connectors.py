@@ -1,14 +1,19 @@
 """A client of Kafka Connect's REST API."""
-from system.harness.waiting import wait_until
 
 from system.harness.deployment import unique
+from system.harness.waiting import wait_until
 from system.harness.web import request
 
 MASK = "********"
 
 
 def parquet_sink(broker, topic):
-    return {"connector.class": "tailwater.ParquetSink", "topics": topic, "location": str(broker.work / unique("table")), "commit.interval.ms": "100"}
+    return {
+        "connector.class": "tailwater.ParquetSink",
+        "topics": topic,
+        "location": str(broker.work / unique("table")),
+        "commit.interval.ms": "100",
+    }
 
 
 class Connector:
@@ -22,16 +27,26 @@ class Connector:
         return request(method, f"{self.url}/connectors/{self.name}{path}", body, user=self.user)
 
     def create(self, config, **fields):
-        return request("POST", f"{self.url}/connectors/", {"name": self.name, "config": config, **fields}, user=self.user)
+        return request(
+            "POST", f"{self.url}/connectors/", {"name": self.name, "config": config, **fields}, user=self.user
+        )
 
     def wait_for(self, *states):
         """Waits for the states of the connector and of its tasks, and returns the status."""
 
         def matching():
             status = self("GET", "/status").json
-            return "tasks" in status and tuple(it["state"] for it in [status["connector"], *status["tasks"]]) == states and status
+            return (
+                "tasks" in status
+                and tuple(it["state"] for it in [status["connector"], *status["tasks"]]) == states
+                and status
+            )
 
         return wait_until(f"{self.name} is {states}", matching, 120)
 
     def wait_for_offset(self, offset):
-        wait_until(f"{self.name} commits {offset}", lambda: [it["offset"] for it in self("GET", "/offsets").ok()["offsets"]] == [{"kafka_offset": offset}], 120)
+        wait_until(
+            f"{self.name} commits {offset}",
+            lambda: [it["offset"] for it in self("GET", "/offsets").ok()["offsets"]] == [{"kafka_offset": offset}],
+            120,
+        )

@@ -1,8 +1,8 @@
 """Clients of the console's analytics pages. $SCREENSHOTS names a directory for pictures."""
+
 import os
 
 from system.harness.visitor import Visitor, field
-
 from system.harness.web import authority
 
 

@@ -1,4 +1,5 @@
 """A generator of SQL expressions over all types, for comparison with PostgreSQL."""
+
 import re
 
 # Each type's name, and its values. Row n of the table `t` has the nth value of each, in a column named `c_TYPE`.
@@ -9,12 +10,63 @@ VALUES = {
     "float": ("float8", ["2.5", "-0.1", "1e15", None, "0", "3.5", "1e-7", "-12345.678"]),
     "bool": ("boolean", ["t", "f", None, "t", "f", "t", "f", "t"]),
     "text": ("text", ["apple", "", "Zoë 100%", "a,b,,c", " x_y ", None, "12", "it's"]),
-    "date": ("date", ["2024-02-29", None, "1999-12-31", "2021-01-03", "1970-01-01", "2026-10-25", "1969-07-20", "2000-01-31"]),
-    "ts": ("timestamp", [None, "2024-03-31 02:30", "1999-12-31 23:59:59.999999", "2024-10-27 02:30", "2021-01-01", "1960-06-15 12:00:00.5", "2024-01-31 13:05:09", "2000-02-29"]),
-    "tstz": ("timestamptz", ["2024-02-29 23:30-05", "1970-01-01 00:00Z", None, "2024-11-03 06:00Z", "2023-12-31 23:59:59.25Z", "2025-06-01 12:00+05:30", "1985-04-12 01:02:03Z", "2024-03-10 10:00Z"]),
+    "date": (
+        "date",
+        ["2024-02-29", None, "1999-12-31", "2021-01-03", "1970-01-01", "2026-10-25", "1969-07-20", "2000-01-31"],
+    ),
+    "ts": (
+        "timestamp",
+        [
+            None,
+            "2024-03-31 02:30",
+            "1999-12-31 23:59:59.999999",
+            "2024-10-27 02:30",
+            "2021-01-01",
+            "1960-06-15 12:00:00.5",
+            "2024-01-31 13:05:09",
+            "2000-02-29",
+        ],
+    ),
+    "tstz": (
+        "timestamptz",
+        [
+            "2024-02-29 23:30-05",
+            "1970-01-01 00:00Z",
+            None,
+            "2024-11-03 06:00Z",
+            "2023-12-31 23:59:59.25Z",
+            "2025-06-01 12:00+05:30",
+            "1985-04-12 01:02:03Z",
+            "2024-03-10 10:00Z",
+        ],
+    ),
     "time": ("time", ["00:00", "23:59:59.5", "12:00", "07:08:09", "18:30", "01:00", "13:15", None]),
-    "span": ("interval", ["1 day", "-90 minutes", "1 month", "24 hours", "1 year 2 months 3 days 04:05:06.7", "0", None, "-1 day 1 hour"]),
-    "json": ("json", ['{"n":-5,"s":"x"}', '{"n":1.5,"a":[1,{"b":2}]}', "[1,2,3]", '{"n":null}', '"text"', None, "{}", '{"n":12,"s":"é"}']),
+    "span": (
+        "interval",
+        [
+            "1 day",
+            "-90 minutes",
+            "1 month",
+            "24 hours",
+            "1 year 2 months 3 days 04:05:06.7",
+            "0",
+            None,
+            "-1 day 1 hour",
+        ],
+    ),
+    "json": (
+        "json",
+        [
+            '{"n":-5,"s":"x"}',
+            '{"n":1.5,"a":[1,{"b":2}]}',
+            "[1,2,3]",
+            '{"n":null}',
+            '"text"',
+            None,
+            "{}",
+            '{"n":12,"s":"é"}',
+        ],
+    ),
     "ints": ("bigint[]", ["{1,7}", "{}", "{-5,NULL}", None, "{3,2,1}", "{0}", "{1,1}", "{255,7,0}"]),
     "texts": ("text[]", ["{apple,b}", '{"a b",""}', "{}", "{NULL}", None, "{x}", "{12,it's}", "{b,a,b}"]),
     "bytes": ("bytea", [r"\x00ff", "", "abc", None, r"\x80", "a", r"\x5c", "z"]),
@@ -25,9 +77,33 @@ NUMBERS, TIMES = ["int", "num", "float"], ["date", "ts", "tstz"]
 WORDS = {
     "cmp": ["=", "<>", "<", "<=", ">", ">="],
     "unit": ["year", "quarter", "month", "week", "day", "hour", "minute", "second"],
-    "field": ["year", "quarter", "month", "week", "day", "dow", "isodow", "doy", "isoyear", "hour", "minute", "second", "epoch", "milliseconds"],
+    "field": [
+        "year",
+        "quarter",
+        "month",
+        "week",
+        "day",
+        "dow",
+        "isodow",
+        "doy",
+        "isoyear",
+        "hour",
+        "minute",
+        "second",
+        "epoch",
+        "milliseconds",
+    ],
     "zone": ["UTC", "America/New_York", "Europe/Berlin", "Asia/Kolkata"],
-    "pattern": ["YYYY-MM-DD", "HH24:MI:SS.MS", "Dy, DD Mon YY", "FMMonth FMDD", "HH12:MI AM", 'IYYY"W"IW', "Q DDD D", "Day"],
+    "pattern": [
+        "YYYY-MM-DD",
+        "HH24:MI:SS.MS",
+        "Dy, DD Mon YY",
+        "FMMonth FMDD",
+        "HH12:MI AM",
+        'IYYY"W"IW',
+        "Q DDD D",
+        "Day",
+    ],
     "digits": ["FM9999990.00", "9,999,999.99", "FM999.99", "000", "999%"],
     "like": ["a%", "%\\%", "_", "%_y_", "", "Z_ë%", "%,,%"],
     "regex": ["^a", "[0-9]+", "p+l", "\\w", "(a|b),", "^$", "\\s", "a|ap+", "(p|pp)(.*)", "a.*?p.*"],
@@ -65,7 +141,15 @@ TEMPLATES = {
         {tstz} {cmp} '2024-01-01'; {int} {cmp} '7'; {int} {cmp} ANY({ints}); {int} {cmp} ALL({ints}); {text} = ANY({texts}); {ints} = {ints}; {ints} @> {ints}; {ints} && {ints}
         {json}::jsonb ? 'n'; {json}::jsonb @> {json}::jsonb; {json}::jsonb = {json}::jsonb; ({int}, {text}) {cmp} ({int}, {text})
         {int} NOT IN (1, 7) OR {int} NOT IN (0, 255); c_int NOT IN (1, 2, 3, 7) OR c_int NOT IN (0, 4, 5, 255); c_int IN (1, 2, 3, 7) AND c_int IN (0, 4, 5, 255)""")
-    + each(ORDERED, "{T} {cmp} {T}", "{T} IS DISTINCT FROM {T}", "{T} BETWEEN {T} AND {T}", "{T} IN ({T}, {T})", "{T} NOT IN ({T}, {T}, NULL)", "{T} IS NULL"),
+    + each(
+        ORDERED,
+        "{T} {cmp} {T}",
+        "{T} IS DISTINCT FROM {T}",
+        "{T} BETWEEN {T} AND {T}",
+        "{T} IN ({T}, {T})",
+        "{T} NOT IN ({T}, {T}, NULL)",
+        "{T} IS NULL",
+    ),
     "text": split("""
         {text} || {text}; {text} || {int}; upper({text}); lower({text}); initcap({text}); trim({text}); ltrim({text}, 'a '); btrim({text}, {text}); reverse({text}); md5({text})
         left({text}, {small}); right({text}, {small}); substring({text} from {small} for {small}); substr({text}, {small}); substring({text} from '{regex}')
@@ -76,26 +160,47 @@ TEMPLATES = {
     + each(TIMES, "to_char({T}, '{pattern}')")
     + each(["int", "float", "bool", "date", "ts", "tstz", "time", "span", "ints", "texts", "bytes"], "{T}::text")
     + ["c_num::text"],
-    "date": split("{date} + {small}; {date} - {small}; {ts}::date; {tstz}::date; to_date(to_char({date}, 'DD.MM.YYYY'), 'DD.MM.YYYY'); make_date(2024, {small}, 29); {date}::text::date"),
-    "ts": split("{ts} + {span}; {ts} - {span}; {date} + {span}; {date} + {time}; {date}::timestamp; {tstz}::timestamp; {tstz} AT TIME ZONE '{zone}'; date_trunc('{unit}', {ts})"),
+    "date": split(
+        "{date} + {small}; {date} - {small}; {ts}::date; {tstz}::date; to_date(to_char({date}, 'DD.MM.YYYY'), 'DD.MM.YYYY'); make_date(2024, {small}, 29); {date}::text::date"
+    ),
+    "ts": split(
+        "{ts} + {span}; {ts} - {span}; {date} + {span}; {date} + {time}; {date}::timestamp; {tstz}::timestamp; {tstz} AT TIME ZONE '{zone}'; date_trunc('{unit}', {ts})"
+    ),
     "tstz": split("""
         {tstz} + {span}; {tstz} - {span}; {ts}::timestamptz; {ts} AT TIME ZONE '{zone}'; date_trunc('{unit}', {tstz}); date_trunc('{unit}', {date}); to_timestamp({float})
         to_timestamp({small}); {tstz}::text::timestamptz; date_bin('15 minutes', {tstz}, '2001-01-01'::timestamptz)"""),
     "time": split("{ts}::time; {time} + {span}"),
-    "span": split("{span} + {span}; {span} - {span}; - {span}; {span} * {small}; {span} / 2; {ts} - {ts}; {tstz} - {tstz}; {time} - {time}; {small} * interval '1 hour'; age({ts}, {ts})"),
+    "span": split(
+        "{span} + {span}; {span} - {span}; - {span}; {span} * {small}; {span} / 2; {ts} - {ts}; {tstz} - {tstz}; {time} - {time}; {small} * interval '1 hour'; age({ts}, {ts})"
+    ),
     "json": split("{json}->'a'; {json}->{small}; {json}#>'{a,1}'; to_json({text}); to_json({ints}); to_json({tstz})"),
-    "ints": split("ARRAY[{int}, {int}]; {ints} || {ints}; array_append({ints}, {int}); {ints}[{small}:{small}]; array_remove({ints}, {int})"),
-    "texts": split("ARRAY[{text}, {text}]; string_to_array({text}, ','); regexp_match({text}, '{regex}'); {ints}::text[]; regexp_split_to_array({text}, '{regex}')"),
+    "ints": split(
+        "ARRAY[{int}, {int}]; {ints} || {ints}; array_append({ints}, {int}); {ints}[{small}:{small}]; array_remove({ints}, {int})"
+    ),
+    "texts": split(
+        "ARRAY[{text}, {text}]; string_to_array({text}, ','); regexp_match({text}, '{regex}'); {ints}::text[]; regexp_split_to_array({text}, '{regex}')"
+    ),
     "bytes": split("{bytes} || {bytes}; sha256({bytes}); decode(encode({bytes}, 'hex'), 'hex')"),
 }
 for name in ORDERED:
-    TEMPLATES[name] += each([name], "coalesce({T}, {T})", "nullif({T}, {T})", "greatest({T}, {T})", "least({T}, {T})", "CASE WHEN {bool} THEN {T} ELSE {T} END")
+    TEMPLATES[name] += each(
+        [name],
+        "coalesce({T}, {T})",
+        "nullif({T}, {T})",
+        "greatest({T}, {T})",
+        "least({T}, {T})",
+        "CASE WHEN {bool} THEN {T} ELSE {T} END",
+    )
 TEMPLATES["num"] += ["coalesce({int}, {num})", "CASE {small} WHEN 1 THEN {num} WHEN 2 THEN 0.25 ELSE {small} END"]
 TEMPLATES["float"] += ["coalesce({num}, {float})", "greatest({int}, {float})"]
 
 AGGREGATES = [
     *each(NUMBERS + ["small"], "sum({T})", "avg({T})"),
-    *each(["span"], *(f"extract(epoch from {name}({{T}}))" for name in ("sum", "avg", "min", "max")), "count(DISTINCT {T})"),
+    *each(
+        ["span"],
+        *(f"extract(epoch from {name}({{T}}))" for name in ("sum", "avg", "min", "max")),
+        "count(DISTINCT {T})",
+    ),
     *each([name for name in ORDERED if name not in ("bool", "span")], "min({T})", "max({T})", "count(DISTINCT {T})"),
     *split("""
         bool_and({bool}); bool_or({bool}); string_agg({text}, ',' ORDER BY id); array_agg({int} ORDER BY id); count(*) FILTER (WHERE {bool})
@@ -111,7 +216,9 @@ def literal(name, value):
 def table(expression, rows):
     """Returns a subquery with these rows, and the columns that `expression` uses."""
     names = sorted(set(re.findall(r"\bc_(\w+)", expression)))
-    values = ", ".join("(" + ", ".join([str(row), *(literal(name, VALUES[name][1][row]) for name in names)]) + ")" for row in rows)
+    values = ", ".join(
+        "(" + ", ".join([str(row), *(literal(name, VALUES[name][1][row]) for name in names)]) + ")" for row in rows
+    )
     return f"(VALUES {values}) t({', '.join(['id', *(f'c_{name}' for name in names)])})"
 
 

@@ -38,7 +38,9 @@ class Indexes:
         return self.service.directory / "indexes" / self.service.request("GET", f"/v1/indexes/{name}").ok()["id"]
 
     def search(self, topic, query="", service=None, user=None, **options):
-        return (service or self.service).request("POST", "/v1/search", {"topic": topic, "query": query, **options}, user or self.service.root)
+        return (service or self.service).request(
+            "POST", "/v1/search", {"topic": topic, "query": query, **options}, user or self.service.root
+        )
 
     def offsets(self, topic, query="", **options):
         return [hit["offset"] for hit in self.search(topic, query, **options).ok()["hits"]]

@@ -20,7 +20,12 @@ class Jobs:
 
     def sink_spec(self, topic, interval_ms=100, **settings):
         name = unique("sink")
-        return {"name": name, "topic": topic, "sink": {"parquet": str(self.broker.work / name), "commit_interval_ms": interval_ms}, **settings}
+        return {
+            "name": name,
+            "topic": topic,
+            "sink": {"parquet": str(self.broker.work / name), "commit_interval_ms": interval_ms},
+            **settings,
+        }
 
     def index_spec(self, topic, **settings):
         return {"name": unique("index"), "topic": topic, "index": {}, **settings}
@@ -35,7 +40,10 @@ class Jobs:
         return self.service.request("POST", f"/v1/sinks/{name}/{action}", body).ok()
 
     def ids(self, name):
-        return [row[0] for row in duckdb.sql(f"SELECT id FROM '{self.broker.work / name}/**/*.parquet' ORDER BY id").fetchall()]
+        return [
+            row[0]
+            for row in duckdb.sql(f"SELECT id FROM '{self.broker.work / name}/**/*.parquet' ORDER BY id").fetchall()
+        ]
 
     def assert_delivered(self, name, ids, **options):
         job = self.service.wait_until_caught_up("sinks", name, **options)

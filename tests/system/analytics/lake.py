@@ -1,4 +1,5 @@
 """The fixture `lake`, and each table format with its usual reader."""
+
 import urllib.parse
 
 import duckdb
@@ -12,14 +13,23 @@ UNCHANGED = "__debezium_unavailable_value"
 def change(op, **row):
     """Returns the key and the value of a Debezium event."""
     key = {"id": row["id"]} if row else None
-    return key, {"before": key if op == "d" else None, "after": row if op in "rcu" else None, "source": {"db": "shop"}, "op": op}
+    return key, {
+        "before": key if op == "d" else None,
+        "after": row if op in "rcu" else None,
+        "source": {"db": "shop"},
+        "op": op,
+    }
 
 
 class Table:
     """A table, and the name of the sink that writes it."""
 
     def __init__(self, lake, in_bucket=False):
-        self.name, self.server, self.in_bucket = unique(type(self).__name__.lower()).replace("-", "_"), lake.server, in_bucket
+        self.name, self.server, self.in_bucket = (
+            unique(type(self).__name__.lower()).replace("-", "_"),
+            lake.server,
+            in_bucket,
+        )
         self.directory = lake.broker.work / self.name
         self.location = self.server.url(self.name) if in_bucket else str(self.directory)
 
@@ -85,7 +95,11 @@ class Lake:
         """Creates a sink for each table, until the end of the test."""
         for table in tables:
             sink = {"commit_interval_ms": 100, **table.settings(), **settings}
-            self.service.request("POST", "/v1/sinks", {"name": table.name, "topic": topic, "on_error": on_error, "start": start, "sink": sink}).ok(201)
+            self.service.request(
+                "POST",
+                "/v1/sinks",
+                {"name": table.name, "topic": topic, "on_error": on_error, "start": start, "sink": sink},
+            ).ok(201)
             self.cleanup.callback(self.service.request, "DELETE", f"/v1/sinks/{table.name}")
         return tables
 

@@ -1,4 +1,5 @@
 """A web server for HTTP sources and webhooks, and each kind of output with its reader."""
+
 import http.server
 import json
 import ssl
@@ -30,7 +31,10 @@ class WebServer(http.server.ThreadingHTTPServer):
         self.url, self.requests, self.respond = f"http://127.0.0.1:{self.server_port}/hook", [], respond
         if identity:
             (context := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(*identity)
-            self.socket, self.url = context.wrap_socket(self.socket, server_side=True), self.url.replace("http", "https")
+            self.socket, self.url = (
+                context.wrap_socket(self.socket, server_side=True),
+                self.url.replace("http", "https"),
+            )
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
         cleanup.enter_context(self)
         cleanup.callback(self.shutdown)
@@ -45,7 +49,9 @@ def postgres_output(database, table, **settings):
 
 
 def database_source(database, table, **settings):
-    return {"database": {"postgres": database.url, "password_secret": "database", "tables": [f"public.{table}"], **settings}}
+    return {
+        "database": {"postgres": database.url, "password_secret": "database", "tables": [f"public.{table}"], **settings}
+    }
 
 
 def new_output(kind, database, lake, cleanup):
@@ -53,7 +59,9 @@ def new_output(kind, database, lake, cleanup):
     broker = lake.broker
     if kind == "postgres":
         database.sql(f"CREATE TABLE {(name := unique('t').replace('-', '_'))} (id serial, n int)")
-        return postgres_output(database, name), lambda: [n for n, in database.sql(f"SELECT n FROM {name} ORDER BY id")]
+        return postgres_output(database, name), lambda: [
+            n for (n,) in database.sql(f"SELECT n FROM {name} ORDER BY id")
+        ]
     if kind == "lake":
         table = Delta(lake)
         return {"lake": {**table.settings(), "commit_interval_ms": 100}}, lambda: table.column("n")
@@ -61,7 +69,9 @@ def new_output(kind, database, lake, cleanup):
         server = WebServer(cleanup)
         return {"webhook": {"url": server.url}}, lambda: [json.loads(it)["n"] for it in server.accepted()]
     topic = broker.topic()
-    return {kind: topic if kind == "topic" else {"bootstrap": broker.bootstrap, "topic": topic}}, lambda: [json.loads(it.value())["n"] for it in broker.consume(topic)]
+    return {kind: topic if kind == "topic" else {"bootstrap": broker.bootstrap, "topic": topic}}, lambda: [
+        json.loads(it.value())["n"] for it in broker.consume(topic)
+    ]
 
 
 def written(pipelines, name, count):

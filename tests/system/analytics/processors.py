@@ -1,4 +1,5 @@
 """The fixtures `transforms`, `pipelines` and `views`."""
+
 import contextlib
 import json
 import os
@@ -36,15 +37,26 @@ class Processors:
 
     def post(self, name=None, user=None, **settings):
         name = name or unique(self.kind).replace("-", "_")
-        common = {key: settings.pop(key) for key in ("topic", "start", "start_over", "on_error", "dead_letter_topic") if key in settings}
+        common = {
+            key: settings.pop(key)
+            for key in ("topic", "start", "start_over", "on_error", "dead_letter_topic")
+            if key in settings
+        }
         self.cleanup.callback(self.request, "DELETE", f"/{name}")
-        return self.request("POST", "", {"name": name, **common, self.kind: ({"outputs": [name]} if self.kind == "transform" else {}) | settings}, user)
+        return self.request(
+            "POST",
+            "",
+            {"name": name, **common, self.kind: ({"outputs": [name]} if self.kind == "transform" else {}) | settings},
+            user,
+        )
 
     def create(self, **settings):
         return self.post(**settings).ok(201)["spec"]["name"]
 
     def wait(self, name, condition):
-        return self.service.wait_for_job(f"{self.kind}s", name, lambda job: condition(job["status"]), self.service.root)["status"]
+        return self.service.wait_for_job(
+            f"{self.kind}s", name, lambda job: condition(job["status"]), self.service.root
+        )["status"]
 
     def wait_for_state(self, name, state, says):
         return self.wait(name, lambda status: status["state"] == state and says in status["error"])
@@ -63,4 +75,8 @@ class Processors:
 
 def table(broker, topic):
     """Returns the rows of a compacted topic."""
-    return [list(json.loads(value).values()) for value in {it.key(): it.value() for it in broker.consume(topic)}.values() if value]
+    return [
+        list(json.loads(value).values())
+        for value in {it.key(): it.value() for it in broker.consume(topic)}.values()
+        if value
+    ]

@@ -1,9 +1,9 @@
 """The fixture `queries`."""
+
 import json
 import re
 
 from system.harness.waiting import wait_until
-
 from system.harness.web import open_request
 
 ENDLESS = "SELECT sum(value % 7) FROM range(1000000000000000)"
@@ -23,11 +23,13 @@ class Queries:
         return self.query(sql, **options).ok()["rows"]
 
     def column(self, sql, **options):
-        return [value for value, in self.rows(sql, **options)]
+        return [value for (value,) in self.rows(sql, **options)]
 
     def open(self, sql, user=None, **options):
         """Returns the response before its body is read."""
-        return self.cleanup.enter_context(open_request("POST", f"{self.service.url}/v1/query", {"sql": sql, **options}, user=user))
+        return self.cleanup.enter_context(
+            open_request("POST", f"{self.service.url}/v1/query", {"sql": sql, **options}, user=user)
+        )
 
     def events(self, sql, **options):
         return map(json.loads, self.open(sql, events=True, **options))

@@ -1,10 +1,10 @@
 """The analytics service, and waiting for its jobs."""
+
 import subprocess
 
 from system.harness.ports import free_port
-from system.harness.waiting import wait_until
-
 from system.harness.services import ServicesProcess
+from system.harness.waiting import wait_until
 from system.harness.web import request
 
 
@@ -28,7 +28,14 @@ class AnalyticsService(ServicesProcess):
         self.postgres_port, self.root = free_port(), broker.root
         self.directory, self.secrets = self.log.with_suffix(""), broker.work / "secrets"
         self.secrets.mkdir(exist_ok=True)
-        self.flags += ["--analytics-postgres", f"127.0.0.1:{self.postgres_port}", "--analytics-dir", self.directory, "--analytics-secrets-dir", self.secrets]
+        self.flags += [
+            "--analytics-postgres",
+            f"127.0.0.1:{self.postgres_port}",
+            "--analytics-dir",
+            self.directory,
+            "--analytics-secrets-dir",
+            self.secrets,
+        ]
         self.flags += ["--analytics-source-dirs", broker.work.parent]
 
     def request(self, method, path, body=None, user=None, headers=None):
@@ -49,7 +56,12 @@ class AnalyticsService(ServicesProcess):
 
     def wait_for_state(self, kind, name, state, says="", **options):
         """Waits for a state, with an error that contains `says`."""
-        return self.wait_for_job(kind, name, lambda job: job["status"]["state"] == state and says in (job["status"]["error"] or ""), **options)
+        return self.wait_for_job(
+            kind,
+            name,
+            lambda job: job["status"]["state"] == state and says in (job["status"]["error"] or ""),
+            **options,
+        )
 
     def wait_until_caught_up(self, kind, name, **options):
         """Waits until a job has committed all that has been produced."""
@@ -57,6 +69,8 @@ class AnalyticsService(ServicesProcess):
         def is_caught_up(job):
             status = job["status"]
             assert status["state"] != "failed", status
-            return status["state"] == "running" and all(one["committed_offset"] == one["end_offset"] for one in status["partitions"])
+            return status["state"] == "running" and all(
+                one["committed_offset"] == one["end_offset"] for one in status["partitions"]
+            )
 
         return self.wait_for_job(kind, name, is_caught_up, **options)

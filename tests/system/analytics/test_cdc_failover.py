@@ -1,4 +1,5 @@
 """A capture on three nodes."""
+
 import pytest
 
 from system.analytics.captures import Database
@@ -12,7 +13,10 @@ def test_exactly_once_through_the_failure_of_each_node(cluster, request, cleanup
     service = AnalyticsService(cluster.start()).start()
     cluster.cli.environment["TAILWATER_ANALYTICS_URL"] = service.url
     if flavor == "postgres":
-        database, table = Database(request.getfixturevalue("database_server"), service, cluster.cli, cleanup), "public.t"
+        database, table = (
+            Database(request.getfixturevalue("database_server"), service, cluster.cli, cleanup),
+            "public.t",
+        )
     else:
         database, table = MySqlDatabase(cleanup.enter_context(MySql.ready(flavor)), service, cluster.cli, cleanup), "t"
     insert = "INSERT INTO t VALUES " + ",".join(["(DEFAULT)"] * 3000)

@@ -1,13 +1,14 @@
 """A capture recovers from each fault without a gap or a duplicate, or stops with the reason. CDC_SEED varies the workload."""
+
 import os
 import random
 import signal
 
 import pytest
-from system.harness.waiting import wait_until
 
 from system.analytics.captures import LARGE_TEXT
 from system.analytics.processors import signal_workers, suspended
+from system.harness.waiting import wait_until
 
 pytestmark = pytest.mark.brokers("standalone")
 
@@ -30,14 +31,25 @@ def test_interrupted_snapshot_removes_the_rows_that_are_gone(database):
     database.wait_for_failure("id=3: column n")
     database.sql("DELETE FROM t WHERE id = 1; UPDATE t SET id = 5 WHERE id = 2")
     database.command("alter", "--text-columns", "public.t.n")
-    assert [(op, row["id"]) for op, row in database.changes("t")] == [("r", 1), ("r", 2), ("d", 1), ("d", 2), ("r", 3), ("r", 4), ("r", 5)]
+    assert [(op, row["id"]) for op, row in database.changes("t")] == [
+        ("r", 1),
+        ("r", 2),
+        ("d", 1),
+        ("d", 2),
+        ("r", 3),
+        ("r", 4),
+        ("r", 5),
+    ]
 
 
 def test_continues_inside_a_transaction_after_too_large_a_row(database):
     database.sql("CREATE TABLE t (id int PRIMARY KEY, s text, unknown tsvector DEFAULT 'a')")
     database.capture("public.t")
     # COPY puts several rows in one log record.
-    with database.server.connect(database.name) as connection, connection.cursor().copy("COPY t (id, s) FROM STDIN") as copy:
+    with (
+        database.server.connect(database.name) as connection,
+        connection.cursor().copy("COPY t (id, s) FROM STDIN") as copy,
+    ):
         for number in range(5):
             copy.write_row((number, "x" * (2 << 20) * (number == 2)))
     database.wait_for_failure("max.message.bytes")
@@ -52,25 +64,54 @@ def test_slot_advances_beside_busy_tables_and_a_paused_job_shows_what_it_retains
     database.capture("public.t")
     database.sql("CREATE TABLE busy AS SELECT generate_series(1, 1000)")
     [(end,)] = database.sql("SELECT pg_current_wal_flush_lsn()")
-    wait_until("the slot has advanced", lambda: database.sql(f"SELECT confirmed_flush_lsn >= '{end}' {SLOT}") == [(True,)])
+    wait_until(
+        "the slot has advanced", lambda: database.sql(f"SELECT confirmed_flush_lsn >= '{end}' {SLOT}") == [(True,)]
+    )
     database.command("pause")
     database.sql("INSERT INTO t SELECT * FROM busy")
     source = database.wait(bool)["source"]
     assert source["retained_bytes"] >= source["end_position"] - source["position"] > 50_000
 
 
-@pytest.mark.parametrize("accident, says", [
-    (f"SELECT pg_drop_replication_slot(slot_name) {SLOT}", "no longer exists"),
-    pytest.param(f"SELECT pg_replication_slot_advance(slot_name, pg_current_wal_lsn()) {SLOT}", "has advanced", marks=pytest.mark.slow),
-    pytest.param("ALTER SYSTEM SET max_slot_wal_keep_size = 0; SELECT pg_reload_conf()" + "; SELECT pg_switch_wal(); CHECKPOINT" * 3 + "; ALTER SYSTEM RESET ALL; SELECT pg_reload_conf()",
-                 "invalidated", marks=pytest.mark.slow),
-    pytest.param("ALTER PUBLICATION {0} DROP TABLE t; DELETE FROM t; ALTER PUBLICATION {0} ADD TABLE t", "missed changes", marks=pytest.mark.slow),
-    pytest.param("ALTER PUBLICATION {0} SET (publish = ''); DELETE FROM t; ALTER PUBLICATION {0} SET (publish = 'insert,update,delete,truncate')", "missed changes", marks=pytest.mark.slow),
-    pytest.param("DROP PUBLICATION {0}; DELETE FROM t", "has been dropped", marks=pytest.mark.slow),
-    pytest.param("ALTER TABLE t ALTER id TYPE text; DELETE FROM t", "key of table", marks=pytest.mark.slow),
-    pytest.param("DROP TABLE t; CREATE TABLE t (id int PRIMARY KEY, n int); ALTER TABLE t OWNER TO cdc", "has been replaced", marks=pytest.mark.slow),
-    pytest.param("ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (n)", "key of table", marks=pytest.mark.slow),
-], ids=lambda it: it.split()[-1])
+@pytest.mark.parametrize(
+    "accident, says",
+    [
+        (f"SELECT pg_drop_replication_slot(slot_name) {SLOT}", "no longer exists"),
+        pytest.param(
+            f"SELECT pg_replication_slot_advance(slot_name, pg_current_wal_lsn()) {SLOT}",
+            "has advanced",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            "ALTER SYSTEM SET max_slot_wal_keep_size = 0; SELECT pg_reload_conf()"
+            + "; SELECT pg_switch_wal(); CHECKPOINT" * 3
+            + "; ALTER SYSTEM RESET ALL; SELECT pg_reload_conf()",
+            "invalidated",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            "ALTER PUBLICATION {0} DROP TABLE t; DELETE FROM t; ALTER PUBLICATION {0} ADD TABLE t",
+            "missed changes",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            "ALTER PUBLICATION {0} SET (publish = ''); DELETE FROM t; ALTER PUBLICATION {0} SET (publish = 'insert,update,delete,truncate')",
+            "missed changes",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param("DROP PUBLICATION {0}; DELETE FROM t", "has been dropped", marks=pytest.mark.slow),
+        pytest.param("ALTER TABLE t ALTER id TYPE text; DELETE FROM t", "key of table", marks=pytest.mark.slow),
+        pytest.param(
+            "DROP TABLE t; CREATE TABLE t (id int PRIMARY KEY, n int); ALTER TABLE t OWNER TO cdc",
+            "has been replaced",
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
+            "ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (n)", "key of table", marks=pytest.mark.slow
+        ),
+    ],
+    ids=lambda it: it.split()[-1],
+)
 def test_gap_stops_it_until_a_new_snapshot(database, accident, says):
     database.sql("CREATE TABLE t (id int PRIMARY KEY, n int)")
     database.capture("public.t", "--auto-snapshot")
@@ -84,19 +125,32 @@ def test_gap_stops_it_until_a_new_snapshot(database, accident, says):
     database.command("status", "--wait")
     expected = ["t", *("r" for _ in database.sql("SELECT id FROM t")), "c"]
     database.sql("INSERT INTO t VALUES (2, 2)")
-    assert [op for op, _ in database.changes("t")][-len(expected):] == expected
+    assert [op for op, _ in database.changes("t")][-len(expected) :] == expected
 
 
-@pytest.mark.parametrize("kills, encoding", [(2, "json"), pytest.param(20, "json", marks=pytest.mark.slow), pytest.param(4, "avro", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "kills, encoding",
+    [(2, "json"), pytest.param(20, "json", marks=pytest.mark.slow), pytest.param(4, "avro", marks=pytest.mark.slow)],
+)
 def test_lake_tables_equal_the_database_after_kills(broker, service, database, lake, kills, encoding):
-    pick, columns = random.Random(int(os.environ.get("CDC_SEED", "1"))), ("id", "price", "day", "at", "note", "rate", "tax", "mark")
+    pick, columns = (
+        random.Random(int(os.environ.get("CDC_SEED", "1"))),
+        ("id", "price", "day", "at", "note", "rate", "tax", "mark"),
+    )
     insert = "INSERT INTO t (price, day, at, note) SELECT i / 7.0, current_date + i, clock_timestamp(), {} FROM generate_series(1, {}) i"
-    database.sql("CREATE TABLE t (id serial PRIMARY KEY, price numeric(10,2), day date, at timestamptz, note text, rate numeric DEFAULT -0.075, tax numeric DEFAULT 19, mark int); CREATE TABLE log (id serial PRIMARY KEY)")
+    database.sql(
+        "CREATE TABLE t (id serial PRIMARY KEY, price numeric(10,2), day date, at timestamptz, note text, rate numeric DEFAULT -0.075, tax numeric DEFAULT 19, mark int); CREATE TABLE log (id serial PRIMARY KEY)"
+    )
     database.sql(insert.format("'x'", 150 * kills))
     database.capture("public.log", "--encoding", encoding)
     database.command("alter", "--tables", "public.log,public.t")
     tables = lake.create(database.topic("t"), lake.mutable_formats(), mode="merge", commit_interval_ms=1000)
-    faults = [service.restart, lambda: signal_workers(service, signal.SIGKILL), lambda: database.server.restart("immediate"), broker.restart]
+    faults = [
+        service.restart,
+        lambda: signal_workers(service, signal.SIGKILL),
+        lambda: database.server.restart("immediate"),
+        broker.restart,
+    ]
     for kill in range(kills):
         written = database.wait(lambda status: status["state"] == "running")["records_written"]
         if kill % 5 == 4:
@@ -104,13 +158,23 @@ def test_lake_tables_equal_the_database_after_kills(broker, service, database, l
         faults[kill % len(faults)]()
         for _ in range(10):
             some = f"WHERE id % 40 = {pick.randrange(40)}"
-            statements = [insert.format("NULL", 20), insert.format(LARGE_TEXT, 5), f"UPDATE t SET price = price + 1 {some}", f"UPDATE t SET id = DEFAULT {some}", f"DELETE FROM t {some}"]
-            database.sql(";".join([*pick.choices(statements, k=3), "INSERT INTO log SELECT FROM generate_series(1, 30)"]))
+            statements = [
+                insert.format("NULL", 20),
+                insert.format(LARGE_TEXT, 5),
+                f"UPDATE t SET price = price + 1 {some}",
+                f"UPDATE t SET id = DEFAULT {some}",
+                f"DELETE FROM t {some}",
+            ]
+            database.sql(
+                ";".join([*pick.choices(statements, k=3), "INSERT INTO log SELECT FROM generate_series(1, 30)"])
+            )
         database.wait(lambda status: status["records_written"] > written)
     keys = [it.key() for it in database.messages("log")]
     assert len(keys) == len(set(keys)) == 300 * kills
     for table in lake.caught_up(tables):
-        assert table.select(*columns) == database.sql("SELECT id, price, day, at, note, rate::text, tax::text, mark FROM t ORDER BY id")
+        assert table.select(*columns) == database.sql(
+            "SELECT id, price, day, at, note, rate::text, tax::text, mark FROM t ORDER BY id"
+        )
 
 
 @pytest.mark.slow

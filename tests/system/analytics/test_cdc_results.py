@@ -1,14 +1,15 @@
 """Lake tables, queries and views of a capture's topic equal the database, or something fails."""
+
 import json
 import re
 
 import pyarrow.parquet
 import pytest
 from deltalake import DeltaTable
-from system.harness.waiting import wait_until
 
 from system.analytics.captures import LARGE_TEXT, TYPES
 from system.analytics.lake import UNCHANGED, Delta, Iceberg, change
+from system.harness.waiting import wait_until
 
 pytestmark = pytest.mark.brokers("standalone")
 
@@ -25,8 +26,16 @@ UNLOGGED_CHANGES = {
     "numbered": (PLAIN, "ALTER TABLE {0} ADD w serial", "r"),
     "readded": (PLAIN, "ALTER TABLE {0} DROP v, ADD v int", "r"),
     "backfilled": (PLAIN, "ALTER TABLE {0} ADD w int; UPDATE {0} SET w = 5; ALTER TABLE {0} RENAME w TO x", "ur"),
-    "relabeled": (PLAIN + "; CREATE TYPE e AS ENUM ('a'); ALTER TABLE {0} ADD e e DEFAULT 'a'", "ALTER TYPE e RENAME VALUE 'a' TO 'b'", "r"),
-    "attached": (PARTITIONED, "CREATE TABLE {0}2 (LIKE {0}); INSERT INTO {0}2 VALUES (2, 2); ALTER TABLE {0} ATTACH PARTITION {0}2 DEFAULT", "rr"),
+    "relabeled": (
+        PLAIN + "; CREATE TYPE e AS ENUM ('a'); ALTER TABLE {0} ADD e e DEFAULT 'a'",
+        "ALTER TYPE e RENAME VALUE 'a' TO 'b'",
+        "r",
+    ),
+    "attached": (
+        PARTITIONED,
+        "CREATE TABLE {0}2 (LIKE {0}); INSERT INTO {0}2 VALUES (2, 2); ALTER TABLE {0} ATTACH PARTITION {0}2 DEFAULT",
+        "rr",
+    ),
     "inherited": (PARTITIONED, "ALTER TABLE {0} ADD w int DEFAULT 1", "r"),
     "dropped": (PARTITIONED, "DROP TABLE {0}1", "t"),
     "transient": (PARTITIONED, NEW_PARTITION + "; DROP TABLE {0}2", "ctr"),
@@ -46,13 +55,25 @@ HIDDEN_CHANGES = {
     "in_domain": (TYPED % "d", "ALTER TYPE {0}_e RENAME VALUE 'a' TO 'b'", "r"),
     "narrowed": (TYPED % "c", "ALTER TYPE {0}_c DROP ATTRIBUTE n", "r"),
     "widened": (TYPED % "c[]", "ALTER TYPE {0}_c ADD ATTRIBUTE x int", "r"),
-    "readded": (PLAIN, "ALTER TABLE {0} ADD n int; UPDATE {0} SET n = 5; ALTER TABLE {0} DROP n; ALTER TABLE {0} ADD n int", "ur"),
-    "ungenerated": (PLAIN + "; ALTER TABLE {0} ADD g int GENERATED ALWAYS AS (id * 2) STORED", "ALTER TABLE {0} ALTER g DROP EXPRESSION", "r"),
+    "readded": (
+        PLAIN,
+        "ALTER TABLE {0} ADD n int; UPDATE {0} SET n = 5; ALTER TABLE {0} DROP n; ALTER TABLE {0} ADD n int",
+        "ur",
+    ),
+    "ungenerated": (
+        PLAIN + "; ALTER TABLE {0} ADD g int GENERATED ALWAYS AS (id * 2) STORED",
+        "ALTER TABLE {0} ALTER g DROP EXPRESSION",
+        "r",
+    ),
     "generated": (PLAIN, "ALTER TABLE {0} DROP v, ADD v int GENERATED ALWAYS AS (id * 2) STORED", "r"),
     "new_column": (PLAIN, "ALTER TABLE {0} DROP v, ADD n int; UPDATE {0} SET n = 5", "u"),
     "reused_label": (TYPED % "e", TYPO % "'typo'" + "; ALTER TYPE {0}_e ADD VALUE 'typo'", "ur"),
-    "new_label": (TYPED % "c[]", """ALTER TYPE {0}_e ADD VALUE 'b' BEFORE 'a'; COMMIT; UPDATE {0} SET v = '(,,"[0:0][1:2]={{{{a,NULL}}}}",empty,{{}})'::{0}_c ||
-        ARRAY(SELECT (1, e, ARRAY[e], {0}_r(e, NULL), {0}_r_multirange({0}_r(e, e, '[]')))::{0}_c FROM unnest(enum_range(NULL::{0}_e)) e)""", "u"),
+    "new_label": (
+        TYPED % "c[]",
+        """ALTER TYPE {0}_e ADD VALUE 'b' BEFORE 'a'; COMMIT; UPDATE {0} SET v = '(,,"[0:0][1:2]={{{{a,NULL}}}}",empty,{{}})'::{0}_c ||
+        ARRAY(SELECT (1, e, ARRAY[e], {0}_r(e, NULL), {0}_r_multirange({0}_r(e, e, '[]')))::{0}_c FROM unnest(enum_range(NULL::{0}_e)) e)""",
+        "u",
+    ),
 }
 
 
@@ -63,20 +84,30 @@ def service(new_service, lakehouse):
     return service.start()
 
 
-@pytest.mark.parametrize("changes", [UNLOGGED_CHANGES, pytest.param(HIDDEN_CHANGES, marks=pytest.mark.slow)], ids=["plain", "hidden"])
+@pytest.mark.parametrize(
+    "changes", [UNLOGGED_CHANGES, pytest.param(HIDDEN_CHANGES, marks=pytest.mark.slow)], ids=["plain", "hidden"]
+)
 @pytest.mark.parametrize("is_paused", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_reads_a_table_again_after_a_change_that_is_not_logged(broker, database, is_paused, changes):
     database.sql(";".join(it[0].format(name) for name, it in changes.items()))
     database.capture(",".join(f"public.{it}" for it in changes), "--encoding", "schemaless-json", "--auto-snapshot")
     if is_paused:
         database.command("pause")
-        wait_until("the slot is free", lambda: database.sql("SELECT active FROM pg_replication_slots WHERE database = current_database()") == [(False,)])
+        wait_until(
+            "the slot is free",
+            lambda: (
+                database.sql("SELECT active FROM pg_replication_slots WHERE database = current_database()")
+                == [(False,)]
+            ),
+        )
     database.sql(";".join(it[1].format(name) for name, it in changes.items()))
     if is_paused:
         database.command("resume")
     database.command("status", "--wait")
     events = {name: [json.loads(it.value()) for it in broker.consume(database.topic(name))] for name in changes}
-    assert {name: "".join(it["op"] for it in each[1:]) for name, each in events.items()} == {name: it[2] for name, it in changes.items()}
+    assert {name: "".join(it["op"] for it in each[1:]) for name, each in events.items()} == {
+        name: it[2] for name, it in changes.items()
+    }
     # Composite values are text in the topic, and objects in `to_json`.
     for name, each in events.items() if changes is UNLOGGED_CHANGES else ():
         rows = {}
@@ -93,7 +124,9 @@ def test_ddl_repeats_rows_only_on_request(database):
 
 @pytest.mark.slow
 def test_added_columns_reach_the_lake(database, lake):
-    database.check_added_columns_reach_the_lake(lake, "int GENERATED ALWAYS AS IDENTITY", "text DEFAULT md5(random()::text)")
+    database.check_added_columns_reach_the_lake(
+        lake, "int GENERATED ALWAYS AS IDENTITY", "text DEFAULT md5(random()::text)"
+    )
     database.sql("ALTER TABLE t ADD late serial")
     assert database.changes("t")[-1][1]["late"] == 2
 
@@ -105,8 +138,10 @@ def test_rewrites_and_wider_types_reach_the_lake(database, lake, encoding):
     database.capture("public.t", "--encoding", encoding)
     tables, total = lake.create(database.topic("t"), lake.mutable_formats(), mode="merge"), 1
     for statement, records in [
-        ("VACUUM FULL t", 1), ("VACUUM FULL t", 0),
-        ("ALTER TABLE t ADD a int DEFAULT 1", 1), ("CLUSTER t USING t_pkey", 1),
+        ("VACUUM FULL t", 1),
+        ("VACUUM FULL t", 0),
+        ("ALTER TABLE t ADD a int DEFAULT 1", 1),
+        ("CLUSTER t USING t_pkey", 1),
         ("ALTER TABLE t ALTER price TYPE numeric(12,2); UPDATE t SET price = 1234567890.12", 1),
         ("ALTER TABLE t ALTER price TYPE numeric(14,2) USING price * 100, ALTER v TYPE bigint", 1),
         ("ALTER TABLE t ALTER id TYPE bigint USING id + 5e12", 2),
@@ -166,14 +201,23 @@ def test_stream_continues_while_a_refill_waits_for_another_transaction(database)
 @pytest.mark.slow
 @pytest.mark.parametrize("is_paused", [False, True])
 def test_ordinary_migrations_continue_and_a_truncated_partition_stops(database, is_paused):
-    changes = {it: (UNLOGGED_CHANGES | HIDDEN_CHANGES)[it] for it in "defaulted numbered readded backfilled inherited clustered constrained extended new_column emptied".split()}
+    changes = {
+        it: (UNLOGGED_CHANGES | HIDDEN_CHANGES)[it]
+        for it in "defaulted numbered readded backfilled inherited clustered constrained extended new_column emptied".split()
+    }
     changes["reloaded"] = PLAIN, "ALTER TABLE {0} ALTER v SET NOT NULL; COMMIT; TRUNCATE {0}", "t"
     changes["unlimited"] = PLAIN + "; ALTER TABLE {0} ADD s varchar(3)", "ALTER TABLE {0} ALTER s TYPE text", ""
     database.sql(";".join(it[0].format(name) for name, it in changes.items()))
     database.capture(",".join(f"public.{it}" for it in changes))
     if is_paused:
         database.command("pause")
-        wait_until("the slot is free", lambda: database.sql("SELECT active FROM pg_replication_slots WHERE database = current_database()") == [(False,)])
+        wait_until(
+            "the slot is free",
+            lambda: (
+                database.sql("SELECT active FROM pg_replication_slots WHERE database = current_database()")
+                == [(False,)]
+            ),
+        )
     database.sql(";".join(it[1].format(name) for name, it in changes.items()))
     if is_paused:
         database.command("resume")
@@ -186,7 +230,13 @@ def test_ordinary_migrations_continue_and_a_truncated_partition_stops(database, 
     database.wait_for_failure("a partition was truncated")
 
 
-@pytest.mark.parametrize("topic, says", [({"partitions": 2}, "several partitions"), pytest.param({"configs": {"cleanup.policy": "compact"}}, "is compacted", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "topic, says",
+    [
+        ({"partitions": 2}, "several partitions"),
+        pytest.param({"configs": {"cleanup.policy": "compact"}}, "is compacted", marks=pytest.mark.slow),
+    ],
+)
 def test_truncate_needs_a_topic_that_can_hold_it(broker, cli, database, topic, says):
     broker.topic(name=database.topic("t"), **topic)
     database.sql(PARTITIONED.format("t"))
@@ -196,7 +246,11 @@ def test_truncate_needs_a_topic_that_can_hold_it(broker, cli, database, topic, s
     database.wait_for_failure(says)
     database.command("alter", "--on-error", "skip", "--auto-snapshot=false")
     database.sql("TRUNCATE t; INSERT INTO t VALUES (1, 2)")
-    database.wait(lambda status: status["records_rejected"] == 1 and "a partition was truncated" in str(status["source"]["warnings"]))
+    database.wait(
+        lambda status: (
+            status["records_rejected"] == 1 and "a partition was truncated" in str(status["source"]["warnings"])
+        )
+    )
     database.command("pause")
     broker.delete_topic(database.topic("t"))
     broker.topic(name=database.topic("t"), configs={"cleanup.policy": "compact"})
@@ -207,7 +261,9 @@ def test_truncate_needs_a_topic_that_can_hold_it(broker, cli, database, topic, s
 
 @pytest.mark.parametrize("encoding", ["json", pytest.param("avro", marks=pytest.mark.slow)])
 def test_value_that_equals_the_placeholder_is_merged(database, lake, encoding):
-    database.sql(f"CREATE TABLE t (id int PRIMARY KEY, z text, large text, b bytea); INSERT INTO t VALUES (1, 'old', {LARGE_TEXT}, 'old')")
+    database.sql(
+        f"CREATE TABLE t (id int PRIMARY KEY, z text, large text, b bytea); INSERT INTO t VALUES (1, 'old', {LARGE_TEXT}, 'old')"
+    )
     database.capture("public.t", "--encoding", encoding)
     database.sql(f"UPDATE t SET b = '{UNCHANGED}'; UPDATE t SET id = 2, z = '{UNCHANGED}'")
     database.command("status", "--wait")
@@ -231,13 +287,19 @@ def test_lake_columns_follow_wider_types_or_the_sink_fails(service, database, la
     check("INSERT INTO t VALUES (1, 1, 1.5)", *tables)
     check("ALTER TABLE t ALTER id TYPE bigint, ALTER n TYPE bigint; INSERT INTO t VALUES (5e12, 6e12, 2)", *tables)
     assert {pyarrow.parquet.read_schema(it).field("n").type for it in narrow.load().file_uris()} == {pyarrow.int64()}
-    check("ALTER TABLE t ALTER price TYPE numeric(9,3), ALTER n TYPE text; INSERT INTO t VALUES (7, 'x', 0.125)", delta, narrow)
+    check(
+        "ALTER TABLE t ALTER price TYPE numeric(9,3), ALTER n TYPE text; INSERT INTO t VALUES (7, 'x', 0.125)",
+        delta,
+        narrow,
+    )
     service.wait_for_state("sinks", iceberg.name, "failed", "its type has changed")
 
 
 @pytest.mark.parametrize("encoding", ["json", pytest.param("avro", marks=pytest.mark.slow)])
 def test_latest_applies_truncate_and_reads_decimals(database, queries, views, encoding):
-    database.sql("CREATE TABLE t (id int PRIMARY KEY, price numeric(6,2), rate numeric); INSERT INTO t SELECT generate_series(1, 50), 1.25, 0.5")
+    database.sql(
+        "CREATE TABLE t (id int PRIMARY KEY, price numeric(6,2), rate numeric); INSERT INTO t SELECT generate_series(1, 50), 1.25, 0.5"
+    )
     database.capture("public.t", "--encoding", encoding)
     row, table = "payload.after" if encoding == "json" else "after", f"latest('{database.topic('t')}')"
     view = views.create(sql=(sql := f"SELECT count(*) AS n, sum({row}.price)::text AS total FROM {table}"))
@@ -250,8 +312,17 @@ def test_latest_applies_truncate_and_reads_decimals(database, queries, views, en
     assert views.rows(view) == queries.rows(sql) == [[1, "-1.28"]]
     assert not views.caught_up(view)["warning"]
     if encoding == "json":
-        assert queries.rows(f"SELECT {row}.rate, _value->'payload'->'after'->>'price' FROM {table}") == [["0.075", "gA=="]]
-        database.cli.run("views", "export", views.create(sql=f"SELECT count(*) AS n FROM {table}"), "--flink", status=1, says="change events")
+        assert queries.rows(f"SELECT {row}.rate, _value->'payload'->'after'->>'price' FROM {table}") == [
+            ["0.075", "gA=="]
+        ]
+        database.cli.run(
+            "views",
+            "export",
+            views.create(sql=f"SELECT count(*) AS n FROM {table}"),
+            "--flink",
+            status=1,
+            says="change events",
+        )
 
 
 @pytest.mark.slow
@@ -274,7 +345,10 @@ def test_new_publication_owner_hides_no_gap(database):
     database.sql(PLAIN.format("t"))
     database.capture("public.t")
     alter = f"ALTER PUBLICATION tailwater_{database.name}"
-    database.sql(f"{alter} SET (publish = ''); DELETE FROM t; {alter} SET (publish = 'insert,update,delete,truncate'); {alter} OWNER TO postgres", role="postgres")
+    database.sql(
+        f"{alter} SET (publish = ''); DELETE FROM t; {alter} SET (publish = 'insert,update,delete,truncate'); {alter} OWNER TO postgres",
+        role="postgres",
+    )
     database.wait_for_failure("missed changes")
     database.command("snapshot", "--all")
     assert database.changes("t")[-1] == ("t", None)
@@ -284,12 +358,25 @@ def test_new_publication_owner_hides_no_gap(database):
 @pytest.mark.parametrize("encoding", ["json", "avro"])
 def test_merge_never_misreads_a_retyped_column(service, database, lake, encoding):
     # The old value, the new one, and whether the column holds it.
-    cases = [("'John'::bytea", "'John'::text", False), ("'abcd'::text", "'abcd'::bytea", False), ("'{abcd}'::text[]", "'{abcd}'::bytea[]", False), ("1::int", "'2020-01-02'::date", False),
-             ("'x'::text", "'12.50'::numeric(5,2)", True), ("'x'::text", "'0.00000001'::numeric", True), ("'x'::text", "'2020-01-02'::date", True),
-             ("now()::timestamp", "extract(epoch FROM now())::bigint", False), ("'(1,2)'::point", "'x'::text", False)]
+    cases = [
+        ("'John'::bytea", "'John'::text", False),
+        ("'abcd'::text", "'abcd'::bytea", False),
+        ("'{abcd}'::text[]", "'{abcd}'::bytea[]", False),
+        ("1::int", "'2020-01-02'::date", False),
+        ("'x'::text", "'12.50'::numeric(5,2)", True),
+        ("'x'::text", "'0.00000001'::numeric", True),
+        ("'x'::text", "'2020-01-02'::date", True),
+        ("now()::timestamp", "extract(epoch FROM now())::bigint", False),
+        ("'(1,2)'::point", "'x'::text", False),
+    ]
     # With Avro, the registry rejects most of the later changes.
     cases = {f"t{index}": (Delta(lake), *it) for index, it in enumerate(cases[:5] if encoding == "avro" else cases)}
-    database.sql(";".join(f"CREATE TABLE {name} AS SELECT 1 AS id, {it[1]} AS v; ALTER TABLE {name} ADD PRIMARY KEY (id)" for name, it in cases.items()))
+    database.sql(
+        ";".join(
+            f"CREATE TABLE {name} AS SELECT 1 AS id, {it[1]} AS v; ALTER TABLE {name} ADD PRIMARY KEY (id)"
+            for name, it in cases.items()
+        )
+    )
     database.capture(",".join(f"public.{it}" for it in cases), "--encoding", encoding, "--auto-snapshot")
     for name, (table, _, new, fits) in cases.items():
         lake.caught_up(lake.create(database.topic(name), [table], mode="merge"))
@@ -331,7 +418,9 @@ def test_merge_of_a_recreated_topic_asks_for_a_new_table(broker, service, lake):
 
 def test_failed_and_paused_captures_have_metrics(service, database):
     def exceed(size):
-        found = re.findall(rf'job_source_\w+_bytes{{.*"{database.name}".* (\d+)', service.request("GET", "/metrics").body.decode())
+        found = re.findall(
+            rf'job_source_\w+_bytes{{.*"{database.name}".* (\d+)', service.request("GET", "/metrics").body.decode()
+        )
         return len(found) == 2 and all(int(it) > size for it in found)
 
     database.sql("CREATE TABLE t (id serial PRIMARY KEY, n numeric)")

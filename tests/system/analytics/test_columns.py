@@ -1,4 +1,5 @@
 """The columns of topics written by Confluent's serializers, and of topics without a schema, as SQL sees them."""
+
 import io
 import json
 import runpy
@@ -86,26 +87,47 @@ def test_avro_types(broker, topic):
         "at": (["null", logical("long", "timestamp-millis")], MOMENT),
         "blob": ("bytes", b"\0\xff"),
         "state": ({"type": "enum", "name": "State", "symbols": ["NEW", "PAID"]}, "PAID"),
-        "lines": ({"type": "array", "items": avro_record("Line", item="string", gift="boolean")}, [{"item": "thé", "gift": True}]),
+        "lines": (
+            {"type": "array", "items": avro_record("Line", item="string", gift="boolean")},
+            [{"item": "thé", "gift": True}],
+        ),
         "totals": ({"type": "map", "values": ["null", "double"]}, {"a": 0.1, "b": None}),
         "either": (["int", "string"], 7),
         "chain": (avro_record("Node", next=["null", "Node"]), {"next": {"next": None}}),
     }
     value = {name: value for name, (_, value) in fields.items()}
-    broker.produce(topic.name, [topic.avro(avro_record(**{name: kind for name, (kind, _) in fields.items()}), value), ("k", None)])
+    broker.produce(
+        topic.name, [topic.avro(avro_record(**{name: kind for name, (kind, _) in fields.items()}), value), ("k", None)]
+    )
     assert topic.values() == [value | {"either": "7", "chain": {"next": '{"next":null}'}}, dict.fromkeys(value)]
     assert topic.rows("SELECT lines[1]['item'], totals['a'] FROM {} WHERE day < '1970-01-01'") == [["thé", 0.1]]
 
 
 def test_protobuf_types_of_the_message_in_use(broker, topic):
     (broker.work / "order.proto").write_text(PROTO)
-    subprocess.run([sys.executable, "-m", "grpc_tools.protoc", "-I.", "--python_out=.", "order.proto"], cwd=broker.work, check=True)
+    subprocess.run(
+        [sys.executable, "-m", "grpc_tools.protoc", "-I.", "--python_out=.", "order.proto"], cwd=broker.work, check=True
+    )
     order = runpy.run_path(str(broker.work / "order_pb2.py"))["Order"]
-    same = {"id": -(2**63), "hash": 2**64 - 1, "count": 2**32 - 1, "blob": b"\0\xff", "state": "PAID", "at": MOMENT, "cash": False}
+    same = {
+        "id": -(2**63),
+        "hash": 2**64 - 1,
+        "count": 2**32 - 1,
+        "blob": b"\0\xff",
+        "state": "PAID",
+        "at": MOMENT,
+        "cash": False,
+    }
     full = order(**same, weight=0.1, rank={"value": 3}, lines=[{"item": "a", "part": {"item": "b"}}], totals={1: -2})
     serializer = ProtobufSerializer(order, topic.registry)
     broker.produce(topic.name, [serializer(message, topic.context) for message in (full, order())])
-    first = same | {"weight": full.weight, "rank": 3, "lines": [{"item": "a", "part": '{"item":"b"}'}], "totals": {"1": -2}, "card": None}
+    first = same | {
+        "weight": full.weight,
+        "rank": 3,
+        "lines": [{"item": "a", "part": '{"item":"b"}'}],
+        "totals": {"1": -2},
+        "card": None,
+    }
     defaults = {"id": 0, "hash": 0, "count": 0, "weight": 0, "blob": b"", "state": "NEW", "lines": [], "totals": {}}
     assert topic.values() == [first, dict.fromkeys(first) | defaults]
 
@@ -118,9 +140,21 @@ def test_json_schema_types_and_undeclared_properties(broker, topic):
         "totals": {"type": "object", "additionalProperties": {"type": "integer"}},
         "parent": {"$ref": "#"},
     }
-    schema = {"title": "Order", "type": "object", "properties": properties, "allOf": [{"properties": {"unset": {"type": "boolean"}}}]}
+    schema = {
+        "title": "Order",
+        "type": "object",
+        "properties": properties,
+        "allOf": [{"properties": {"unset": {"type": "boolean"}}}],
+    }
     schema["definitions"] = {"day": {"type": "string", "format": "date"}}
-    value = {"price": 3, "at": "2024-02-29T14:30:01.25+02:00", "days": ["2024-02-29"], "totals": {"a": 1}, "parent": {"price": 1}, "extra": 5}
+    value = {
+        "price": 3,
+        "at": "2024-02-29T14:30:01.25+02:00",
+        "days": ["2024-02-29"],
+        "totals": {"a": 1},
+        "parent": {"price": 1},
+        "extra": 5,
+    }
     broker.produce(topic.name, [JSONSerializer(json.dumps(schema), topic.registry)(value, topic.context)])
     assert topic.values() == [value | {"at": MOMENT, "days": [MOMENT.date()], "parent": '{"price":1}', "unset": None}]
     assert topic.rows("SELECT price / 2 FROM {}") == [[1.5]]
@@ -128,8 +162,12 @@ def test_json_schema_types_and_undeclared_properties(broker, topic):
 
 def test_each_record_is_read_with_its_own_schema(broker, topic):
     topic.registry.set_compatibility(f"{topic.name}-value", "NONE")
-    old_schema = avro_record(id="int", price=decimal(6, 1), at=logical("long", "timestamp-millis"), code="int", dropped="string")
-    new_schema = avro_record(id="long", price=decimal(4, 3), at=logical("long", "timestamp-micros"), code="string", added="boolean")
+    old_schema = avro_record(
+        id="int", price=decimal(6, 1), at=logical("long", "timestamp-millis"), code="int", dropped="string"
+    )
+    new_schema = avro_record(
+        id="long", price=decimal(4, 3), at=logical("long", "timestamp-micros"), code="string", added="boolean"
+    )
     old = {"id": 1, "price": Decimal("12345.6"), "at": MOMENT, "code": 7, "dropped": "x"}
     new = {"id": 2**40, "price": Decimal("1.234"), "at": MOMENT, "code": "A", "added": True}
     broker.produce(topic.name, [topic.avro(old_schema, old), topic.avro(new_schema, new)])
@@ -147,7 +185,9 @@ def test_keys_with_a_subject_are_decoded(broker, topic):
 
 
 def test_binary_keys_stay_distinct(broker, topic):
-    broker.produce(topic.name, [(b"\xff", "old"), (b"\xfe", b"\x80"), (r"\xff", "text"), (b"\xff", "new")], headers=[("h", b"\0")])
+    broker.produce(
+        topic.name, [(b"\xff", "old"), (b"\xfe", b"\x80"), (r"\xff", "text"), (b"\xff", "new")], headers=[("h", b"\0")]
+    )
     rows = topic.rows("SELECT _key, _value, _headers[1]['value'] FROM latest('{}') ORDER BY _offset")
     assert rows == [[r"\xfe", r"\x80", r"\x00"], [r"\x5c786666", "text", r"\x00"], [r"\xff", "new", r"\x00"]]
 

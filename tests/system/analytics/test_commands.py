@@ -1,4 +1,5 @@
 """The commands `query`, `search`, `sinks`, `indexes`, `dlq replay` and `apply`."""
+
 import http.server
 import json
 import os
@@ -10,9 +11,9 @@ from unittest import mock
 import pyarrow.parquet
 import pytest
 from confluent_kafka import Consumer, TopicPartition
-from system.harness.waiting import wait_until
 
 from system.harness.deployment import unique
+from system.harness.waiting import wait_until
 from system.harness.web import local_url
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
@@ -27,7 +28,12 @@ ORDERS = [
 
 
 def origin(job, topic, partition=0):
-    return [("trace", b"1"), ("tailwater.dlq.job", job), ("tailwater.dlq.topic", topic), ("tailwater.dlq.partition", str(partition))]
+    return [
+        ("trace", b"1"),
+        ("tailwater.dlq.job", job),
+        ("tailwater.dlq.topic", topic),
+        ("tailwater.dlq.partition", str(partition)),
+    ]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -122,12 +128,26 @@ def test_index_and_search(cli, cleanup):
 def test_failed_sink_is_altered_and_its_dead_letter_replayed(broker, service, cli):
     topic, directory = broker.topic(), broker.work / "lake"
     broker.produce(topic, [*ORDERS, "not JSON", *ORDERS])
-    create = ["sinks", "create", "lake", "--topic", topic, "--parquet", os.path.relpath(directory), "--commit-interval", "100ms"]
+    create = [
+        "sinks",
+        "create",
+        "lake",
+        "--topic",
+        topic,
+        "--parquet",
+        os.path.relpath(directory),
+        "--commit-interval",
+        "100ms",
+    ]
     cli.run(*create, "--compression", "snappy", "--wait", status=1, says="sink lake has failed")
     assert re.search(f"lake +{topic} +failed", cli.text("sinks", "list", says="offset 3"))
     cli.run("sinks", "alter", "lake", "--dead-letter-topic", f"{topic}-dlq")
     [status] = cli.rows("sinks", "status", "lake", "--wait")
-    assert (status["rejected"], status["settings"]["compression"], status["settings"]["parquet"]) == (1, "snappy", str(directory))
+    assert (status["rejected"], status["settings"]["compression"], status["settings"]["parquet"]) == (
+        1,
+        "snappy",
+        str(directory),
+    )
     assert pyarrow.parquet.read_table(directory).num_rows == 6
     cli.run("sinks", "pause", "lake")
     assert re.search("state +paused", cli.text("sinks", "status", "lake"))
@@ -141,7 +161,12 @@ def test_failed_sink_is_altered_and_its_dead_letter_replayed(broker, service, cl
 
 def test_replay_sends_each_record_once_and_only_where_the_arguments_say(broker, cli):
     letters, topic, victim, other = broker.topic(), broker.topic(2), broker.topic(), broker.topic()
-    for value, headers in (("a", origin("one", topic, 1)), ("forged", origin("one", victim)), ("b", origin("two", topic, 1)), ("bare", None)):
+    for value, headers in (
+        ("a", origin("one", topic, 1)),
+        ("forged", origin("one", victim)),
+        ("b", origin("two", topic, 1)),
+        ("bare", None),
+    ):
         broker.produce(letters, [("key", value)], headers=headers)
     replay = ["dlq", "replay", letters]
     assert victim in cli.text(*replay, status=2, says="nothing was sent")
@@ -168,7 +193,9 @@ def test_killed_replays_send_nothing_twice(broker, cli, cleanup):
     topic = broker.topic()
     letters = broker.topic(60, name=f"{topic}-dlq")
     broker.produce(letters, [(str(n), str(n)) for n in range(2000)], headers=origin("job", topic))
-    watcher = Consumer({"bootstrap.servers": broker.bootstrap, "group.id": "unused", "isolation.level": "read_uncommitted"})
+    watcher = Consumer(
+        {"bootstrap.servers": broker.bootstrap, "group.id": "unused", "isolation.level": "read_uncommitted"}
+    )
     cleanup.callback(watcher.close)
 
     def end_offset():

@@ -1,4 +1,5 @@
 """Permissions, secrets and faults, with a scripted server in place of the Connect cluster."""
+
 import contextlib
 import http.server
 import json
@@ -6,21 +7,44 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from system.harness.waiting import wait_until
 
 from system.analytics.connectors import MASK, Connector, parquet_sink
 from system.analytics.console import sign_in
+from system.harness.waiting import wait_until
 
 # Only the class declares `pin` as a password.
 SECRETS = {
-    "pin": "hunter0", "database.password": "hunter1 &", "aws.secret.access.key": "hunter2", "connection.uri": "mongodb://app:hunter3;@x@db:1/?w=1", "url": "jdbc:sqlserver://db;password={a;hunter4};user=app",
-    "producer.override.sasl.jaas.config": 'Plain required password="hunter5";', "oracle": "jdbc:oracle:thin:app/hunter6@db", "headers": "Authorization: Bearer hunter7", "json": '{"private_key": "a hunter8"}',
-    "ampersand": "jdbc:sqlserver://h;password=qz&hunter;x=1", "space": "jdbc:sqlserver://h;password=qz hunter;x=1", "digits": "postgres://u:12;hunter@h", "slash": "mongodb://u:pa/hunter@h",
-    "bare": "https://hunterA@h", "query": "https://h/?key=hunterB", "session": "Cookie: a=b; c=hunter", "password.primary": "hunterC",
-    "url.like.password": "hunter://D", "pem": "-----BEGIN EC PRIVATE KEY-----\nhunterE\n-----END EC PRIVATE KEY-----",
-    "pgp": "-----BEGIN PGP PRIVATE KEY BLOCK-----\nComment: a-b\n\nhunterF", "snowflake": "jdbc:snowflake://h?private_key_base64=hunterG",
+    "pin": "hunter0",
+    "database.password": "hunter1 &",
+    "aws.secret.access.key": "hunter2",
+    "connection.uri": "mongodb://app:hunter3;@x@db:1/?w=1",
+    "url": "jdbc:sqlserver://db;password={a;hunter4};user=app",
+    "producer.override.sasl.jaas.config": 'Plain required password="hunter5";',
+    "oracle": "jdbc:oracle:thin:app/hunter6@db",
+    "headers": "Authorization: Bearer hunter7",
+    "json": '{"private_key": "a hunter8"}',
+    "ampersand": "jdbc:sqlserver://h;password=qz&hunter;x=1",
+    "space": "jdbc:sqlserver://h;password=qz hunter;x=1",
+    "digits": "postgres://u:12;hunter@h",
+    "slash": "mongodb://u:pa/hunter@h",
+    "bare": "https://hunterA@h",
+    "query": "https://h/?key=hunterB",
+    "session": "Cookie: a=b; c=hunter",
+    "password.primary": "hunterC",
+    "url.like.password": "hunter://D",
+    "pem": "-----BEGIN EC PRIVATE KEY-----\nhunterE\n-----END EC PRIVATE KEY-----",
+    "pgp": "-----BEGIN PGP PRIVATE KEY BLOCK-----\nComment: a-b\n\nhunterF",
+    "snowflake": "jdbc:snowflake://h?private_key_base64=hunterG",
 }
-PUBLIC = {"name": "mongo", "connector.class": "Mongo", "key.converter": "Json", "jdbc": "jdbc:sqlserver://db:1433;user=a", "other.password": "${file:/a:b}", "transforms.mask.replacement": MASK, "oauth.token.url": "https://id/a@b"}
+PUBLIC = {
+    "name": "mongo",
+    "connector.class": "Mongo",
+    "key.converter": "Json",
+    "jdbc": "jdbc:sqlserver://db:1433;user=a",
+    "other.password": "${file:/a:b}",
+    "transforms.mask.replacement": MASK,
+    "oauth.token.url": "https://id/a@b",
+}
 CONFIG = {**SECRETS, **PUBLIC}
 TRACE = "Exception: hunter0, hunter1%20%26, hunter3;@x, hunter5\nCaused by: no route to https://u:hunter9@host"
 REBALANCE = 409, {"error_code": 409, "message": "stale configuration"}
@@ -30,7 +54,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def respond(self):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.requests.append((self.command, self.headers["Authorization"], body and json.loads(body)))
-        route = self.server.routes.get(f"{self.command} {self.path}", (404, {"error_code": 404, "message": "not found"}))
+        route = self.server.routes.get(
+            f"{self.command} {self.path}", (404, {"error_code": 404, "message": "not found"})
+        )
         status, reply = route() if callable(route) else route
         with contextlib.suppress(OSError):
             self.send_response(status)
@@ -55,7 +81,13 @@ def server():
 
 @pytest.fixture(scope="module")
 def service(new_service, server):
-    service = new_service("--connect-url", f"http://127.0.0.1:{server.server_port}", "--connect-secret", "connect", "--connect-inline-secrets")
+    service = new_service(
+        "--connect-url",
+        f"http://127.0.0.1:{server.server_port}",
+        "--connect-secret",
+        "connect",
+        "--connect-inline-secrets",
+    )
     (service.secrets / "connect").write_text("a:b\n")
     return service.start()
 
@@ -63,14 +95,29 @@ def service(new_service, server):
 @pytest.fixture(autouse=True)
 def routes(server):
     info = {"name": "mongo", "config": CONFIG, "tasks": [], "type": "source"}
-    status = {"connector": {"state": "RUNNING", "worker_id": "w"}, "tasks": [{"id": 0, "state": "RUNNING", "worker_id": "w"}, {"id": 1, "state": "FAILED", "worker_id": "w", "trace": TRACE}]}
+    status = {
+        "connector": {"state": "RUNNING", "worker_id": "w"},
+        "tasks": [
+            {"id": 0, "state": "RUNNING", "worker_id": "w"},
+            {"id": 1, "state": "FAILED", "worker_id": "w", "trace": TRACE},
+        ],
+    }
     bodies = {
-        "GET /connectors": ["mongo"], "GET /connectors?expand=info&expand=status": {"mongo": {"info": info, "status": status}},
-        "GET /connectors/mongo": info, "GET /connectors/mongo/config": CONFIG, "PUT /connectors/mongo/config": info, "PATCH /connectors/mongo/config": info,
-        "GET /connectors/mongo/status": status, "GET /connectors/mongo/tasks": [{"config": {**CONFIG, "derived": "hunter0"}}],
+        "GET /connectors": ["mongo"],
+        "GET /connectors?expand=info&expand=status": {"mongo": {"info": info, "status": status}},
+        "GET /connectors/mongo": info,
+        "GET /connectors/mongo/config": CONFIG,
+        "PUT /connectors/mongo/config": info,
+        "PATCH /connectors/mongo/config": info,
+        "GET /connectors/mongo/status": status,
+        "GET /connectors/mongo/tasks": [{"config": {**CONFIG, "derived": "hunter0"}}],
         "GET /connectors/mongo/offsets": {"offsets": [{"partition": {"ns": CONFIG["connection.uri"]}}]},
-        "GET /connector-plugins?connectorsOnly=true": [{"class": "Mongo", "type": "source"}], "GET /connector-plugins/Mongo/config": [{"name": "pin", "type": "PASSWORD", "required": True}],
-        "PUT /connector-plugins/Mongo/config/validate": {"error_count": 0, "configs": [{"value": {"name": key, "value": value, "errors": [TRACE]}} for key, value in CONFIG.items()]},
+        "GET /connector-plugins?connectorsOnly=true": [{"class": "Mongo", "type": "source"}],
+        "GET /connector-plugins/Mongo/config": [{"name": "pin", "type": "PASSWORD", "required": True}],
+        "PUT /connector-plugins/Mongo/config/validate": {
+            "error_count": 0,
+            "configs": [{"value": {"name": key, "value": value, "errors": [TRACE]}} for key, value in CONFIG.items()],
+        },
     }
     server.requests, server.routes = [], {key: (200, body) for key, body in bodies.items()}
     return server.routes
@@ -115,7 +162,11 @@ def test_new_inline_secrets_are_rejected_by_default(start_service, server):
 
     for key, value in {**SECRETS, "mixed": "mongodb://${file:/a:user}:hunter@${file:/a:host}"}.items():
         config = {"connector.class": "Mongo", key: value}
-        for request in [("POST", "/connectors", {"name": "new", "config": config}), ("PUT", "/connectors/new/config", config), ("POST", "/connectors/new/diff", config)]:
+        for request in [
+            ("POST", "/connectors", {"name": "new", "config": config}),
+            ("PUT", "/connectors/new/config", config),
+            ("POST", "/connectors/new/diff", config),
+        ]:
             (response := call(*request)).rejected(400, f"secret in {key} in its config topic: write ${{file:")
             assert b"hunter" not in response.body
     call("PATCH", "/connectors/mongo/config", {"pin": "new"}).rejected(400, "config topic")
@@ -125,14 +176,40 @@ def test_new_inline_secrets_are_rejected_by_default(start_service, server):
     call("PUT", "/connectors/new/config", {"connector.class": "Broken", "pin": "new"}).rejected(502, "are passwords")
     assert {it[0] for it in server.requests} == {"GET"}
     call("PATCH", "/connectors/mongo/config", {"tasks.max": "2"}).ok()
-    provided = {"uri": "mongodb://${file:/a:u}:${file:/a:p}@db:1", "sasl.jaas.config": 'Plain required password="${env:P}";', "headers": "Authorization: Bearer ${env:T}"}
-    call("PUT", "/connectors/mongo/config", {**PUBLIC, **provided, "pin": "mongodb://db:1", "credentials.path": "/a", "password": ""}).ok()
+    provided = {
+        "uri": "mongodb://${file:/a:u}:${file:/a:p}@db:1",
+        "sasl.jaas.config": 'Plain required password="${env:P}";',
+        "headers": "Authorization: Bearer ${env:T}",
+    }
+    call(
+        "PUT",
+        "/connectors/mongo/config",
+        {**PUBLIC, **provided, "pin": "mongodb://db:1", "credentials.path": "/a", "password": ""},
+    ).ok()
 
 
 def test_unsafe_settings_are_refused(broker, service):
-    start = ["services", "--services", "analytics", "-b", broker.bootstrap, "--analytics-secrets-dir", service.secrets, "--connect-url"]
-    broker.cli.run(*start, "http://connect.example", "--connect-secret", "connect", status=1, says="requires a connect-url with https")
-    broker.cli.run(*start, "http://localhost", "--connect-ca", "ca.pem", status=1, says="requires a connect-url with https")
+    start = [
+        "services",
+        "--services",
+        "analytics",
+        "-b",
+        broker.bootstrap,
+        "--analytics-secrets-dir",
+        service.secrets,
+        "--connect-url",
+    ]
+    broker.cli.run(
+        *start,
+        "http://connect.example",
+        "--connect-secret",
+        "connect",
+        status=1,
+        says="requires a connect-url with https",
+    )
+    broker.cli.run(
+        *start, "http://localhost", "--connect-ca", "ca.pem", status=1, says="requires a connect-url with https"
+    )
     broker.cli.run(*start, "http://a:b@localhost", status=1, says="without credentials")
 
 
@@ -140,7 +217,9 @@ def test_unsafe_settings_are_refused(broker, service):
 def test_mask_never_replaces_a_secret(server, call, method):
     shown = call("GET", "/connectors/mongo/config").ok()
     call(method, "/connectors/mongo/config", {**shown, "pin": "new"}).ok()
-    call(method, "/connectors/mongo/config", {**shown, "connection.uri": f"mongodb://app:{MASK}@elsewhere"}).rejected(400, "send the real value")
+    call(method, "/connectors/mongo/config", {**shown, "connection.uri": f"mongodb://app:{MASK}@elsewhere"}).rejected(
+        400, "send the real value"
+    )
     call("PUT", "/connectors/copy/config", {**shown, "name": "copy"}).rejected(400, "send the real value")
     assert [it[2] for it in server.requests if it[0] != "GET"] == [{**CONFIG, "pin": "new"}]
 
@@ -149,7 +228,12 @@ def test_stored_secret_goes_to_no_other_destination(server, call):
     shown, path = call("GET", "/connectors/mongo/config").ok(), "/connectors/mongo/config"
     for change in ({"host": "evil"}, {"connector.class": "Other"}, {"jdbc": "evil"}, {"target": "https://evil"}):
         config = shown | change
-        for request in [("PUT", f"/connector-plugins/{config['connector.class']}/config/validate", config), ("PUT", path, config), ("PATCH", path, config), ("PATCH", path, change)]:
+        for request in [
+            ("PUT", f"/connector-plugins/{config['connector.class']}/config/validate", config),
+            ("PUT", path, config),
+            ("PATCH", path, config),
+            ("PATCH", path, change),
+        ]:
             call(*request).rejected(400, "may send secrets elsewhere")
     call("PATCH", path, {"jdbc": None}).rejected(400, "may send secrets elsewhere")
     allowed = [{"tasks.max": "2"}, {**SECRETS, "host": "new"}]
@@ -167,7 +251,9 @@ def test_commands_report_a_failed_task_and_compare_secrets(broker, service):
         file.write_text(text)
         assert "mongo" in text and cli.text("apply", "-f", file, "--diff", *flags) == ""
     file.write_text(text.replace("hunter0", "rotated"))
-    assert cli.text("apply", "-f", file, "--diff", *flags, status=4) == f"~ connector mongo\n    pin: {MASK} -> {MASK}\n"
+    assert (
+        cli.text("apply", "-f", file, "--diff", *flags, status=4) == f"~ connector mongo\n    pin: {MASK} -> {MASK}\n"
+    )
 
 
 def test_rebalance_is_retried_but_a_taken_name_is_not(server, routes, call):
@@ -181,7 +267,14 @@ def test_rebalance_is_retried_but_a_taken_name_is_not(server, routes, call):
 
 
 def test_broken_response_is_no_partial_list(routes, call):
-    for reply, says in [((200, ["x" * 2**23]), "larger"), ((200, b"<html>"), "not JSON"), ((200, {}), "does not follow"), ((404, b"<html>"), "404"), ((302, b""), "302"), ((401, b""), "--connect-secret")]:
+    for reply, says in [
+        ((200, ["x" * 2**23]), "larger"),
+        ((200, b"<html>"), "not JSON"),
+        ((200, {}), "does not follow"),
+        ((404, b"<html>"), "404"),
+        ((302, b""), "302"),
+        ((401, b""), "--connect-secret"),
+    ]:
         routes["GET /connectors"] = reply
         call("GET", "/connectors").rejected(502, says)
 
@@ -220,8 +313,16 @@ def test_console_manages_both_kinds(broker, service, server, routes, call):
     page = visitor.get("/connectors")
     assert all(it in page for it in (">stopped<", ">failed<", ">Mongo<", ">tailwater.IcebergSink<"))
     assert "table.include.list" in visitor.get("/connector-class?name=tailwater.MySqlSource")
-    assert "--console-messages" in (page := visitor.get("/connector?name=mongo")) and "no route" not in page and "hunter" not in page
-    visitor.change("edit-connector", name="mongo", config=json.dumps({**call("GET", "/connectors/mongo/config").ok(), "pin": "hunter10"}))
+    assert (
+        "--console-messages" in (page := visitor.get("/connector?name=mongo"))
+        and "no route" not in page
+        and "hunter" not in page
+    )
+    visitor.change(
+        "edit-connector",
+        name="mongo",
+        config=json.dumps({**call("GET", "/connectors/mongo/config").ok(), "pin": "hunter10"}),
+    )
     assert server.requests[-1][2] == {**CONFIG, "pin": "hunter10"} and "hunter" not in service.log.read_text()
     routes["GET /connectors?expand=info&expand=status"] = 503, b""
     assert "Only built-in connectors" in (page := visitor.get("/connectors")) and ">lake<" in page

@@ -1,14 +1,15 @@
 """The REST API beside that of a Kafka Connect 4.3 worker."""
+
 import subprocess
 from pathlib import Path
 
 import pytest
-from system.harness.waiting import wait_until
 
 from system.analytics.connectors import MASK, Connector, parquet_sink
 from system.analytics.jobs import orders
 from system.analytics.service import self_signed
 from system.harness import installation
+from system.harness.waiting import wait_until
 from system.harness.web import DISCONNECTED, local_url, request
 
 pytestmark = [pytest.mark.slow, pytest.mark.brokers("cluster")]
@@ -19,19 +20,58 @@ FILE_SINK = "org.apache.kafka.connect.file.FileStreamSinkConnector"
 def https(broker):
     """The URL and the certificate of the worker's second listener."""
     certificate, key = self_signed(broker.work)
-    subprocess.run(["openssl", "pkcs12", "-export", "-in", certificate, "-inkey", key, "-passout", "pass:keystore", "-out", broker.work / "worker.p12"], check=True)
+    subprocess.run(
+        [
+            "openssl",
+            "pkcs12",
+            "-export",
+            "-in",
+            certificate,
+            "-inkey",
+            key,
+            "-passout",
+            "pass:keystore",
+            "-out",
+            broker.work / "worker.p12",
+        ],
+        check=True,
+    )
     return local_url().replace("http", "https"), certificate
 
 
 @pytest.fixture(scope="module")
 def worker(broker, https):
     """The URL of a worker in distributed mode."""
-    pom, url, converter = Path(__file__).with_name("connect-worker") / "pom.xml", local_url(), "org.apache.kafka.connect.storage.StringConverter"
-    installation.once("connect-worker", [pom], lambda jars: installation.run("mvn", "-q", "-B", "-f", pom, "dependency:copy-dependencies", f"-DoutputDirectory={jars}"))
-    settings = {"bootstrap.servers": broker.bootstrap, "group.id": "connect", "listeners": f"{url},{https[0]}", "key.converter": converter, "value.converter": converter, "plugin.discovery": "service_load",
-                "listeners.https.ssl.keystore.location": broker.work / "worker.p12", "listeners.https.ssl.keystore.password": "keystore", "listeners.https.ssl.keystore.type": "PKCS12",
-                "config.providers": "file", "config.providers.file.class": "org.apache.kafka.common.config.provider.FileConfigProvider",
-                "offset.flush.interval.ms": 200, **{f"{it}.storage.topic": broker.topic(name=f"connect-{it}", configs={"cleanup.policy": "compact"}) for it in ("config", "offset", "status")}}
+    pom, url, converter = (
+        Path(__file__).with_name("connect-worker") / "pom.xml",
+        local_url(),
+        "org.apache.kafka.connect.storage.StringConverter",
+    )
+    installation.once(
+        "connect-worker",
+        [pom],
+        lambda jars: installation.run(
+            "mvn", "-q", "-B", "-f", pom, "dependency:copy-dependencies", f"-DoutputDirectory={jars}"
+        ),
+    )
+    settings = {
+        "bootstrap.servers": broker.bootstrap,
+        "group.id": "connect",
+        "listeners": f"{url},{https[0]}",
+        "key.converter": converter,
+        "value.converter": converter,
+        "plugin.discovery": "service_load",
+        "listeners.https.ssl.keystore.location": broker.work / "worker.p12",
+        "listeners.https.ssl.keystore.password": "keystore",
+        "listeners.https.ssl.keystore.type": "PKCS12",
+        "config.providers": "file",
+        "config.providers.file.class": "org.apache.kafka.common.config.provider.FileConfigProvider",
+        "offset.flush.interval.ms": 200,
+        **{
+            f"{it}.storage.topic": broker.topic(name=f"connect-{it}", configs={"cleanup.policy": "compact"})
+            for it in ("config", "offset", "status")
+        },
+    }
     (broker.work / "worker.properties").write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
 
     def is_ready():
@@ -41,7 +81,17 @@ def worker(broker, https):
         except DISCONNECTED:
             return False
 
-    with subprocess.Popen(["java", "-XX:TieredStopAtLevel=1", "-cp", f"{installation.CACHE}/connect-worker/*", "org.apache.kafka.connect.cli.ConnectDistributed", "worker.properties"], cwd=broker.work) as process:
+    with subprocess.Popen(
+        [
+            "java",
+            "-XX:TieredStopAtLevel=1",
+            "-cp",
+            f"{installation.CACHE}/connect-worker/*",
+            "org.apache.kafka.connect.cli.ConnectDistributed",
+            "worker.properties",
+        ],
+        cwd=broker.work,
+    ) as process:
         try:
             wait_until("the worker is ready", is_ready, 300)
             yield url
@@ -64,20 +114,45 @@ def transcript(connector, config):
             return "NAME" if value == connector.name else value
         if "connector.class" in value:
             return {key: general(value.get(key)) for key in ("name", "topics", "tasks.max", "errors.tolerance")}
-        return {general(key): type(it) if key in ("message", "worker_id", "version", "commit") else general(it) for key, it in value.items()}
+        return {
+            general(key): type(it) if key in ("message", "worker_id", "version", "commit") else general(it)
+            for key, it in value.items()
+        }
 
     def step(method, path="", body=None):
         response = connector(method, path, body)
         return method, path, response.status, response.body and general(response.json)
 
-    yield from (step(*it.split()) for it in ("GET", "GET /status", "GET /config", "PUT /pause", "POST /restart", "DELETE"))
+    yield from (
+        step(*it.split()) for it in ("GET", "GET /status", "GET /config", "PUT /pause", "POST /restart", "DELETE")
+    )
     yield from (step("PUT", "/config", it) for it in ({}, {**config, "name": "other"}, {**config, "tasks.max": "x"}))
-    yield [(it.status, sorted(it.json), "Location" in it.headers) for it in (connector.create(config), connector.create(config))]
+    yield [
+        (it.status, sorted(it.json), "Location" in it.headers)
+        for it in (connector.create(config), connector.create(config))
+    ]
     connector.wait_for("RUNNING", "RUNNING")
     connector.wait_for_offset(3)
     wait_until("the topic is tracked", lambda: connector("GET", "/topics").ok()[connector.name]["topics"])
-    yield from (step("GET", it) for it in ("", "/config", "/status", "/tasks", "/tasks/0/status", "/tasks/9/status", "/topics", "/offsets", "/pause", "/unknown"))
-    yield from (general(request("GET", connector.url + it).ok()) for it in ("/", "/connectors", "/connectors?expand=status", "/connectors?expand=info&expand=status"))
+    yield from (
+        step("GET", it)
+        for it in (
+            "",
+            "/config",
+            "/status",
+            "/tasks",
+            "/tasks/0/status",
+            "/tasks/9/status",
+            "/topics",
+            "/offsets",
+            "/pause",
+            "/unknown",
+        )
+    )
+    yield from (
+        general(request("GET", connector.url + it).ok())
+        for it in ("/", "/connectors", "/connectors?expand=status", "/connectors?expand=info&expand=status")
+    )
     yield step("POST", "/restart?includeTasks=true&onlyFailed=true")
     yield from (step("POST", it) for it in ("/restart", "/tasks/0/restart", "/tasks/9/restart"))
     yield step("DELETE", "/offsets")
@@ -95,15 +170,29 @@ def test_built_in_and_forwarded_connectors_respond_as_on_the_worker(broker, serv
     stock = {"connector.class": FILE_SINK, "topics": topic, "file": str(broker.work / "lines")}
     expected = list(transcript(Connector(worker, cleanup), stock))
     for config in (stock, parquet_sink(broker, topic)):
-        differences = [it for it in zip(transcript(Connector(service.url, cleanup), config), expected, strict=True) if it[0] != it[1]]
+        differences = [
+            it
+            for it in zip(transcript(Connector(service.url, cleanup), config), expected, strict=True)
+            if it[0] != it[1]
+        ]
         assert not differences, "\n".join(map(str, differences))
 
 
 def test_classes_are_described_as_on_the_worker(service, worker):
     def describe(url, name):
         [plugin] = (it for it in request("GET", f"{url}/connector-plugins").ok() if it["class"] == name)
-        result = request("PUT", f"{url}/connector-plugins/{name}/config/validate", {"connector.class": name, "name": "new", "topics": "t"}).ok()
-        return [plugin, request("GET", f"{url}/connector-plugins/{name}/config").ok()[0], result, result["configs"][0]["definition"], result["configs"][0]["value"]]
+        result = request(
+            "PUT",
+            f"{url}/connector-plugins/{name}/config/validate",
+            {"connector.class": name, "name": "new", "topics": "t"},
+        ).ok()
+        return [
+            plugin,
+            request("GET", f"{url}/connector-plugins/{name}/config").ok()[0],
+            result,
+            result["configs"][0]["definition"],
+            result["configs"][0]["value"],
+        ]
 
     expected = describe(worker, FILE_SINK)
     assert describe(service.url, FILE_SINK) == expected
@@ -112,7 +201,16 @@ def test_classes_are_described_as_on_the_worker(service, worker):
 
 def test_failed_task_is_reported_without_secrets_and_restarted(broker, service, worker, cli, cleanup):
     connector, directory = Connector(service.url, cleanup), broker.work / "hunter2"
-    request("PUT", f"{worker}/connectors/{connector.name}/config", {"connector.class": FILE_SINK, "topics": broker.topic(), "file": f"{directory}/lines", "db.password": "hunter2"}).ok(201)
+    request(
+        "PUT",
+        f"{worker}/connectors/{connector.name}/config",
+        {
+            "connector.class": FILE_SINK,
+            "topics": broker.topic(),
+            "file": f"{directory}/lines",
+            "db.password": "hunter2",
+        },
+    ).ok(201)
     assert "hunter2" not in str(connector.wait_for("RUNNING", "FAILED"))
     [row] = cli.rows("connectors", "status", connector.name)
     assert (row["state"], row["config"]["db.password"]) == ("failed", MASK) and f"{MASK}/lines" in row["error"]
@@ -124,14 +222,28 @@ def test_failed_task_is_reported_without_secrets_and_restarted(broker, service, 
 
 
 def test_provided_secret_reaches_the_connector_but_no_topic_or_response(broker, service, cli, cleanup):
-    connector, target, secrets = Connector(service.url, cleanup), broker.work / "hunter3", broker.work / "secrets.properties"
+    connector, target, secrets = (
+        Connector(service.url, cleanup),
+        broker.work / "hunter3",
+        broker.work / "secrets.properties",
+    )
     secrets.write_text(f"password={target}")
-    create = ["connectors", "create", connector.name, "--class", FILE_SINK, f"topics={broker.topic()}", f"file=${{file:{secrets}:password}}"]
+    create = [
+        "connectors",
+        "create",
+        connector.name,
+        "--class",
+        FILE_SINK,
+        f"topics={broker.topic()}",
+        f"file=${{file:{secrets}:password}}",
+    ]
     cli.run(*create, "db.password=hunter3", status=1, says="FileConfigProvider")
     cli.run(*create, f"db.password=${{file:{secrets}:password}}")
     connector.wait_for("RUNNING", "RUNNING")
     assert target.exists()
-    validated = service.request("PUT", f"/connector-plugins/{FILE_SINK}/config/validate", connector("GET", "/config").ok()).ok()
+    validated = service.request(
+        "PUT", f"/connector-plugins/{FILE_SINK}/config/validate", connector("GET", "/config").ok()
+    ).ok()
     for shown in validated, connector("GET", "/tasks").ok(), [it.value() for it in broker.consume("connect-config")]:
         assert "secrets.properties" in str(shown) and "hunter3" not in str(shown)
 

@@ -1,12 +1,13 @@
 """The console's queries, jobs and search, in Chromium and over plain HTTP."""
+
 import json
 import re
 
 import pytest
-from system.harness.browser import Browser
-from system.harness.visitor import MARKUP, field
 
 from system.analytics.console import Console, query, sign_in
+from system.harness.browser import Browser
+from system.harness.visitor import MARKUP, field
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
 
@@ -23,7 +24,10 @@ def service(new_service):
 
 @pytest.fixture(scope="module", autouse=True)
 def orders(broker):
-    broker.produce(broker.topic(name="orders"), [{"customer": "alice", "item": MARKUP, "price": 10}, {"customer": "bob", "item": "lamp", "price": 250}])
+    broker.produce(
+        broker.topic(name="orders"),
+        [{"customer": "alice", "item": MARKUP, "price": 10}, {"customer": "bob", "item": "lamp", "price": 250}],
+    )
 
 
 @pytest.fixture(scope="module")
@@ -54,7 +58,9 @@ def test_query_result_is_limited(broker, visitor):
     topic = broker.topic()
     broker.produce(topic, ({"n": n} for n in range(1001)))
     assert "cut off after 1,000 rows" in query(visitor, f"SELECT n FROM {topic}")
-    assert re.search(r"cut off after 2\d\d rows", query(visitor, f"SELECT repeat('<', 2001) AS s FROM {topic} LIMIT 300"))
+    assert re.search(
+        r"cut off after 2\d\d rows", query(visitor, f"SELECT repeat('<', 2001) AS s FROM {topic} LIMIT 300")
+    )
 
 
 def test_index_is_created_and_searched(service, console):
@@ -72,7 +78,15 @@ def test_sink_is_created_repaired_paused_and_deleted(broker, service, console):
     topic = broker.topic()
     broker.produce(topic, [{"n": 1}, {"n": 2}, {"n": 3}, MARKUP])
     console.visit("/sinks")
-    console.change("create-job", "Created sink lake.", name="lake", topic=topic, format="delta", location=f"{broker.work}/lake", commit_interval_ms="100")
+    console.change(
+        "create-job",
+        "Created sink lake.",
+        name="lake",
+        topic=topic,
+        format="delta",
+        location=f"{broker.work}/lake",
+        commit_interval_ms="100",
+    )
     service.wait_for_state("sinks", "lake", "failed", user=service.root)
     console.visit("/sink?name=lake")
     console.expect("sink", "offset 3")
@@ -93,16 +107,22 @@ def test_requests_run_as_the_user_and_need_a_csrf_token(broker, service, visitor
 
 
 def test_views_transforms_lineage_and_charts(console, visitor):
-    assert "done" in query(visitor, "CREATE MATERIALIZED VIEW spent AS SELECT customer, sum(price) FROM orders GROUP BY 1")
+    assert "done" in query(
+        visitor, "CREATE MATERIALIZED VIEW spent AS SELECT customer, sum(price) FROM orders GROUP BY 1"
+    )
     console.visit("/transforms")
     console.change("create-job", "Created", name="copy", topic="spent", outputs="copied", jq=".")
     console.visit("/pipelines")
-    console.change("create-job", "Created", name="piped", source="topics: [copied]", steps="[jq: .]", output="topic: piped")
+    console.change(
+        "create-job", "Created", name="piped", source="topics: [copied]", steps="[jq: .]", output="topic: piped"
+    )
     console.visit("/view?name=spent")
     console.expect("view", "Watermark")
     console.visit("/lineage?topic=spent")
     console.expect("lineage", "copied")
-    console.visit("/query?sql=SELECT to_timestamp(n * 3600), n - 5 AS rising, 10 * sin(n) AS wave FROM generate_series(1, 20) n")
+    console.visit(
+        "/query?sql=SELECT to_timestamp(n * 3600), n - 5 AS rising, 10 * sin(n) AS wave FROM generate_series(1, 20) n"
+    )
     console.browser.click("#query .primary")
     console.expect("chart", "Chart")
 
@@ -110,7 +130,12 @@ def test_views_transforms_lineage_and_charts(console, visitor):
 def test_connector_is_created_from_its_class_and_shows_its_error(broker, service, console):
     broker.produce(topic := broker.topic(), [{"n": 1}, {"n": 2}, {"n": 3}, MARKUP])
     console.visit("/connector-class?name=tailwater.DeltaSink")
-    console.change("create-connector", "Created connector delta.", name="delta", config=json.dumps({"topics": topic, "location": f"{broker.work}/delta"}))
+    console.change(
+        "create-connector",
+        "Created connector delta.",
+        name="delta",
+        config=json.dumps({"topics": topic, "location": f"{broker.work}/delta"}),
+    )
     console.expect("connectors", "Available classes")
     service.wait_for_state("sinks", "delta", "failed", user=service.root)
     console.visit("/connector?name=delta")

@@ -1,9 +1,9 @@
 """The console without --console-messages."""
 
 import pytest
-from system.harness.visitor import Visitor
 
 from system.analytics.console import query
+from system.harness.visitor import Visitor
 from system.harness.web import authority
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")

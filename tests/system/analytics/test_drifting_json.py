@@ -1,4 +1,5 @@
 """SQL and sinks with default settings on JSON whose shape changes. JSON_SEED and JSON_ROUNDS vary the generated records."""
+
 import json
 import os
 import random
@@ -16,7 +17,15 @@ from system.analytics.lake import Delta, Iceberg, Parquet
 pytestmark = pytest.mark.brokers("standalone")
 
 SEED, ROUNDS = int(os.environ.get("JSON_SEED", "1")), int(os.environ.get("JSON_ROUNDS", "3"))
-SCALARS = [[0, -7, 2**31], [2**53 + 1, -(2**63)], [2**64], [0.1, -2.5, 1e300], [True, False], ["", "é", "10", "null", "[1]"], [None]]
+SCALARS = [
+    [0, -7, 2**31],
+    [2**53 + 1, -(2**63)],
+    [2**64],
+    [0.1, -2.5, 1e300],
+    [True, False],
+    ["", "é", "10", "null", "[1]"],
+    [None],
+]
 
 
 @pytest.fixture(scope="module")
@@ -97,7 +106,9 @@ class ParquetReadByArrow(Parquet):
     """DuckDB's `union_by_name` fails an internal assertion on some nested columns that have grown, as with seed 109."""
 
     def read(self):
-        return pyarrow.concat_tables(map(pyarrow.parquet.read_table, self.directory.glob("*.parquet")), promote_options="default")
+        return pyarrow.concat_tables(
+            map(pyarrow.parquet.read_table, self.directory.glob("*.parquet")), promote_options="default"
+        )
 
 
 @pytest.mark.parametrize("seed", range(SEED, SEED + ROUNDS))
@@ -116,7 +127,12 @@ def test_every_generated_value_is_recovered(broker, queries, lake, seed):
 
 
 def test_query_widens_a_type_that_the_sample_lacks(queries, topic_with):
-    for sql, expected in [("max(refund)", 100), ("sum(refund)", 109), ("count(*) FILTER (WHERE refund > 10)", 1), ("max(rare.code)", 7)]:
+    for sql, expected in [
+        ("max(refund)", 100),
+        ("sum(refund)", 109),
+        ("count(*) FILTER (WHERE refund > 10)", 1),
+        ("max(rare.code)", 7),
+    ]:
         topic = topic_with([{"refund": 9}, {"refund": 100, "rare": {"code": 7}}], {"refund": None})
         assert queries.column(f"SELECT {sql} FROM {topic}") == [expected]
     columns = queries.service.request("GET", f"/v1/tables/{topic}").ok()["columns"]
@@ -128,18 +144,24 @@ def test_query_keeps_rare_fields(queries, topic_with):
     assert queries.rows(f"SELECT * FROM {topic}")[100][:2] == [{"id": 1, "role": "admin"}, 2.5]
 
 
-@pytest.mark.parametrize("condition", ["WHERE id IN (SELECT id FROM {})", "WHERE EXISTS (SELECT 1 FROM {} WHERE id = v.id)", "NATURAL JOIN {}"])
+@pytest.mark.parametrize(
+    "condition",
+    ["WHERE id IN (SELECT id FROM {})", "WHERE EXISTS (SELECT 1 FROM {} WHERE id = v.id)", "NATURAL JOIN {}"],
+)
 def test_rare_field_is_not_mistaken_for_a_column_of_another_table(queries, topic_with, condition):
     topic = topic_with([{"id": 2}], {"n": 0})
     assert queries.column(f"SELECT v.id FROM (VALUES (1), (2)) v(id) {condition.format(topic)}") == [2]
 
 
-@pytest.mark.parametrize("sql", [
-    "SELECT n / 2 FROM {} LIMIT 1",
-    "SELECT max(s.m / 2) FROM {} WHERE _offset < 5",
-    "SELECT max(n / 2) FROM {}",
-    "SELECT total / 2 FROM (SELECT max(n) AS total FROM (SELECT n FROM {} LIMIT 1) a) b",
-])
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT n / 2 FROM {} LIMIT 1",
+        "SELECT max(s.m / 2) FROM {} WHERE _offset < 5",
+        "SELECT max(n / 2) FROM {}",
+        "SELECT total / 2 FROM (SELECT max(n) AS total FROM (SELECT n FROM {} LIMIT 1) a) b",
+    ],
+)
 def test_fraction_in_an_unread_record_stops_division_from_rounding(broker, queries, topic_with, sql):
     whole = {"n": 1, "s": {"m": 1}}
     topic = topic_with([], whole)
@@ -158,7 +180,9 @@ def test_bare_name_can_mean_a_rare_field(queries, topic_with):
     grouped, joined = (topic_with([{"id": 2, "n": 0}], {"n": 0}) for _ in range(2))
     assert queries.rows(f"SELECT n AS id, count(*) FROM {grouped} GROUP BY id, n ORDER BY 2") == [[0, 1], [0, 200]]
     queries.query(f"SELECT count(id) FROM (VALUES (1)) v(id), {joined}").rejected(40010, "mbiguous")
-    assert queries.rows(f"SELECT _partition AS p, count(*) FROM {topic_with(['not JSON'], {'n': 0})} GROUP BY p") == [[0, 201]]
+    assert queries.rows(f"SELECT _partition AS p, count(*) FROM {topic_with(['not JSON'], {'n': 0})} GROUP BY p") == [
+        [0, 201]
+    ]
 
 
 def test_skipped_records_do_not_depend_on_the_selected_columns(queries, topic_with):
@@ -182,10 +206,17 @@ def test_query_that_has_sent_rows_fails_and_the_next_succeeds(queries, topic_wit
 
 def test_lists_can_be_indexed_and_unnested(broker, queries):
     topic = broker.topic()
-    broker.produce(topic, [{"id": 1, "tags": ["a", "b"], "post": {"hashtags": [{"text": "x"}, {"text": "y"}]}}, {"id": 2, "tags": []}])
+    broker.produce(
+        topic,
+        [{"id": 1, "tags": ["a", "b"], "post": {"hashtags": [{"text": "x"}, {"text": "y"}]}}, {"id": 2, "tags": []}],
+    )
     assert queries.column(f"SELECT post.hashtags[1].text FROM {topic}") == ["x", None]
     assert queries.rows(f"SELECT id, unnest FROM {topic}, unnest(tags)") == [[1, "a"], [1, "b"]]
-    assert queries.rows(f"SELECT id, tag FROM {topic} t LEFT JOIN unnest(t.tags) AS u(tag) ON true ORDER BY 1, 2") == [[1, "a"], [1, "b"], [2, None]]
+    assert queries.rows(f"SELECT id, tag FROM {topic} t LEFT JOIN unnest(t.tags) AS u(tag) ON true ORDER BY 1, 2") == [
+        [1, "a"],
+        [1, "b"],
+        [2, None],
+    ]
     assert queries.column(f"SELECT h.text FROM {topic} CROSS JOIN unnest(post.hashtags) h") == ["x", "y"]
 
 
@@ -220,14 +251,21 @@ def write_in_turn(broker, lake, values, **settings):
 def test_sink_keeps_one_usable_column(broker, service, lake):
     values = [{"price": 10, "tags": [], "userid": 1}, {"price": 10.5, "tags": [3], "userId": 2}, {"price": "free"}]
     for table in write_in_turn(broker, lake, values):
-        assert [table.column(name) for name in ("price", "userid", "_overflow")] == [[10, 10.5, None], [1, 2, None], ['{"/tags":[]}', None, '{"/price":"free"}']]
+        assert [table.column(name) for name in ("price", "userid", "_overflow")] == [
+            [10, 10.5, None],
+            [1, 2, None],
+            ['{"/tags":[]}', None, '{"/price":"free"}'],
+        ]
         assert table.column("tags")[1] == [3]
         assert service.request("GET", f"/v1/sinks/{table.name}").ok()["status"]["records_overflowed"] == 2
 
 
 def test_sink_widens_an_avro_int(broker, service, lake):
     def avro(kind, number):
-        serializer = AvroSerializer(SchemaRegistryClient({"url": service.registry}), json.dumps({"type": "record", "name": "R", "fields": [{"name": "n", "type": kind}]}))
+        serializer = AvroSerializer(
+            SchemaRegistryClient({"url": service.registry}),
+            json.dumps({"type": "record", "name": "R", "fields": [{"name": "n", "type": kind}]}),
+        )
         return lambda topic: serializer({"n": number}, SerializationContext(topic, "value"))
 
     for table in write_in_turn(broker, lake, [avro("int", 1), avro("long", 2**40)]):
@@ -245,16 +283,30 @@ def test_map_with_changing_keys_leaves_columns_for_others(broker, lake):
 
 def test_sink_applies_hints_exclusions_and_decoded_keys(broker, lake):
     value = {"price": 1.5, "user": {"born": "2000-01-02", "password": "secret"}}
-    for table in write_in_turn(broker, lake, [("é", value)], types=["price=decimal(6,2)", "user.born=date"], exclude=["user.password"], decode_keys=True):
+    for table in write_in_turn(
+        broker,
+        lake,
+        [("é", value)],
+        types=["price=decimal(6,2)", "user.born=date"],
+        exclude=["user.password"],
+        decode_keys=True,
+    ):
         [row] = table.rows()
-        assert (row["price"], row["user"], row["_key"], row["_raw_key"]) == (Decimal("1.50"), {"born": date(2000, 1, 2)}, "é", "é".encode())
+        assert (row["price"], row["user"], row["_key"], row["_raw_key"]) == (
+            Decimal("1.50"),
+            {"born": date(2000, 1, 2)},
+            "é",
+            "é".encode(),
+        )
         assert "secret" not in str(row)
 
 
 def test_sink_partitions_by_event_time_and_a_value(broker, lake):
     moment = datetime(2024, 2, 29, 23, tzinfo=UTC)
     times = ["2024-03-01T01:00:00+02:00", int(moment.timestamp()), int(moment.timestamp() * 1000)]
-    iceberg, delta, parquet = tables = write_in_turn(broker, lake, [{"event": {"at": at}, "region": "eu"} for at in times], partition_by="day(event.at),region")
+    iceberg, delta, parquet = tables = write_in_turn(
+        broker, lake, [{"event": {"at": at}, "region": "eu"} for at in times], partition_by="day(event.at),region"
+    )
     assert all(table.column("event") == [{"at": moment}] * 3 for table in tables)
     assert [str(field.transform) for field in iceberg.load().spec().fields] == ["day", "identity"]
     assert all(len(list(table.directory.glob("*=2024-02-29/region=eu/*.parquet"))) == 3 for table in (delta, parquet))
@@ -263,7 +315,11 @@ def test_sink_partitions_by_event_time_and_a_value(broker, lake):
 def test_sink_does_not_guess_an_implausible_unit_of_time(broker, lake):
     value = {"guessed": 31_536_000_000, "named": 31_536_000_000}
     for table in write_in_turn(broker, lake, [value], types=["guessed=timestamp", "named=timestamp(ms)"]):
-        assert [table.column(name)[0] for name in (*value, "_overflow")] == [None, datetime(1971, 1, 1, tzinfo=UTC), '{"/guessed":31536000000}']
+        assert [table.column(name)[0] for name in (*value, "_overflow")] == [
+            None,
+            datetime(1971, 1, 1, tzinfo=UTC),
+            '{"/guessed":31536000000}',
+        ]
 
 
 def test_sink_keeps_a_time_whose_unit_is_uncertain(broker, lake):
@@ -273,7 +329,13 @@ def test_sink_keeps_a_time_whose_unit_is_uncertain(broker, lake):
 
 
 def test_unit_of_time_applies_to_a_column_in_another_case(broker, lake):
-    for table in write_in_turn(broker, lake, [{"born": 864_000_000}, {"Born": 864_000_000}], types=["Born=timestamp(ms)"], partition_by="day(born)"):
+    for table in write_in_turn(
+        broker,
+        lake,
+        [{"born": 864_000_000}, {"Born": 864_000_000}],
+        types=["Born=timestamp(ms)"],
+        partition_by="day(born)",
+    ):
         assert table.column("born") == [datetime(1970, 1, 11, tzinfo=UTC)] * 2
 
 
@@ -284,7 +346,9 @@ def test_one_sink_reads_several_topics(broker, lake):
     lake.delete(tables)
     broker.produce(broker.topic(name="us-orders"), [{"source": "us-orders"}])
     for table in lake.caught_up(lake.create("refunds,*-orders", tables)):
-        assert sorted(zip(table.column("_topic"), table.column("source"))) == [(name, name) for name in ("eu-orders", "refunds", "us-orders")]
+        assert sorted(zip(table.column("_topic"), table.column("source"))) == [
+            (name, name) for name in ("eu-orders", "refunds", "us-orders")
+        ]
 
 
 def test_topics_of_one_sink_share_their_column_types(broker, lake):
@@ -315,7 +379,10 @@ def test_sink_of_several_topics_reports_those_that_vanish(broker, service, lake)
 
     for name in ("gone", "renewed", "kept"):
         broker.produce(broker.topic(name=name), [{"n": 1}])
-    tables = [lake.caught_up(lake.create(topics, [Parquet(lake)]))[0] for topics in ("gon*", "renew*", "renewed,kept", "kep.*")]
+    tables = [
+        lake.caught_up(lake.create(topics, [Parquet(lake)]))[0]
+        for topics in ("gon*", "renew*", "renewed,kept", "kep.*")
+    ]
     for table in tables:
         service.request("POST", f"/v1/sinks/{table.name}/pause").ok()
     for name in ("gone", "renewed"):
@@ -358,7 +425,10 @@ def test_wildcard_finds_a_field_where_it_selects_no_other(queries, topic_with, u
 def test_sink_reports_settings_that_match_nothing(broker, service, lake):
     topic = broker.topic()
     broker.produce(topic, [{"at": "Sunday", "users": [{"pin": 1}]}])
-    for settings, says in [({"exclude": ["users.pin", "pasword"]}, "records: pasword"), ({"partition_by": "day(at)"}, "null partition")]:
+    for settings, says in [
+        ({"exclude": ["users.pin", "pasword"]}, "records: pasword"),
+        ({"partition_by": "day(at)"}, "null partition"),
+    ]:
         [table] = lake.caught_up(lake.create(topic, [Parquet(lake)], **settings))
         assert says in service.request("GET", f"/v1/sinks/{table.name}").ok()["status"]["warning"]
     with pytest.raises(AssertionError, match="without list indexes"):

@@ -1,4 +1,5 @@
 """What all jobs have in common: their life cycle, failures, dead letters and assignment."""
+
 import collections
 import contextlib
 import os
@@ -6,10 +7,10 @@ from pathlib import Path
 
 import pytest
 from confluent_kafka.admin import NewPartitions
-from system.harness.waiting import wait_until
 
 from system.analytics.jobs import UNDECODABLE, orders
 from system.harness.deployment import unique
+from system.harness.waiting import wait_until
 from system.harness.web import request
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
@@ -27,7 +28,10 @@ def test_paused_job_stays_paused_across_a_restart_and_then_resumes(broker, servi
     assert status["partitions"] == [{"partition": 0, "committed_offset": 5, "end_offset": 8}]
     jobs.act(name, "resume")
     assert jobs.assert_delivered(name, range(8))["records_written"] == 8
-    assert f'tailwater_analytics_job_records_written_total{{kind="sink",name="{name}"}} 8' in service.request("GET", "/metrics").body.decode()
+    assert (
+        f'tailwater_analytics_job_records_written_total{{kind="sink",name="{name}"}} 8'
+        in service.request("GET", "/metrics").body.decode()
+    )
 
 
 def test_starts_at_the_end_follows_new_partitions_and_ignores_aborted_records(broker, jobs):
@@ -79,7 +83,9 @@ def test_dead_letter_is_written_once_although_the_job_is_killed_before_its_commi
 
 
 def produce_compressed(broker, topic, value):
-    producer = broker.producer({"compression.type": "zstd", "message.max.bytes": 100 << 20, "enable.idempotence": False})
+    producer = broker.producer(
+        {"compression.type": "zstd", "message.max.bytes": 100 << 20, "enable.idempotence": False}
+    )
     producer.produce(topic, value)
     assert producer.flush(120) == 0
 
@@ -108,7 +114,9 @@ def test_dead_letter_of_a_record_that_does_not_fit_has_only_its_origin(broker, s
     origins = [(dict(letter.headers())["tailwater.dlq.offset"], letter.value()) for letter in letters]
     assert origins == [(b"1", UNDECODABLE), (b"2", None), (b"3", UNDECODABLE), (b"4", None)]
     cli.run("dlq", "replay", dead, "--to", copy, says="cannot replay 2 records")
-    wait_until("the others are replayed", lambda: [record.value() for record in broker.consume(copy)] == [UNDECODABLE] * 2)
+    wait_until(
+        "the others are replayed", lambda: [record.value() for record in broker.consume(copy)] == [UNDECODABLE] * 2
+    )
 
 
 @pytest.mark.slow
@@ -129,10 +137,14 @@ def test_status_shows_that_a_transaction_blocks_the_dead_letter_topic(broker, se
 def test_deleted_index_stops_decoding_expensive_records(broker, service, jobs):
     def has_no_writer():
         with contextlib.suppress(OSError):
-            return not any("tantivy" in path.read_text() for path in Path(f"/proc/{service.process.pid}/task").glob("*/comm"))
+            return not any(
+                "tantivy" in path.read_text() for path in Path(f"/proc/{service.process.pid}/task").glob("*/comm")
+            )
 
     topic = broker.topic()
-    schema = request("POST", f"{service.registry}/subjects/{topic}-value/versions", {"schema": '{"type": "array", "items": "null"}'}).ok()
+    schema = request(
+        "POST", f"{service.registry}/subjects/{topic}-value/versions", {"schema": '{"type": "array", "items": "null"}'}
+    ).ok()
     # Each is an Avro array of two billion nulls.
     broker.produce(topic, [b"\0" + schema["id"].to_bytes(4, "big") + b"\xfe\xff\xff\xff\x0f\0"] * 2000)
     name = jobs.create(jobs.index_spec(topic, on_error="skip"))
@@ -212,11 +224,17 @@ def test_invalid_requests_are_explained(broker, service, jobs):
         ({"on_error": "dead-letter"}, 40002, "needs a dead-letter topic"),
         ({"on_error": "dead-letter", "dead_letter_topic": topic}, 40002, "must differ"),
         ({"on_error": "dead-letter", "dead_letter_topic": "_tailwater_jobs"}, 40002, "internal topic"),
-        ({"on_error": "dead-letter", "dead_letter_topic": broker.topic(configs={"cleanup.policy": "compact"})}, 40002, "is compacted"),
+        (
+            {"on_error": "dead-letter", "dead_letter_topic": broker.topic(configs={"cleanup.policy": "compact"})},
+            40002,
+            "is compacted",
+        ),
         ({"topic": "x" * 40_000}, 41301, "exceeds the limit"),
     ]:
         service.request("POST", "/v1/indexes", {**spec, "name": "other", **change}).rejected(code, says)
-    service.request("PUT", f"/v1/indexes/{name}", {**spec, "topic": broker.topic()}).rejected(40002, "cannot change the topic")
+    service.request("PUT", f"/v1/indexes/{name}", {**spec, "topic": broker.topic()}).rejected(
+        40002, "cannot change the topic"
+    )
     service.request("GET", f"/v1/sinks/{name}").rejected(40401)
 
 
@@ -227,7 +245,9 @@ def test_job_continues_after_the_broker_is_killed(broker, service, jobs):
         broker.produce(topic, orders(first, first + 100))
         broker.restart()
     broker.produce(topic, orders(300, 301))
-    service.wait_for_job("sinks", name, lambda job: sum(one["committed_offset"] for one in job["status"]["partitions"]) == 301)
+    service.wait_for_job(
+        "sinks", name, lambda job: sum(one["committed_offset"] for one in job["status"]["partitions"]) == 301
+    )
     assert jobs.ids(name) == list(range(301))
 
 
@@ -237,7 +257,10 @@ def test_jobs_spread_over_instances_and_move_when_one_dies(broker, service, jobs
     names = [jobs.create(jobs.sink_spec(topic)) for _ in range(4)]
     other = start_service()
     even = {service.url: 2, other.url: 2}
-    wait_until("each instance has two", lambda: collections.Counter(job["instance"] for job in other.request("GET", "/v1/sinks").ok()) == even)
+    wait_until(
+        "each instance has two",
+        lambda: collections.Counter(job["instance"] for job in other.request("GET", "/v1/sinks").ok()) == even,
+    )
     other.kill()
     broker.produce(topic, orders(5, 10))
     for name in names:

@@ -1,10 +1,10 @@
 """Jobs on a cluster of three nodes, which are killed in turn."""
 
 import pytest
-from system.harness.waiting import wait_until
 
 from system.analytics.jobs import UNDECODABLE, orders
 from system.harness.deployment import encoded
+from system.harness.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.brokers("cluster")]
 
@@ -15,7 +15,11 @@ def broker(unstarted_broker):
 
 
 def is_replicated(broker):
-    return all(len(one.isrs) == 3 for topic in broker.admin.list_topics(timeout=60).topics.values() for one in topic.partitions.values())
+    return all(
+        len(one.isrs) == 3
+        for topic in broker.admin.list_topics(timeout=60).topics.values()
+        for one in topic.partitions.values()
+    )
 
 
 def test_rows_documents_and_dead_letters_are_written_once(broker, service, jobs):
@@ -41,5 +45,7 @@ def test_rows_documents_and_dead_letters_are_written_once(broker, service, jobs)
         assert jobs.ids(sink) == list(range(count))
         assert service.request("POST", "/v1/search", {"topic": topic, "query": ""}).ok()["total"] == count
         node.start()
-    letters = wait_until("all dead letters are committed", lambda: len(found := broker.consume("dead")) >= count and found)
+    letters = wait_until(
+        "all dead letters are committed", lambda: len(found := broker.consume("dead")) >= count and found
+    )
     assert len(letters) == count

@@ -1,4 +1,5 @@
 """Jobs whose topic or table has returned to an earlier state."""
+
 import contextlib
 import shutil
 import time
@@ -197,7 +198,11 @@ def test_regrown_log_that_replaces_aborted_records(broker, service, lake, partit
     with undone(broker, service):
         abort(broker, topic, 3, partition)
         for table in tables:
-            service.wait_for_job("sinks", table.name, lambda job: job["status"]["partitions"][partition]["committed_offset"] == 5 - partition)
+            service.wait_for_job(
+                "sinks",
+                table.name,
+                lambda job: job["status"]["partitions"][partition]["committed_offset"] == 5 - partition,
+            )
     broker.produce(topic, orders(1, 7), partition=partition)
     service.start()
     for table in tables:
@@ -231,7 +236,10 @@ def test_retention_that_a_job_has_seen_causes_no_warning(broker, service, lake, 
     [table] = lake.caught_up(lake.create(topic, [Delta(lake)]))
     broker.delete_records(topic, 2)
     noted = f'"known":{{"{topic}"'.encode()
-    broker.wait("both jobs have noted it", lambda: len({it.key() for it in broker.consume("_tailwater_jobs") if noted in (it.value() or b"")}) == 2)
+    broker.wait(
+        "both jobs have noted it",
+        lambda: len({it.key() for it in broker.consume("_tailwater_jobs") if noted in (it.value() or b"")}) == 2,
+    )
     service.stop()
     broker.produce(topic, orders(2, 3))
     service.start()
@@ -258,7 +266,9 @@ def test_replica_that_has_compacted_less_is_not_taken_for_a_regrown_log(cluster,
 def test_unclean_election_before_the_first_commit(cluster, cleanup):
     leader, stale, _ = cluster.start().running()
     topic, configs = "orders", {"min.insync.replicas": 1, "unclean.leader.election.enable": "true"}
-    cluster.admin.create_topics([NewTopic(topic, 1, replica_assignment=[[leader.id, stale.id]], config=configs)])[topic].result()
+    cluster.admin.create_topics([NewTopic(topic, 1, replica_assignment=[[leader.id, stale.id]], config=configs)])[
+        topic
+    ].result()
     lake = Lake(AnalyticsService(cluster).start(), None, cleanup)
     cluster.wait_until_replicated()
     stale.stop()

@@ -1,4 +1,5 @@
 """Jobs on a broker whose delegation tokens expire soon."""
+
 import time
 
 import pytest
@@ -10,7 +11,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.brokers("standalone", "kafka")]
 
 @pytest.fixture(scope="module")
 def broker(unstarted_broker):
-    return unstarted_broker.enable_acls().configure({"delegation.token.max.lifetime.ms": 8000, "connections.max.reauth.ms": 60_000}).start()
+    return (
+        unstarted_broker.enable_acls()
+        .configure({"delegation.token.max.lifetime.ms": 8000, "connections.max.reauth.ms": 60_000})
+        .start()
+    )
 
 
 def test_job_outlives_the_maximum_lifetime_of_a_token(broker, service, jobs):

@@ -16,6 +16,10 @@ def broker(unstarted_broker):
 def test_job_needs_a_secret(broker, service, jobs):
     topic = broker.topic()
     broker.produce(topic, orders(1))
-    service.request("POST", "/v1/sinks", jobs.sink_spec(topic), service.root).rejected(40301, "delegation.token.secret.key")
+    service.request("POST", "/v1/sinks", jobs.sink_spec(topic), service.root).rejected(
+        40301, "delegation.token.secret.key"
+    )
     broker.properties(service.root, service.secrets / "root")
-    jobs.assert_delivered(jobs.create(jobs.sink_spec(topic, credentials_secret="root"), service.root), [0], user=service.root)
+    jobs.assert_delivered(
+        jobs.create(jobs.sink_spec(topic, credentials_secret="root"), service.root), [0], user=service.root
+    )

@@ -1,4 +1,5 @@
 """Files that grow, rotate and disappear."""
+
 import contextlib
 import os
 import shutil
@@ -14,7 +15,13 @@ class Log:
     """A file of numbers, and the pipeline that copies it to a topic."""
 
     def __init__(self, broker, pipelines, directory):
-        self.broker, self.pipelines, self.path, self.topic, self.count = broker, pipelines, directory / "app.log", broker.topic(), 0
+        self.broker, self.pipelines, self.path, self.topic, self.count = (
+            broker,
+            pipelines,
+            directory / "app.log",
+            broker.topic(),
+            0,
+        )
         self.started = time.time()
         self.rotated(9).write_text("from before the pipeline\n")
         self.append()
@@ -114,14 +121,27 @@ def test_no_files_and_too_many_are_reported(broker, pipelines, tmp_path):
 # Shell commands, each with the lines that are read after it, and the last warning. `put LINE FILE` appends.
 EMPTY = ("put 1 a.log", "1"), ("mv a.log a.log.1; : >a.log; put 2 a.log.1", "2")
 HISTORIES = {
-    "dated names": (("put 1 a.log", "1"), ("put 2 a.log; mv a.log a.01-01.log; put 3 a.log; mv a.log a.01-02.log; put 4 a.log", "234"), None),
+    "dated names": (
+        ("put 1 a.log", "1"),
+        ("put 2 a.log; mv a.log a.01-01.log; put 3 a.log; mv a.log a.01-02.log; put 4 a.log", "234"),
+        None,
+    ),
     "other names": (("put 1 a.log", "1"), ("mv a.log a.older; put 2 a.old; put 3 a.log", "3"), "rotated to a.old "),
     "link": (("put 1 b; ln -s b a.log", "1"), ("put 2 c; put 3 d; ln -sf d a.log", "3"), "was linked"),
-    "link to a series": (("put 1 1.x; ln -s 1.x a.log", "1"), ("put 2 1.x", "2"), ("put 3 2.x; put 4 3.x; ln -sf 3.x a.log", "34"), "was linked"),
+    "link to a series": (
+        ("put 1 1.x; ln -s 1.x a.log", "1"),
+        ("put 2 1.x", "2"),
+        ("put 3 2.x; put 4 3.x; ln -sf 3.x a.log", "34"),
+        "was linked",
+    ),
     "empty and truncated": (*EMPTY, ("put 3 a.log; : >a.log; put 4 a.log.1", "4"), "without growing"),
     "empty and recreated": (*EMPTY, ("put 3 a.log; rm a.log; put 4 a.log", "4"), "a.log was truncated or removed"),
     "late line removed": (*EMPTY, ("put 3 a.log.1; rm a.log.1; put 4 a.log", "4"), "a.log.1 was truncated or removed"),
-    "header": (("put 1 a.log", "1"), ("for n in 2 3; do put $n a.log; cp -p a.log a.log.$n; echo 1 >a.log; done; put 4 a.log", "21314"), None),
+    "header": (
+        ("put 1 a.log", "1"),
+        ("for n in 2 3; do put $n a.log; cp -p a.log a.log.$n; echo 1 >a.log; done; put 4 a.log", "21314"),
+        None,
+    ),
     "slow copy": (*EMPTY, ("put 3 a.log; cp -p a.log a.log.2", "3"), (": >a.log; put 4 a.log", "4"), None),
     "hole": (("put 1 a.log", "1"), ("cp -p a.log a.log.1; : >a.log; truncate -s 9M a.log; put 2 a.log", "2"), None),
 }
@@ -134,7 +154,9 @@ def test_changes_during_a_pause_are_read_or_reported(broker, pipelines, tmp_path
     name = pipelines.create(source={"file": {"path": f"{tmp_path}/a.log"}}, output={"topic": topic}, on_error="skip")
     for commands, lines in steps:
         pipelines.request("POST", f"/{name}/pause").ok()
-        subprocess.run(["sh", "-ec", f'put() {{ echo $1 >>$2; touch -d "$1 minutes" $2; }}; {commands}'], cwd=tmp_path, check=True)
+        subprocess.run(
+            ["sh", "-ec", f'put() {{ echo $1 >>$2; touch -d "$1 minutes" $2; }}; {commands}'], cwd=tmp_path, check=True
+        )
         pipelines.request("POST", f"/{name}/resume").ok()
         warning = written(pipelines, name, len(expected := expected + lines))["warning"]
     assert [it.value().decode() for it in broker.consume(topic)] == list(expected)
@@ -144,8 +166,17 @@ def test_changes_during_a_pause_are_read_or_reported(broker, pipelines, tmp_path
 @pytest.mark.slow
 def test_file_that_came_and_went_during_a_pause_is_reported(broker, pipelines, tmp_path):
     (tmp_path / "a.log").write_text("1\n")
-    written(pipelines, name := pipelines.create(source={"file": {"path": f"{tmp_path}/*.log"}}, output={"topic": broker.topic()}), 1)
-    for count, commands, is_reported in (2, ":", False), (3, "mkdir sub", False), (4, "mv sub other", False), (5, "echo lost >b.log; rm b.log", True):
+    written(
+        pipelines,
+        name := pipelines.create(source={"file": {"path": f"{tmp_path}/*.log"}}, output={"topic": broker.topic()}),
+        1,
+    )
+    for count, commands, is_reported in (
+        (2, ":", False),
+        (3, "mkdir sub", False),
+        (4, "mv sub other", False),
+        (5, "echo lost >b.log; rm b.log", True),
+    ):
         pipelines.request("POST", f"/{name}/pause").ok()
         subprocess.run(["sh", "-ec", f"{commands}; echo {count} >>a.log"], cwd=tmp_path, check=True)
         pipelines.request("POST", f"/{name}/resume").ok()

@@ -1,4 +1,5 @@
 """Records with schemas, in a pipeline to a cluster with a registry of its own."""
+
 import json
 
 import pytest
@@ -14,7 +15,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.brokers("standalone")]
 
 
 def record_schema(name, *references, **fields):
-    return Schema(json.dumps({"type": "record", "name": name, "fields": [{"name": it, "type": of} for it, of in fields.items()]}), "AVRO", list(references))
+    return Schema(
+        json.dumps({"type": "record", "name": name, "fields": [{"name": it, "type": of} for it, of in fields.items()]}),
+        "AVRO",
+        list(references),
+    )
 
 
 def test_schema_ids_are_rejected_kept_or_translated(broker, service, pipelines, deploy, cleanup):
@@ -26,14 +31,21 @@ def test_schema_ids_are_rejected_kept_or_translated(broker, service, pipelines, 
     ours.register_schema("item", record_schema("Item", n="long"))
     source, order, binary = broker.topic(), {"item": {"n": 7}}, b"\0\0\0\1\0\xff"
     key = AvroSerializer(ours, '"string"')("a", SerializationContext(source, "key"))
-    value = AvroSerializer(ours, record_schema("Order", SchemaReference("Item", "item", 1), item="Item"))(order, SerializationContext(source, "value"))
+    value = AvroSerializer(ours, record_schema("Order", SchemaReference("Item", "item", 1), item="Item"))(
+        order, SerializationContext(source, "value")
+    )
     broker.produce(source, [(key, value)])
     broker.produce(source, [(binary, value[5:])], headers=[("__value_schema_id", value[:5])])
 
     def copy(topic, **settings):
-        return pipelines.create(source={"topics": [source]}, output={"kafka": {"bootstrap": remote.bootstrap, "topic": topic, **settings}})
+        return pipelines.create(
+            source={"topics": [source]}, output={"kafka": {"bootstrap": remote.bootstrap, "topic": topic, **settings}}
+        )
 
-    assert "keep_schema_ids" in pipelines.wait(copy(remote.topic()), lambda it: it["state"] == "failed" or it["records_written"])["error"]
+    assert (
+        "keep_schema_ids"
+        in pipelines.wait(copy(remote.topic()), lambda it: it["state"] == "failed" or it["records_written"])["error"]
+    )
     written(pipelines, copy(topic := remote.topic(), keep_schema_ids=True), 2)
     remote.wait("the records are committed", lambda: [it.value() for it in remote.consume(topic)] == [value, value[5:]])
     written(pipelines, copy(topic := remote.topic(), registry=url), 2)

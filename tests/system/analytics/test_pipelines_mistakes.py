@@ -1,16 +1,17 @@
 """Common mistakes with pipelines and connectors, and the remedies that their messages name."""
+
 import json
 import re
 from pathlib import Path
 
 import pytest
 from confluent_kafka.admin import NewPartitions
-from system.harness.visitor import Visitor, field
 
 from system.analytics.connectors import Connector
 from system.analytics.lake import change
 from system.analytics.mysql import MySql, MySqlDatabase
 from system.analytics.pipelines import database_source, postgres_output, written
+from system.harness.visitor import Visitor, field
 from system.harness.web import authority
 
 pytestmark = [pytest.mark.slow, pytest.mark.brokers("standalone", "cluster")]
@@ -20,20 +21,34 @@ SELECT = 'select(.value.payload.after.status == "new")'
 
 @pytest.fixture
 def copying(database):
-    database.sql("CREATE TABLE t (id int PRIMARY KEY, status text, note text, total numeric(4,2), day date DEFAULT '2026-01-02'); CREATE TABLE copy (LIKE t INCLUDING INDEXES); INSERT INTO t VALUES (1, 'new')")
-    return {"source": database_source(database, "t", decimals="string"), "output": postgres_output(database, "copy", mode="upsert")}
+    database.sql(
+        "CREATE TABLE t (id int PRIMARY KEY, status text, note text, total numeric(4,2), day date DEFAULT '2026-01-02'); CREATE TABLE copy (LIKE t INCLUDING INDEXES); INSERT INTO t VALUES (1, 'new')"
+    )
+    return {
+        "source": database_source(database, "t", decimals="string"),
+        "output": postgres_output(database, "copy", mode="upsert"),
+    }
 
 
-@pytest.mark.parametrize("step, statement, says", [
-    (SELECT, "DELETE FROM t", "delete of id=1 .* drop it"),
-    (SELECT, "UPDATE t SET status = 'paid'", "update of id=1 .* drop it"),
-    ('.value //= {status: "gone"}', "DELETE FROM t", "delete of id=1 .* into a row"),
-    ('if .value.payload.op == "d" then .key = 9 end', "DELETE FROM t", "delete of id=1 .* only from `.key`"),
-    (SELECT, "TRUNCATE t", "TRUNCATE of .* drop it"),
-    ("if .value.payload.after.note then .key = .value.payload.after.note end", "UPDATE t SET note = '7', status = 'paid'", "update of id=1 .* only from `.key`"),
-    ('.value.payload.after.note = "x"', "DELETE FROM t", "delete of id=1 .* step 2: .* correct the steps"),
-])
-def test_step_that_loses_a_change_fails_and_the_documented_steps_repair_it(cli, pipelines, database, copying, step, statement, says):
+@pytest.mark.parametrize(
+    "step, statement, says",
+    [
+        (SELECT, "DELETE FROM t", "delete of id=1 .* drop it"),
+        (SELECT, "UPDATE t SET status = 'paid'", "update of id=1 .* drop it"),
+        ('.value //= {status: "gone"}', "DELETE FROM t", "delete of id=1 .* into a row"),
+        ('if .value.payload.op == "d" then .key = 9 end', "DELETE FROM t", "delete of id=1 .* only from `.key`"),
+        (SELECT, "TRUNCATE t", "TRUNCATE of .* drop it"),
+        (
+            "if .value.payload.after.note then .key = .value.payload.after.note end",
+            "UPDATE t SET note = '7', status = 'paid'",
+            "update of id=1 .* only from `.key`",
+        ),
+        ('.value.payload.after.note = "x"', "DELETE FROM t", "delete of id=1 .* step 2: .* correct the steps"),
+    ],
+)
+def test_step_that_loses_a_change_fails_and_the_documented_steps_repair_it(
+    cli, pipelines, database, copying, step, statement, says
+):
     written(pipelines, name := pipelines.create(**copying, steps=[{"jq": "."}, {"jq": step}]), 1)
     database.sql(statement)
     assert re.search(says, pipelines.wait(name, lambda status: status["state"] == "failed")["error"])
@@ -44,27 +59,32 @@ def test_step_that_loses_a_change_fails_and_the_documented_steps_repair_it(cli, 
     assert database.sql("SELECT copy::text FROM copy") == [("(2,new,x,1.25,2026-01-02)",)]
 
 
-@pytest.mark.parametrize("jq, records, outcome", [
-    ("select(.value)", [("1", {"v": 1}), ("1", None)], "keep deleted rows"),
-    (".value |= {v}", [("1", {"v": 1}), ("1", None)], "keep deleted rows"),
-    ("select(.value.after)", [change("c", id=1), change("d", id=1)], "keep deleted rows"),
-    ("select(.key)", [change("t")], "keep deleted rows"),
-    ("select(.value.v != 2)", [("1", {"v": 1}), ("1", {"v": 2})], "keep outdated rows"),
-    (".key = .value.v", [("1", {"v": 5})], "only from `.key`"),
-    (".key = (.value.id // 0)", [("1", {"id": 1}), ("1", None)], "only from `.key`"),
-    (".key = .offset", [("1", {"v": 5})], "only from `.key`"),
-    ("select(.timestamp > 1000) | .key = (.timestamp / 86400000 | floor)", [("1", {"v": 5})], "only from `.key`"),
-    ("select(.timestamp > 1000) | .key += 10", [("1", {"v": 1})], [(11,)]),
-    ("., (.value = {v: 0})", [("1", None)], "keep deleted rows"),
-    ("del(.key)", [("1", {"id": 5})], "only from `.key`"),
-    (".key += (10, 20)", [("1", {"v": 1}), ("2", {"v": 2}), ("1", None)], [(12,), (22,)]),
-    ('select(.value.op != "d")', [change("c", id=1), change("c", id=2), change("d", id=1)], [(2,)]),
-    ("select(.value.v > 1) | .key = .value.v", [{"v": 1}, {"v": 2}], [(2,)]),
-])
+@pytest.mark.parametrize(
+    "jq, records, outcome",
+    [
+        ("select(.value)", [("1", {"v": 1}), ("1", None)], "keep deleted rows"),
+        (".value |= {v}", [("1", {"v": 1}), ("1", None)], "keep deleted rows"),
+        ("select(.value.after)", [change("c", id=1), change("d", id=1)], "keep deleted rows"),
+        ("select(.key)", [change("t")], "keep deleted rows"),
+        ("select(.value.v != 2)", [("1", {"v": 1}), ("1", {"v": 2})], "keep outdated rows"),
+        (".key = .value.v", [("1", {"v": 5})], "only from `.key`"),
+        (".key = (.value.id // 0)", [("1", {"id": 1}), ("1", None)], "only from `.key`"),
+        (".key = .offset", [("1", {"v": 5})], "only from `.key`"),
+        ("select(.timestamp > 1000) | .key = (.timestamp / 86400000 | floor)", [("1", {"v": 5})], "only from `.key`"),
+        ("select(.timestamp > 1000) | .key += 10", [("1", {"v": 1})], [(11,)]),
+        ("., (.value = {v: 0})", [("1", None)], "keep deleted rows"),
+        ("del(.key)", [("1", {"id": 5})], "only from `.key`"),
+        (".key += (10, 20)", [("1", {"v": 1}), ("2", {"v": 2}), ("1", None)], [(12,), (22,)]),
+        ('select(.value.op != "d")', [change("c", id=1), change("c", id=2), change("d", id=1)], [(2,)]),
+        ("select(.value.v > 1) | .key = .value.v", [{"v": 1}, {"v": 2}], [(2,)]),
+    ],
+)
 def test_steps_leave_no_stale_row_of_a_topic(broker, cli, pipelines, database, jq, records, outcome):
     database.sql("CREATE TABLE t (id int PRIMARY KEY, v int)")
     broker.produce(topic := broker.topic(), records)
-    name = pipelines.create(source={"topics": [topic]}, steps=[{"jq": jq}], output=postgres_output(database, "t", mode="upsert"))
+    name = pipelines.create(
+        source={"topics": [topic]}, steps=[{"jq": jq}], output=postgres_output(database, "t", mode="upsert")
+    )
     if isinstance(outcome, str):
         pipelines.wait_for_state(name, "failed", outcome)
         cli.run("pipelines", "alter", name, "--allow-stale-rows")
@@ -90,16 +110,26 @@ def test_added_partition_is_remembered_after_a_restart(broker, pipelines, copyin
 
 
 @pytest.mark.parametrize("mode, value", [("upsert", 7), ("insert", None)])
-def test_added_column_repeats_rows_only_for_an_output_that_replaces_them(cli, pipelines, database, copying, mode, value):
-    written(pipelines, name := pipelines.create(**copying | {"output": postgres_output(database, "copy", mode=mode)}), 1)
+def test_added_column_repeats_rows_only_for_an_output_that_replaces_them(
+    cli, pipelines, database, copying, mode, value
+):
+    written(
+        pipelines, name := pipelines.create(**copying | {"output": postgres_output(database, "copy", mode=mode)}), 1
+    )
     database.sql("ALTER TABLE copy ADD n int; ALTER TABLE t ADD n int DEFAULT 7")
     cli.run("pipelines", "status", name, "--wait", says="" if value else "pipelines snapshot")
     assert database.sql("SELECT id, n FROM copy") == [(1, value)]
 
 
 @pytest.mark.parametrize("steps, count", [([], 2), ([{"jq": "del(.key) | .value |= .payload.after"}], 1)])
-def test_added_column_repeats_rows_in_a_topic_only_without_steps(broker, cli, pipelines, database, copying, steps, count):
-    written(pipelines, name := pipelines.create(source=copying["source"], steps=steps, output={"topic": (topic := broker.topic())}), 1)
+def test_added_column_repeats_rows_in_a_topic_only_without_steps(
+    broker, cli, pipelines, database, copying, steps, count
+):
+    written(
+        pipelines,
+        name := pipelines.create(source=copying["source"], steps=steps, output={"topic": (topic := broker.topic())}),
+        1,
+    )
     database.sql("ALTER TABLE t ADD n int DEFAULT 7")
     cli.run("pipelines", "status", name, "--wait", says="may differ" if steps else "")
     assert len(broker.consume(topic)) == count
@@ -145,21 +175,48 @@ def test_first_example_applies_and_wrong_settings_are_reported(broker, cli, pipe
 def test_mariadb_in_the_console_a_connector_and_a_pipeline(service, cli, pipelines, database, cleanup):
     server = cleanup.enter_context(MySql("mariadb", binlog_format="ROW", binlog_row_metadata="FULL", sync_binlog=0))
     source = MySqlDatabase(server, service, cli, cleanup)
-    source.sql("CREATE TABLE t (id int PRIMARY KEY, a time, b time(6)); INSERT INTO t VALUES (1, '09:30', '-100:02:03.000004'); CREATE TABLE child (id int PRIMARY KEY, FOREIGN KEY (id) REFERENCES t (id) ON DELETE CASCADE)")
+    source.sql(
+        "CREATE TABLE t (id int PRIMARY KEY, a time, b time(6)); INSERT INTO t VALUES (1, '09:30', '-100:02:03.000004'); CREATE TABLE child (id int PRIMARY KEY, FOREIGN KEY (id) REFERENCES t (id) ON DELETE CASCADE)"
+    )
     visitor = Visitor(authority(service.console))
-    form = {"csrf": field(visitor.get("/topics"), "csrf"), "kind": "cdc", "name": source.name, "database": source.url, "tables": source.names("t"), "password_secret": "database"}
+    form = {
+        "csrf": field(visitor.get("/topics"), "csrf"),
+        "kind": "cdc",
+        "name": source.name,
+        "database": source.url,
+        "tables": source.names("t"),
+        "password_secret": "database",
+    }
     review = visitor.get("/changes/create-job", 200, form)
     assert "<pre>GRANT" in visitor.get("/confirm", 400, {it: field(review, it) for it in ("csrf", "id")})
     server.sql("GRANT ALL ON *.* TO cdc")
 
     connector = Connector(service.url, cleanup)
-    config = {"connector.class": "tailwater.MariaDbSource", "database.hostname": "127.0.0.1", "database.port": server.port, "database.user": "cdc", "database.password": "${secret:database}", "table.include.list": source.names("child")}
-    for says, wrong in {"ignore.cascades=true": {}, "not needed": {"database.server.id": 7}, "single quotes": {"database.password": ""}}.items():
+    config = {
+        "connector.class": "tailwater.MariaDbSource",
+        "database.hostname": "127.0.0.1",
+        "database.port": server.port,
+        "database.user": "cdc",
+        "database.password": "${secret:database}",
+        "table.include.list": source.names("child"),
+    }
+    for says, wrong in {
+        "ignore.cascades=true": {},
+        "not needed": {"database.server.id": 7},
+        "single quotes": {"database.password": ""},
+    }.items():
         connector.create(config | wrong).rejected(400, says)
     connector.create(config | {"ignore.cascades": True, "verify.interval.ms": 0}).ok(201)
     assert "sync_binlog" in connector.wait_for("RUNNING", "RUNNING")["connector"]["trace"]
     assert "sync_binlog" in cli.text("connectors", "list")
 
     database.sql("CREATE TABLE t (id int, a time, b interval)")
-    written(pipelines, pipelines.create(source={"database": {"mysql": source.url, "password_secret": "database", "tables": [source.names("t")]}}, output=postgres_output(database, "t")), 1)
+    written(
+        pipelines,
+        pipelines.create(
+            source={"database": {"mysql": source.url, "password_secret": "database", "tables": [source.names("t")]}},
+            output=postgres_output(database, "t"),
+        ),
+        1,
+    )
     assert database.sql("SELECT t::text FROM t") == [("(1,09:30:00,-100:02:03.000004)",)]

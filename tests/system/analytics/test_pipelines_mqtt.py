@@ -1,4 +1,5 @@
 """The MQTT source and output of pipelines, against Mosquitto and against a scripted server."""
+
 import select
 import signal
 import socket
@@ -12,8 +13,19 @@ from system.gateways.mqtt_client import CONNACK, CONNECT, PINGREQ, PUBACK, SUBAC
 from system.harness.deployment import unique
 from system.harness.mosquitto import Mosquitto, self_signed_certificate
 
-PROPERTIES = {"content_type": "text/plain", "correlation_data": b"\xff", "response_topic": "reply", "user_property": [("a", "1"), ("a", "2")]}
-HEADERS = [("content-type", b"text/plain"), ("correlation-id", b"\xff"), ("reply-to", b"reply"), ("a", b"1"), ("a", b"2")]
+PROPERTIES = {
+    "content_type": "text/plain",
+    "correlation_data": b"\xff",
+    "response_topic": "reply",
+    "user_property": [("a", "1"), ("a", "2")],
+}
+HEADERS = [
+    ("content-type", b"text/plain"),
+    ("correlation-id", b"\xff"),
+    ("reply-to", b"reply"),
+    ("a", b"1"),
+    ("a", b"2"),
+]
 ENCODE = Encoder(5)
 
 
@@ -35,7 +47,10 @@ def values(broker, topic):
 def start_source(broker, pipelines, mosquitto, **settings):
     """Returns the name and the topic of a pipeline that has read a retained message from in/#."""
     publish(mosquitto, "in/state", "retained", retain=True)
-    name = pipelines.create(source={"mqtt": {"url": mosquitto.url, "filters": ["in/#"], **settings}}, output={"topic": (topic := broker.topic())})
+    name = pipelines.create(
+        source={"mqtt": {"url": mosquitto.url, "filters": ["in/#"], **settings}},
+        output={"topic": (topic := broker.topic())},
+    )
     written(pipelines, name, 1)
     return name, topic
 
@@ -47,7 +62,9 @@ def skip_errors(pipelines, name):
 
 def test_bridge_keeps_topics_payloads_and_properties(broker, pipelines, mosquitto, cleanup):
     name, topic = start_source(broker, pipelines, mosquitto, client_id="bridge")
-    pipelines.create(source={"topics": [topic]}, output={"mqtt": {"url": mosquitto.url, "topic": "out/{key}", "retain": True}})
+    pipelines.create(
+        source={"topics": [topic]}, output={"mqtt": {"url": mosquitto.url, "topic": "out/{key}", "retain": True}}
+    )
     subscriber = cleanup.enter_context(Client(mosquitto.url).connected())
     subscriber.subscribe("out/in/a", qos=2)
     publish(mosquitto, "in/a", b"\0\xff", **PROPERTIES)
@@ -62,8 +79,12 @@ def test_bridge_keeps_topics_payloads_and_properties(broker, pipelines, mosquitt
 
 def test_invalid_settings_are_rejected(pipelines):
     def rejected(says, source, output={"topic": "unused"}):
-        response = pipelines.post(source={"mqtt": {"url": "mqtt://192.0.2.1", "filters": ["a"], **source}}, output=output)
-        assert response.status // 100 == 4 and says in response.json["message"] and b"hunter2" not in response.body, response
+        response = pipelines.post(
+            source={"mqtt": {"url": "mqtt://192.0.2.1", "filters": ["a"], **source}}, output=output
+        )
+        assert response.status // 100 == 4 and says in response.json["message"] and b"hunter2" not in response.body, (
+            response
+        )
 
     rejected("password_secret", {"url": "mqtt://u:hunter2@h"})
     rejected("expected the URL", {"url": "ws://h"})
@@ -79,8 +100,14 @@ def test_invalid_settings_are_rejected(pipelines):
 @pytest.mark.slow
 def test_connectors_with_tls_a_certificate_and_a_password(broker, service, pipelines, cleanup, tmp_path):
     certificate, key = self_signed_certificate(tmp_path, "client")
-    mosquitto = cleanup.enter_context(Mosquitto(broker.work, f"cafile {certificate}", "require_certificate true", users=["bridge:hunter2"]))
-    secrets = {"password": "hunter2", "ca": mosquitto.ca.read_text(), "certificate": certificate.read_text() + key.read_text()}
+    mosquitto = cleanup.enter_context(
+        Mosquitto(broker.work, f"cafile {certificate}", "require_certificate true", users=["bridge:hunter2"])
+    )
+    secrets = {
+        "password": "hunter2",
+        "ca": mosquitto.ca.read_text(),
+        "certificate": certificate.read_text() + key.read_text(),
+    }
     for name, text in secrets.items():
         (service.secrets / name).write_text(text)
     url, topic = mosquitto.urls["mqtts"].replace("//", "//bridge@"), broker.topic()
@@ -88,8 +115,12 @@ def test_connectors_with_tls_a_certificate_and_a_password(broker, service, pipel
     with Client(mosquitto.url).connected(user="bridge:hunter2") as client:
         client.subscribe("out")
         client.publish("b", "secure", 1, retain=True)
-        Connector(service.url, cleanup).create({"connector.class": "tailwater.MqttSource", "mqtt.topics": "a, b", "topic": topic, **common}).ok(201)
-        Connector(service.url, cleanup).create({"connector.class": "tailwater.MqttSink", "topics": topic, "mqtt.topic": "out", **common}).ok(201)
+        Connector(service.url, cleanup).create(
+            {"connector.class": "tailwater.MqttSource", "mqtt.topics": "a, b", "topic": topic, **common}
+        ).ok(201)
+        Connector(service.url, cleanup).create(
+            {"connector.class": "tailwater.MqttSink", "topics": topic, "mqtt.topic": "out", **common}
+        ).ok(201)
         assert client.message().payload == b"secure"
     for missing, says in [("password", "NotAuthorized"), ("ca", "TLS failed")]:
         source = {"url": url, "filters": ["b"], **{f"{name}_secret": name for name in secrets if name != missing}}
@@ -104,7 +135,11 @@ def test_kills_lose_no_message(broker, service, pipelines, mosquitto):
         client.subscribe("out", qos=1)
     pipelines.create(source={"topics": [topic]}, output={"mqtt": {"url": mosquitto.url, "topic": "out"}})
     sent = [b"retained"]
-    for fault in [lambda: signal_workers(service, signal.SIGKILL), lambda: mosquitto.stop() or mosquitto.start(), service.kill]:
+    for fault in [
+        lambda: signal_workers(service, signal.SIGKILL),
+        lambda: mosquitto.stop() or mosquitto.start(),
+        service.kill,
+    ]:
         batch = [unique("message").encode() for _ in range(500)]
         # The source receives these, but cannot commit them.
         with broker.node.paused():
@@ -147,16 +182,25 @@ def test_oversized_message_follows_the_error_policy(broker, pipelines, mosquitto
 
 @pytest.mark.slow
 def test_output_rejects_single_records_and_repeats_no_others(broker, pipelines, cleanup):
-    mosquitto, topic = cleanup.enter_context(Mosquitto(broker.work, "max_packet_size 1000", acl="topic ok/#\n")), broker.topic()
+    mosquitto, topic = (
+        cleanup.enter_context(Mosquitto(broker.work, "max_packet_size 1000", acl="topic ok/#\n")),
+        broker.topic(),
+    )
     subscriber = cleanup.enter_context(Client(mosquitto.url).connected())
     subscriber.subscribe("ok/#", qos=1)
-    bad = [(key, "bad") for key in (None, "", "ok/+", "ok/\n", b"ok/\xff", "$CONTROL/x", "denied")] + [("ok", "x" * 1000)]
+    bad = [(key, "bad") for key in (None, "", "ok/+", "ok/\n", b"ok/\xff", "$CONTROL/x", "denied")] + [
+        ("ok", "x" * 1000)
+    ]
     records = [record for number, each in enumerate(bad) for record in [("ok", str(number)), each, ("ok", None)]]
     broker.produce(topic, [*records, ("ok", "end")], headers=[("binary", b"\xff"), ("null", None), ("reply-to", b"#")])
     name = pipelines.create(source={"topics": [topic]}, output={"mqtt": {"url": mosquitto.url}}, on_error="skip")
-    assert [it.payload for it in subscriber.messages_before(b"end")] == [it for number in range(len(bad)) for it in (b"%d" % number, b"")]
+    assert [it.payload for it in subscriber.messages_before(b"end")] == [
+        it for number in range(len(bad)) for it in (b"%d" % number, b"")
+    ]
     pipelines.wait(name, lambda it: it["records_rejected"] == len(bad))
-    denied = pipelines.create(source={"topics": [topic]}, output={"mqtt": {"url": mosquitto.url, "topic": "denied"}}, on_error="skip")
+    denied = pipelines.create(
+        source={"topics": [topic]}, output={"mqtt": {"url": mosquitto.url, "topic": "denied"}}, on_error="skip"
+    )
     pipelines.wait_for_state(denied, "retrying", "NotAuthorized")
 
 
@@ -188,7 +232,10 @@ def test_source_with_an_unusual_server(broker, pipelines):
         name = pipelines.create(source={"mqtt": source}, output={"topic": (topic := broker.topic())}, on_error="skip")
         peer = ScriptedConnection(listener).accept(session_present=False)
         peer.expect(PINGREQ)
-        peer.socket.sendall(ENCODE.publish("a", "malformed", 1, id=7, payload_format=[1, 1]) + ENCODE.publish("a", "expiring", 1, id=8, **PROPERTIES, message_expiry=0))
+        peer.socket.sendall(
+            ENCODE.publish("a", "malformed", 1, id=7, payload_format=[1, 1])
+            + ENCODE.publish("a", "expiring", 1, id=8, **PROPERTIES, message_expiry=0)
+        )
         assert [peer.expect(PUBACK)[:2] for _ in range(2)] == [b"\0\x07", b"\0\x08"]
         assert broker.wait("the record is visible", lambda: values(broker, topic)) == [b"expiring"]
         peer.socket.sendall(b"\xff" * 5)

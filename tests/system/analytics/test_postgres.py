@@ -1,4 +1,5 @@
 """The PostgreSQL protocol with psql, psycopg, JDBC and raw sockets."""
+
 import datetime
 import re
 import socket
@@ -41,7 +42,9 @@ class Postgres:
         return done.stdout
 
     def send(self, data):
-        peer = self.cleanup.enter_context(socket.create_connection(("127.0.0.1", self.service.postgres_port), timeout=60))
+        peer = self.cleanup.enter_context(
+            socket.create_connection(("127.0.0.1", self.service.postgres_port), timeout=60)
+        )
         peer.sendall(data)
         return peer
 
@@ -57,33 +60,62 @@ def postgres(service, cleanup):
 
 @pytest.fixture(scope="module", autouse=True)
 def topics(broker):
-    orders = [{"id": n, "item": item, "price": n + 0.5, "tags": ["new"], "address": {"city": "Oslo"}} for n, item in enumerate("aab", 1)]
+    orders = [
+        {"id": n, "item": item, "price": n + 0.5, "tags": ["new"], "address": {"city": "Oslo"}}
+        for n, item in enumerate("aab", 1)
+    ]
     broker.produce(broker.topic(name="orders"), orders)
 
 
 def test_psql_queries_and_describes(postgres):
     assert postgres.psql("SELECT ';'; SELECT item, sum(price) FROM orders WHERE id = 3 GROUP BY 1") == ";\nb|3.5\n"
     assert "public|orders|table|" in postgres.psql(r"\dt")
-    assert re.search(r"(?s)^id\|bigint.*address\|json.*_timestamp\|timestamp with time zone", postgres.psql(r"\d orders"))
+    assert re.search(
+        r"(?s)^id\|bigint.*address\|json.*_timestamp\|timestamp with time zone", postgres.psql(r"\d orders")
+    )
 
 
 def test_jdbc_lists_tables_and_runs_prepared_statements(postgres):
-    words = ["java", "-XX:TieredStopAtLevel=1", "-cp", installation.CACHE / "jdbc-42.7.15/*", Path(__file__).with_name("JdbcClient.java"), f"jdbc:{postgres.url}"]
+    words = [
+        "java",
+        "-XX:TieredStopAtLevel=1",
+        "-cp",
+        installation.CACHE / "jdbc-42.7.15/*",
+        Path(__file__).with_name("JdbcClient.java"),
+        f"jdbc:{postgres.url}",
+    ]
     catalogs, schemas, tables, columns, *results = subprocess.check_output(words, text=True, timeout=300).splitlines()
     assert "tailwater" in catalogs
     assert (schemas, tables) == ("pg_catalog public", "orders")
-    assert re.search("^id int8 item text price float8 tags _text address json _partition int4 _offset int8 _timestamp timestamptz", columns)
+    assert re.search(
+        "^id int8 item text price float8 tags _text address json _partition int4 _offset int8 _timestamp timestamptz",
+        columns,
+    )
     assert results == ["2 2.5 3 3.5"] * 7
 
 
 def test_values_in_text_and_binary_format(postgres):
     connection = postgres.connect()
-    values = [True, -7, 2**40, 1.5, Decimal("12.345"), "it's é", b"\0\xff", None, [1, 2], datetime.date(2024, 2, 29), datetime.timedelta(hours=2)]
+    values = [
+        True,
+        -7,
+        2**40,
+        1.5,
+        Decimal("12.345"),
+        "it's é",
+        b"\0\xff",
+        None,
+        [1, 2],
+        datetime.date(2024, 2, 29),
+        datetime.timedelta(hours=2),
+    ]
     values += [datetime.datetime(2024, 2, 29, 1, 2, 3, 4, zone) for zone in (None, datetime.UTC)]
     for placeholder, binary in (("%t", False), ("%b", True)):
         row = connection.execute("SELECT " + ", ".join([placeholder] * len(values)), values, binary=binary).fetchone()
         assert list(row) == values
-        row = connection.execute("SELECT tags, address, _value->'id', _key, row_number() OVER () FROM orders", binary=binary).fetchone()
+        row = connection.execute(
+            "SELECT tags, address, _value->'id', _key, row_number() OVER () FROM orders", binary=binary
+        ).fetchone()
         assert row == (["new"], {"city": "Oslo"}, 1, None, 1)
 
 
@@ -95,7 +127,10 @@ def test_parameters_in_filters_limits_and_table_functions(postgres):
     assert "offsets=1," in connection.execute("EXPLAIN SELECT id FROM orders WHERE _offset = %s", [1]).fetchall()[-1][1]
     connection.pgconn.prepare(b"untyped", b"SELECT price FROM orders WHERE id = $1")
     described = connection.pgconn.describe_prepared(b"untyped")
-    assert [connection.adapters.types[oid].name for oid in (described.param_type(0), described.ftype(0))] == ["int8", "float8"]
+    assert [connection.adapters.types[oid].name for oid in (described.param_type(0), described.ftype(0))] == [
+        "int8",
+        "float8",
+    ]
 
 
 def test_correlated_subquery_is_not_rewritten(postgres):
@@ -165,11 +200,17 @@ def test_rejects_malformed_and_oversized_messages(postgres):
         assert b"malformed" in postgres.exchange(message(tag, body))
     parse = message(b"P", b"\0SELECT $1\0" + struct.pack(">hi", 1, 1009))
     huge_array = struct.pack(">5i", 1, 0, 25, 2**31 - 1, 1)
-    assert b"malformed" in postgres.exchange(parse, message(b"B", b"\0\0" + struct.pack(">3hi", 1, 1, 1, 20) + huge_array + b"\0\0"))
+    assert b"malformed" in postgres.exchange(
+        parse, message(b"B", b"\0\0" + struct.pack(">3hi", 1, 1, 1, 20) + huge_array + b"\0\0")
+    )
 
 
 def test_unfetched_result_is_not_kept_beyond_the_time_limit(queries, postgres):
-    opening = [message(b"Q", b"SET statement_timeout = 3000\0"), message(b"P", b"\0SELECT 1\0\0\0"), message(b"B", bytes(8))]
+    opening = [
+        message(b"Q", b"SET statement_timeout = 3000\0"),
+        message(b"P", b"\0SELECT 1\0\0\0"),
+        message(b"B", bytes(8)),
+    ]
     assert b"was not fetched" in postgres.send(STARTUP + b"".join(opening)).makefile("rb").read()
     queries.wait_for_metric("queries_running", 0)
 
@@ -177,7 +218,9 @@ def test_unfetched_result_is_not_kept_beyond_the_time_limit(queries, postgres):
 def test_limits_statements_portals_and_connections(queries, postgres):
     statements = [message(b"P", b"%d\0BEGIN\0\0\0" % n) for n in range(513)]
     assert b"512 prepared statements" in postgres.exchange(*statements)
-    assert b"16 open portals" in postgres.exchange(statements[0], *(message(b"B", b"%d\x000\0" % n + bytes(6)) for n in range(17)))
+    assert b"16 open portals" in postgres.exchange(
+        statements[0], *(message(b"B", b"%d\x000\0" % n + bytes(6)) for n in range(17))
+    )
     queries.wait_for_metric("postgres_connections", 0)
     peers = [postgres.send(b"") for _ in range(128)]
     queries.wait_for_metric("postgres_connections", 128)

@@ -1,4 +1,5 @@
 """Stock PostgreSQL clients with their default settings, and the queries of Grafana and Metabase."""
+
 import asyncio
 import datetime
 import json
@@ -20,7 +21,10 @@ NODE = ["env", f"NODE_PATH={installation.CACHE}/node/node_modules", "node", inst
 
 @pytest.fixture(scope="module")
 def url(broker, service):
-    orders = [{"id": n, "item": item, "price": n + 0.5, "sizes": [n], "address": {"city": "Oslo"}} for n, item in enumerate("aab", 1)]
+    orders = [
+        {"id": n, "item": item, "price": n + 0.5, "sizes": [n], "address": {"city": "Oslo"}}
+        for n, item in enumerate("aab", 1)
+    ]
     broker.produce(broker.topic(name="orders"), orders)
     broker.topic(name="Page-Views")
     return f"postgresql://anyone@127.0.0.1:{service.postgres_port}/tailwater"
@@ -38,23 +42,52 @@ def test_sqlalchemy_reflects_and_pandas_reads(url, driver, cleanup):
     cleanup.callback(engine.dispose)
     inspector = sqlalchemy.inspect(engine)
     assert {"Page-Views", "orders"} <= set(inspector.get_table_names())
-    assert (inspector.get_schema_names(), inspector.get_view_names(), inspector.has_table("missing")) == (["public"], [], False)
+    assert (inspector.get_schema_names(), inspector.get_view_names(), inspector.has_table("missing")) == (
+        ["public"],
+        [],
+        False,
+    )
     orders = sqlalchemy.Table("orders", sqlalchemy.MetaData(), autoload_with=engine)
-    assert [str(column.type) for column in orders.columns][:5] == ["BIGINT", "TEXT", "DOUBLE PRECISION", "ARRAY", "JSON"]
+    assert [str(column.type) for column in orders.columns][:5] == [
+        "BIGINT",
+        "TEXT",
+        "DOUBLE PRECISION",
+        "ARRAY",
+        "JSON",
+    ]
     with engine.begin() as connection, connection.begin_nested():
         query = sqlalchemy.select(orders.c.id).where(orders.c.item.in_(["a"])).order_by(orders.c.id.desc()).limit(1)
         assert connection.scalars(query).all() == [2]
     frame = pandas.read_sql_table("orders", engine)
-    assert (list(frame["price"]), frame["address"][0], str(frame["_timestamp"].dt.tz)) == ([1.5, 2.5, 3.5], {"city": "Oslo"}, "UTC")
+    assert (list(frame["price"]), frame["address"][0], str(frame["_timestamp"].dt.tz)) == (
+        [1.5, 2.5, 3.5],
+        {"city": "Oslo"},
+        "UTC",
+    )
 
 
 def test_asyncpg_pools_and_binds_parameters(broker, url):
-    values = {"numeric": Decimal("-123456789012345.000001"), "interval": datetime.timedelta(days=1, seconds=1), "float8[]": [1.5, None], "time": datetime.time(1, 2)}
+    values = {
+        "numeric": Decimal("-123456789012345.000001"),
+        "interval": datetime.timedelta(days=1, seconds=1),
+        "float8[]": [1.5, None],
+        "time": datetime.time(1, 2),
+    }
 
     async def run():
         async with asyncpg.create_pool(url, min_size=1, max_size=1) as pool:
-            assert await pool.fetchval("SELECT sizes FROM orders WHERE item = ANY($1::text[]) ORDER BY id LIMIT $2 OFFSET $3", ["a"], 1, 1) == [2]
-            assert await pool.fetchval("SELECT count(*) FROM orders WHERE id = ANY($1) AND price > $2 AND _timestamp < $3", [1, 3], 2, datetime.datetime.now(datetime.UTC)) == 1
+            assert await pool.fetchval(
+                "SELECT sizes FROM orders WHERE item = ANY($1::text[]) ORDER BY id LIMIT $2 OFFSET $3", ["a"], 1, 1
+            ) == [2]
+            assert (
+                await pool.fetchval(
+                    "SELECT count(*) FROM orders WHERE id = ANY($1) AND price > $2 AND _timestamp < $3",
+                    [1, 3],
+                    2,
+                    datetime.datetime.now(datetime.UTC),
+                )
+                == 1
+            )
             for name, value in values.items():
                 assert await pool.fetchval(f"SELECT $1::{name}", value) == value
             # The client prepares a cached statement again when its columns have changed.
@@ -104,11 +137,18 @@ def test_queries_of_grafana(connection):
     tables = rows(f"""SELECT CASE WHEN {is_visible} THEN quote_ident(table_name) ELSE quote_ident(table_schema) || '.' || quote_ident(table_name) END AS "table"
         FROM information_schema.tables WHERE quote_ident(table_schema) NOT IN ('information_schema', 'pg_catalog') ORDER BY CASE WHEN {is_visible} THEN 0 ELSE 1 END, 1""")
     assert {('"Page-Views"',), ("orders",)} <= set(tables)
-    columns = dict(rows(f"""SELECT quote_ident(column_name) AS "column", data_type AS "type" FROM information_schema.columns
+    columns = dict(
+        rows(f"""SELECT quote_ident(column_name) AS "column", data_type AS "type" FROM information_schema.columns
         WHERE CASE WHEN array_length(parse_ident('orders'),1) = 2
         THEN quote_ident(table_schema) = (parse_ident('orders'))[1] AND quote_ident(table_name) = (parse_ident('orders'))[2]
-        ELSE quote_ident(table_name) = 'orders' AND {is_visible} END"""))
-    assert [columns[name] for name in ("id", "price", "address", "_timestamp")] == ["bigint", "double precision", "json", "timestamp with time zone"]
+        ELSE quote_ident(table_name) = 'orders' AND {is_visible} END""")
+    )
+    assert [columns[name] for name in ("id", "price", "address", "_timestamp")] == [
+        "bigint",
+        "double precision",
+        "json",
+        "timestamp with time zone",
+    ]
     series = rows("""SELECT floor(extract(epoch from _timestamp)/31536000000)*31536000000 AS "time", avg(price) FROM orders
         WHERE _timestamp BETWEEN '2020-01-01T00:00:00Z' AND '2999-01-01T00:00:00.5Z' GROUP BY 1 ORDER BY 1""")
     assert series == [(0, 2.5)]
@@ -119,7 +159,12 @@ def test_queries_of_metabase(connection):
         return connection.execute(sql).fetchall()
 
     assert rows("show timezone;") == [("UTC",)]
-    assert rows("SELECT nspname, typname FROM pg_type t JOIN pg_namespace n ON n.oid = t.typnamespace WHERE t.oid IN (SELECT DISTINCT enumtypid FROM pg_enum e)") == []
+    assert (
+        rows(
+            "SELECT nspname, typname FROM pg_type t JOIN pg_namespace n ON n.oid = t.typnamespace WHERE t.oid IN (SELECT DISTINCT enumtypid FROM pg_enum e)"
+        )
+        == []
+    )
     tables = rows("""SELECT n.nspname AS "schema", c.relname AS "name", CASE c.relkind WHEN 'r' THEN 'TABLE' ELSE NULL END AS "type", d.description, NULLIF(stat.n_live_tup, 0)
         FROM pg_catalog.pg_class AS c INNER JOIN pg_catalog.pg_namespace AS n ON c.relnamespace = n.oid
         LEFT JOIN pg_catalog.pg_description AS d ON (c.oid = d.objoid) AND (d.objsubid = 0) AND (d.classoid = 'pg_class'::regclass)
@@ -142,9 +187,18 @@ def test_queries_of_metabase(connection):
         UNION ALL SELECT pa.attname, FORMAT('%s', pt.typname), pa.attnum - 1, FALSE, COL_DESCRIPTION(pc.oid, pa.attnum), FALSE, FALSE FROM pg_catalog.pg_class AS pc
         INNER JOIN pg_catalog.pg_attribute AS pa ON pa.attrelid = pc.oid INNER JOIN pg_catalog.pg_type AS pt ON pt.oid = pa.atttypid WHERE pc.relkind = 'm' ORDER BY "position" ASC""")
     assert fields[0] == ("id", "int8", 0, False, None, False, False)
-    assert rows("""SELECT fk_table.relname FROM pg_constraint AS c INNER JOIN pg_class AS fk_table ON c.conrelid = fk_table.oid
-        INNER JOIN pg_attribute AS fk_column ON c.conrelid = fk_column.attrelid WHERE c.contype = 'f'::char AND fk_column.attnum = ANY(c.conkey)""") == []
-    assert rows("""SELECT TRIM(BOTH '"' FROM PG_CATALOG.PG_GET_INDEXDEF(tmp.oid, tmp.pos, FALSE)) FROM (SELECT ct.oid, (INFORMATION_SCHEMA._PG_EXPANDARRAY(i.indkey)).n AS pos
-        FROM pg_catalog.pg_class AS ct INNER JOIN pg_catalog.pg_index AS i ON ct.oid = i.indrelid WHERE PG_CATALOG.PG_GET_EXPR(i.indpred, i.indrelid) IS NULL) AS tmp WHERE tmp.pos = 1""") == []
-    assert rows("""SELECT ("public"."orders"."address"#>> (array['city']::text[]))::text AS "city", CAST(SUM("public"."orders"."id") AS DOUBLE PRECISION) / NULLIF(COUNT(*), 0.0) AS "mean"
-        FROM "public"."orders" WHERE "public"."orders"."_timestamp" >= DATE_TRUNC('month', (NOW() + INTERVAL '-1 month')) GROUP BY "city" ORDER BY "city" ASC""") == [("Oslo", 2)]
+    assert (
+        rows("""SELECT fk_table.relname FROM pg_constraint AS c INNER JOIN pg_class AS fk_table ON c.conrelid = fk_table.oid
+        INNER JOIN pg_attribute AS fk_column ON c.conrelid = fk_column.attrelid WHERE c.contype = 'f'::char AND fk_column.attnum = ANY(c.conkey)""")
+        == []
+    )
+    assert (
+        rows("""SELECT TRIM(BOTH '"' FROM PG_CATALOG.PG_GET_INDEXDEF(tmp.oid, tmp.pos, FALSE)) FROM (SELECT ct.oid, (INFORMATION_SCHEMA._PG_EXPANDARRAY(i.indkey)).n AS pos
+        FROM pg_catalog.pg_class AS ct INNER JOIN pg_catalog.pg_index AS i ON ct.oid = i.indrelid WHERE PG_CATALOG.PG_GET_EXPR(i.indpred, i.indrelid) IS NULL) AS tmp WHERE tmp.pos = 1""")
+        == []
+    )
+    assert (
+        rows("""SELECT ("public"."orders"."address"#>> (array['city']::text[]))::text AS "city", CAST(SUM("public"."orders"."id") AS DOUBLE PRECISION) / NULLIF(COUNT(*), 0.0) AS "mean"
+        FROM "public"."orders" WHERE "public"."orders"."_timestamp" >= DATE_TRUNC('month', (NOW() + INTERVAL '-1 month')) GROUP BY "city" ORDER BY "city" ASC""")
+        == [("Oslo", 2)]
+    )

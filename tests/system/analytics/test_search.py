@@ -1,4 +1,5 @@
 """Text search, and how an index follows its topic."""
+
 import glob
 import json
 import secrets
@@ -8,10 +9,10 @@ from collections import Counter
 
 import pytest
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
-from system.harness.waiting import wait_until
 
 from system.analytics.indexes import ORDERS
 from system.harness.process import anonymous_bytes
+from system.harness.waiting import wait_until
 from system.harness.web import request
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
@@ -26,13 +27,21 @@ def test_finds_records_over_http_and_sql(broker, indexes):
     assert indexes.offsets(topic, "customer:alice AND status:failed") == [0]
     assert indexes.offsets(topic, "price:>10", sort="newest") == [2, 1]
     assert indexes.offsets(topic, "alice")[-1] == 2
-    rows = indexes.sql(f"SELECT customer, _offset FROM search('{topic}', 'status:failed') ORDER BY _score DESC").ok()["rows"]
+    rows = indexes.sql(f"SELECT customer, _offset FROM search('{topic}', 'status:failed') ORDER BY _score DESC").ok()[
+        "rows"
+    ]
     assert rows == [["alice", 0], ["bob", 2]]
 
     time_ms = indexes.search(topic).ok()["hits"][0]["timestamp_ms"] + 1000
-    broker.produce(topic, [(struct.pack(">q", 7), "WARN alice timed out")], partition=1, timestamp=time_ms, headers={"trace": "t1"})
+    broker.produce(
+        topic, [(struct.pack(">q", 7), "WARN alice timed out")], partition=1, timestamp=time_ms, headers={"trace": "t1"}
+    )
     result = indexes.wait_for_total(topic, "alice _headers.trace:t1", 1, from_ms=time_ms, sort="newest")
-    record = {"key": "\\x0000000000000007", "value": "WARN alice timed out", "headers": [{"key": "trace", "value": "t1"}]}
+    record = {
+        "key": "\\x0000000000000007",
+        "value": "WARN alice timed out",
+        "headers": [{"key": "trace", "value": "t1"}],
+    }
     assert result["hits"] == [{"partition": 1, "offset": 0, "timestamp_ms": time_ms, "score": 0, **record}]
     result = indexes.search(topic, "alice", to_ms=time_ms, limit=1).ok()
     assert (result["total"], len(result["hits"]), result["lag"], result["warnings"]) == (3, 1, 0, [])
@@ -50,10 +59,14 @@ def test_decodes_avro_and_stays_searchable_after_a_failure(broker, service, inde
     topic = broker.topic()
 
     def framed(part, schema, payload):
-        registered = request("POST", f"{service.registry}/subjects/{topic}-{part}/versions", {"schema": json.dumps(schema)})
+        registered = request(
+            "POST", f"{service.registry}/subjects/{topic}-{part}/versions", {"schema": json.dumps(schema)}
+        )
         return struct.pack(">bI", 0, registered.ok()["id"]) + payload
 
-    value = framed("value", {"type": "record", "name": "Order", "fields": [{"name": "customer", "type": "string"}]}, b"\x0aalice")
+    value = framed(
+        "value", {"type": "record", "name": "Order", "fields": [{"name": "customer", "type": "string"}]}, b"\x0aalice"
+    )
     broker.produce(topic, [(framed("key", "string", b"\x04k1"), value), value[:-2], value])
     indexes.create(topic)
     service.wait_for_state("indexes", topic, "failed", "offset 1")
@@ -116,14 +129,18 @@ def test_follows_compaction_and_changes_of_settings(broker, service, indexes):
     topic = indexes.indexed_topic([*ORDERS, ("o-0", {"status": "paid"})])
     assert Counter(indexes.offsets(topic, "failed")) == Counter([0, 2])
     compact = ConfigEntry("cleanup.policy", "compact", incremental_operation=AlterConfigOpType.SET)
-    for altered in broker.admin.incremental_alter_configs([ConfigResource("topic", topic, incremental_configs=[compact])]).values():
+    for altered in broker.admin.incremental_alter_configs(
+        [ConfigResource("topic", topic, incremental_configs=[compact])]
+    ).values():
         altered.result()
     indexes.wait_for_total(topic, "", 3)
     broker.produce(topic, [("o-2", None)])
     indexes.wait_for_total(topic, "", 2)
     assert indexes.offsets(topic) == [3, 1]
 
-    service.request("PUT", f"/v1/indexes/{topic}", {"name": topic, "topic": topic, "index": {"fields": ["status"]}}).ok()
+    service.request(
+        "PUT", f"/v1/indexes/{topic}", {"name": topic, "topic": topic, "index": {"fields": ["status"]}}
+    ).ok()
     indexes.wait_for_total(topic, "paid", 2)
     assert indexes.offsets(topic, "alice") == []
     indexes.search(topic, "customer:alice").rejected(40002, "not indexed")

@@ -1,4 +1,5 @@
 """Indexes of a broker that encrypts its data."""
+
 import secrets
 
 import pytest
@@ -15,7 +16,9 @@ def broker(unstarted_broker):
 def test_an_index_needs_the_consent_of_the_operator(broker, service, indexes):
     spec = {"name": "index", "topic": broker.topic(), "index": {}}
     service.request("POST", "/v1/indexes", spec).rejected(40002, "--analytics-index-encrypted")
-    service.request("POST", "/v1/views", {"name": "v", "view": {"sql": f"SELECT count(*) FROM {spec['topic']}"}}).rejected(40002, "encrypted at rest")
+    service.request(
+        "POST", "/v1/views", {"name": "v", "view": {"sql": f"SELECT count(*) FROM {spec['topic']}"}}
+    ).rejected(40002, "encrypted at rest")
     service.flags.append("--analytics-index-encrypted=true")
     service.restart()
     assert indexes.offsets(indexes.indexed_topic(ORDERS), "bob") == [2]

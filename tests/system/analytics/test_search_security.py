@@ -29,7 +29,9 @@ def test_needs_read_on_the_topic_on_every_instance(broker, service, indexes, sta
         assert instance.request("POST", "/v1/search", {"topic": topic}).status == 401
     indexes.search(topic, "gift", instance, forwarded=True).rejected(50302, "being assigned")
 
-    service.request("POST", "/v1/indexes", {"name": "a", "topic": topic, "index": {}}, reader).rejected(40301, "DescribeConfigs")
+    service.request("POST", "/v1/indexes", {"name": "a", "topic": topic, "index": {}}, reader).rejected(
+        40301, "DescribeConfigs"
+    )
     with_model = {"name": "b", "topic": own_topic, "index": {"vectors": {"model": "/etc"}}}
     service.request("POST", "/v1/indexes", with_model, stranger).rejected(40301, "Alter")
 
@@ -38,7 +40,9 @@ def test_another_users_index_does_not_displace_ones_own(broker, service, indexes
     topic = broker.topic()
     broker.produce(topic, ORDERS)
     other = broker.user("squatter", f"topic:{topic}=read,describe-configs")
-    service.request("POST", "/v1/indexes", {"name": f"{topic}-empty", "topic": topic, "index": {"fields": ["none"]}}, other).ok(201)
+    service.request(
+        "POST", "/v1/indexes", {"name": f"{topic}-empty", "topic": topic, "index": {"fields": ["none"]}}, other
+    ).ok(201)
     indexes.catch_up(f"{topic}-empty")
     assert "of User:squatter has only the fields none" in indexes.search(topic, "bob").ok()["warnings"][0]
     indexes.create(topic, {"fields": ["customer"]})

@@ -1,4 +1,5 @@
 """Semantic and hybrid search."""
+
 import json
 import queue
 import shutil
@@ -48,7 +49,11 @@ def embed_by_counting(handler):
         return 401, {"error": {"message": handler.headers["Authorization"]}}
     if handler.path != "/v1/embeddings" or body["model"] != "letters" or "poison" in body["input"]:
         return 400, {"error": {"message": "bad input"}}
-    return 200, {"data": [{"index": n, "embedding": [text.count("a"), text.count("b"), 0.1]} for n, text in enumerate(body["input"])][::-1]}
+    return 200, {
+        "data": [
+            {"index": n, "embedding": [text.count("a"), text.count("b"), 0.1]} for n, text in enumerate(body["input"])
+        ][::-1]
+    }
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -135,7 +140,9 @@ def test_rejects_invalid_settings(broker, service, indexes):
         ({"model": "m", "endpoint": "http://api.invalid", "api_key_secret": "key"}, "unencrypted"),
         ({"model": "m", "endpoint": "https://api.invalid", "api_key_secret": "missing"}, "cannot read secret"),
     ]:
-        service.request("POST", "/v1/indexes", {"name": topic, "topic": topic, "index": {"vectors": vectors}}).rejected(40002, says)
+        service.request("POST", "/v1/indexes", {"name": topic, "topic": topic, "index": {"vectors": vectors}}).rejected(
+            40002, says
+        )
     indexes.create(topic, {"vectors": {"model": str(broker.work / "missing")}})
     service.wait_for_state("indexes", topic, "failed", "config.json")
 
@@ -143,7 +150,15 @@ def test_rejects_invalid_settings(broker, service, indexes):
 @pytest.mark.slow
 def test_private_mirror_and_changed_model_folder(broker, service, indexes, cleanup):
     indexes.control(indexes.indexed_topic([], {"vectors": {"model": MODEL}}), "pause")
-    cdn = serve(cleanup, lambda handler: (400, b"") if "Authorization" in handler.headers else (200, (MODELS / MODEL / handler.path[1:]).read_bytes()), "127.0.0.2")
+    cdn = serve(
+        cleanup,
+        lambda handler: (
+            (400, b"")
+            if "Authorization" in handler.headers
+            else (200, (MODELS / MODEL / handler.path[1:]).read_bytes())
+        ),
+        "127.0.0.2",
+    )
 
     def hub(handler):
         if handler.headers["Authorization"] != "Bearer token" or "/private/" not in handler.path:

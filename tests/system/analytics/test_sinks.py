@@ -1,4 +1,5 @@
 """What pyiceberg, deltalake and DuckDB read from the tables of sinks."""
+
 import json
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -25,7 +26,11 @@ def broker(unstarted_broker, lakehouse):
 
 
 def produce_avro(broker, service, topic, fields, value, **options):
-    schema = {"type": "record", "name": "Order", "fields": [{"name": name, "type": ["null", of], "default": None} for name, of in fields.items()]}
+    schema = {
+        "type": "record",
+        "name": "Order",
+        "fields": [{"name": name, "type": ["null", of], "default": None} for name, of in fields.items()],
+    }
     serializer = AvroSerializer(SchemaRegistryClient({"url": service.registry}), json.dumps(schema))
     broker.produce(topic, [(b"\xff", serializer(value, SerializationContext(topic, "value")))], **options)
 
@@ -34,7 +39,9 @@ def test_command_line_creates_an_iceberg_table(broker, service, cli, lakehouse):
     broker.produce(broker.topic(3, name="orders"), [(str(n), {"n": n}) for n in range(20_000)])
     # All kinds of broker share the catalog.
     name = f"shop.orders_{type(broker).__name__.lower()}"
-    command = f"sinks create orders-lake --topic orders --iceberg {lakehouse.catalog_url} --table {name} --partition-by day"
+    command = (
+        f"sinks create orders-lake --topic orders --iceberg {lakehouse.catalog_url} --table {name} --partition-by day"
+    )
     cli.run(*command.split(), "--analytics-url", service.url)
     service.wait_until_caught_up("sinks", "orders-lake")
     table = lakehouse.catalog().load_table(name)
@@ -60,7 +67,13 @@ def test_types_survive_and_a_new_schema_version_adds_columns(broker, service, la
     lake.caught_up(tables)
     produce_avro(broker, service, topic, {**fields, "stock": {"type": "map", "values": "long"}}, {"stock": {"a": 1}})
     broker.produce(topic, [("gone", None)])
-    expected = {**value, "stock": None, "_key": b"\xff", "_headers": [{"key": "trace", "value": b"\x80"}], "_tombstone": False}
+    expected = {
+        **value,
+        "stock": None,
+        "_key": b"\xff",
+        "_headers": [{"key": "trace", "value": b"\x80"}],
+        "_tombstone": False,
+    }
     for table in lake.caught_up(tables):
         first, second, tombstone = table.rows()
         assert {name: first[name] for name in expected} == expected, table.name
@@ -68,7 +81,15 @@ def test_types_survive_and_a_new_schema_version_adds_columns(broker, service, la
     # The statistics must not hide a matching row.
     for name in ("paid", "due", "price", "count", "weight", "gift"):
         assert len(tables[1].load().to_pyarrow_table(filters=[(name, "=", value[name])])) == 1, name
-    assert len(tables[0].load().scan(f"paid = '{value['paid'].isoformat()}' and due = '2024-03-05' and count = 3").to_arrow()) == 1
+    assert (
+        len(
+            tables[0]
+            .load()
+            .scan(f"paid = '{value['paid'].isoformat()}' and due = '2024-03-05' and count = 3")
+            .to_arrow()
+        )
+        == 1
+    )
 
 
 def test_new_json_fields_are_added_or_rejected(broker, service, lake):
@@ -91,7 +112,11 @@ def test_time_partitions_and_statistics_prune_files(broker, lake):
     topic = broker.topic(configs={"retention.ms": -1})
     for n, time in enumerate(TIMES):
         broker.produce(topic, [{"n": n}], timestamp=int(time.timestamp() * 1000))
-    expected = {"hour": ["2024-02-29-23", "2024-03-01-00"], "day": [time.date() for time in TIMES], "month": ["2024-02", "2024-03"]}
+    expected = {
+        "hour": ["2024-02-29-23", "2024-03-01-00"],
+        "day": [time.date() for time in TIMES],
+        "month": ["2024-02", "2024-03"],
+    }
     for unit, tables in {unit: lake.create(topic, lake.formats(), partition_by=unit) for unit in expected}.items():
         iceberg, delta, parquet = lake.caught_up(tables)
         for condition in (f"_timestamp >= '{TIMES[1].isoformat()}'", "n > 0"):
@@ -109,7 +134,9 @@ def test_statistics_do_not_hide_a_nan(broker, service, lake):
     assert str(iceberg.column("x")) == "[1.0, nan]"
     # pyarrow also prunes by Parquet's own statistics, which never have a NaN, so this checks the tables' metadata.
     assert iceberg.load().scan("x > 2").plan_files()
-    assert delta.load().file_uris() and '\\"x\\":1' not in "".join(log.read_text() for log in delta.directory.glob("_delta_log/*.json"))
+    assert delta.load().file_uris() and '\\"x\\":1' not in "".join(
+        log.read_text() for log in delta.directory.glob("_delta_log/*.json")
+    )
 
 
 def test_hostile_partition_values_stay_inside_the_table(broker, lake):
@@ -170,7 +197,13 @@ def test_recreated_sink_continues_after_other_engines_changed_the_table(broker, 
 
 def test_existing_table_decides_the_types(broker, lake, lakehouse):
     topic, tables = broker.topic(), [Iceberg(lake), Delta(lake)]
-    schema = pyarrow.schema([pyarrow.field("n", "int32", nullable=False), ("price", pyarrow.decimal128(9, 2)), ("paid", pyarrow.timestamp("us", "UTC"))])
+    schema = pyarrow.schema(
+        [
+            pyarrow.field("n", "int32", nullable=False),
+            ("price", pyarrow.decimal128(9, 2)),
+            ("paid", pyarrow.timestamp("us", "UTC")),
+        ]
+    )
     lakehouse.catalog().create_namespace_if_not_exists("shop")
     lakehouse.catalog().create_table(f"shop.{tables[0].name}", schema)
     DeltaTable.create(tables[1].location, schema)

@@ -1,14 +1,15 @@
 """Each record reaches each table exactly once, despite kills, a stale writer and outages."""
+
 import contextlib
 import itertools
 import random
 import threading
 
 import pytest
-from system.harness.waiting import wait_until
 
-from system.analytics.lake import Delta, Iceberg, Lake, Parquet, UNCHANGED, change
+from system.analytics.lake import UNCHANGED, Delta, Iceberg, Lake, Parquet, change
 from system.harness.proxy import Proxy
+from system.harness.waiting import wait_until
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
 
@@ -17,13 +18,24 @@ class ProxiedSinks(Lake):
     """Sinks of all kinds, which reach the catalog and the bucket through proxies."""
 
     PARTITIONS = 3
-    STEPS = [("add-snapshot",), ("PUT ", "_delta_log"), ("PUT ", "/commits/"), ("x-amz-copy-source",), ("PUT ", "/snap-"), ("PUT ", "/staging/"), ("PUT ", ".parquet")]
+    STEPS = [
+        ("add-snapshot",),
+        ("PUT ", "_delta_log"),
+        ("PUT ", "/commits/"),
+        ("x-amz-copy-source",),
+        ("PUT ", "/snap-"),
+        ("PUT ", "/staging/"),
+        ("PUT ", ".parquet"),
+    ]
 
     def __init__(self, service, server, cleanup):
         super().__init__(service, server, cleanup)
         self.on_data, self.count, self.source = lambda _: False, 0, self.broker.topic(self.PARTITIONS)
         ports = self.server.catalog_port, self.server.port
-        catalog, bucket = (self.cleanup.enter_context(contextlib.closing(Proxy(port, lambda data: self.on_data(data)))) for port in ports)
+        catalog, bucket = (
+            self.cleanup.enter_context(contextlib.closing(Proxy(port, lambda data: self.on_data(data))))
+            for port in ports
+        )
         variables = {**self.server.client_environment(), "AWS_ENDPOINT_URL": bucket.url}
         (self.service.secrets / "proxy").write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
         self.create_sinks(catalog, storage_secret="proxy", partition_by="odd")
@@ -32,11 +44,16 @@ class ProxiedSinks(Lake):
 
     def create_sinks(self, catalog, **settings):
         self.remote = self.create(self.source, [Iceberg(self)], iceberg=catalog.url, **settings)
-        self.remote += self.create(self.source, [Delta(self, in_bucket=True), Parquet(self, in_bucket=True)], **settings)
+        self.remote += self.create(
+            self.source, [Delta(self, in_bucket=True), Parquet(self, in_bucket=True)], **settings
+        )
         self.tables = self.remote + self.create(self.source, [Delta(self), Parquet(self)], **settings)
 
     def append(self):
-        self.broker.produce(self.source, [(str(n), {"n": n, "odd": n % 2, f"new{n // 200}": n}) for n in range(self.count, self.count + 30)])
+        self.broker.produce(
+            self.source,
+            [(str(n), {"n": n, "odd": n % 2, f"new{n // 200}": n}) for n in range(self.count, self.count + 30)],
+        )
         self.count += 30
 
     def interrupt(self, action, *markers):
@@ -56,7 +73,9 @@ class ProxiedSinks(Lake):
         self.append()
         for table in self.caught_up(self.tables):
             assert sorted(table.column("n")) == list(range(self.count)), table.location
-            assert self.service.wait_until_caught_up("sinks", table.name)["status"]["records_written"] == self.count, table.location
+            assert self.service.wait_until_caught_up("sinks", table.name)["status"]["records_written"] == self.count, (
+                table.location
+            )
 
     def kill_during_commits(self, kills):
         for markers in itertools.islice(itertools.cycle(self.STEPS), kills):
@@ -97,7 +116,9 @@ class ProxiedMerges(ProxiedSinks):
     def assert_exactly_once(self):
         self.append()
         for table in self.caught_up(self.tables):
-            assert table.select("id", "n", "odd", "text") == sorted(tuple(row.values()) for row in self.model.values()), table.location
+            assert table.select("id", "n", "odd", "text") == sorted(
+                tuple(row.values()) for row in self.model.values()
+            ), table.location
 
     def interrupt(self, action, *markers):
         # A later truncation would hide a wrong row.
@@ -132,7 +153,9 @@ def test_catalog_and_bucket_outage(service, sinks):
     sinks.on_data = lambda _: True
     sinks.append()
     for table in sinks.remote:
-        service.wait_for_state("sinks", table.name, "retrying", "Iceberg catalog" if isinstance(table, Iceberg) else table.location)
+        service.wait_for_state(
+            "sinks", table.name, "retrying", "Iceberg catalog" if isinstance(table, Iceberg) else table.location
+        )
     sinks.on_data = lambda _: False
     sinks.assert_exactly_once()
 

@@ -1,4 +1,5 @@
 """Sinks that merge, overwrite and compact, as pyiceberg and deltalake read their tables."""
+
 import base64
 import json
 import random
@@ -19,7 +20,12 @@ from system.analytics.lake import UNCHANGED, Delta, change
 pytestmark = pytest.mark.brokers("standalone")
 
 BY_TIMESTAMP = {"mode": "merge", "order_by_timestamp": True}
-TYPED = {"price": Decimal("-1.28"), "due": date(1969, 12, 31), "paid": datetime(1970, 1, 1, 0, 0, 0, 5, UTC), "photo": b"\xff"}
+TYPED = {
+    "price": Decimal("-1.28"),
+    "due": date(1969, 12, 31),
+    "paid": datetime(1970, 1, 1, 0, 0, 0, 5, UTC),
+    "photo": b"\xff",
+}
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +40,9 @@ class Sinks:
     def __init__(self, lake, records=(), partitions=1, mode="merge", **settings):
         self.lake, self.topic = lake, lake.broker.topic(partitions, configs={"retention.ms": -1})
         lake.broker.produce(self.topic, records)
-        self.iceberg, self.delta = self.tables = lake.caught_up(lake.create(self.topic, lake.mutable_formats(), mode=mode, **settings))
+        self.iceberg, self.delta = self.tables = lake.caught_up(
+            lake.create(self.topic, lake.mutable_formats(), mode=mode, **settings)
+        )
 
     def send(self, *records, **options):
         self.lake.broker.produce(self.topic, records, **options)
@@ -54,7 +62,20 @@ def test_command_line_merges_a_keyed_topic(broker, service, cli, lake):
     topic, table = broker.topic(3), Delta(lake)
     binary = b"\0\0\0\0\1\xff"
     broker.produce(topic, [("a", {"n": 1}), ("b", {"n": 2}), (binary, {"n": 3}), ("a", {"n": 4}), ("x" * 99, {"n": 5})])
-    cli.run("sinks", "create", table.name, "--topic", topic, "--delta", table.location, "--mode", "merge", "--commit-interval", "100ms", "--wait")
+    cli.run(
+        "sinks",
+        "create",
+        table.name,
+        "--topic",
+        topic,
+        "--delta",
+        table.location,
+        "--mode",
+        "merge",
+        "--commit-interval",
+        "100ms",
+        "--wait",
+    )
     broker.produce(topic, [("b", None), ("unknown", None), (binary, {"n": 6}), ("x" * 99, None)])
     assert service.wait_until_caught_up("sinks", table.name)["status"]["bytes_rewritten"] > 0
     assert table.select("n", "_key") == [(4, "a"), (6, "\\x0000000001ff")]
@@ -63,10 +84,18 @@ def test_command_line_merges_a_keyed_topic(broker, service, cli, lake):
 
 def test_rows_move_between_partitions_and_keep_unchanged_values(lake):
     large = {"text": "large", "numbers": [1, 2]}
-    sinks = Sinks(lake, [change("r", id=n, region="e u%", user={"a": "x"}, **large) for n in (1, 2, 3, 3)], partition_by="region,day")
+    sinks = Sinks(
+        lake,
+        [change("r", id=n, region="e u%", user={"a": "x"}, **large) for n in (1, 2, 3, 3)],
+        partition_by="region,day",
+    )
     sinks.send(change("c", id=4, region=None, text="new", numbers=[1, "odd"]))
     unchanged = {"text": UNCHANGED, "numbers": [UNCHANGED]}
-    sinks.send(change("u", id=1, region="us", user={"b": "y"}, **unchanged), change("d", id=2), change("u", id=4, region=None, **unchanged))
+    sinks.send(
+        change("u", id=1, region="us", user={"b": "y"}, **unchanged),
+        change("d", id=2),
+        change("u", id=4, region=None, **unchanged),
+    )
     assert sinks.select("id", "region", "user", "text", "numbers", "_overflow") == [
         (1, "us", {"a": None, "b": "y"}, "large", [1, 2], None),
         (3, "e u%", {"a": "x", "b": None}, "large", [1, 2], None),
@@ -80,7 +109,11 @@ def test_rows_move_between_partitions_and_keep_unchanged_values(lake):
 def test_unchanged_value_follows_a_new_key_and_is_never_invented(broker, service, lake):
     sinks = Sinks(lake, [change("c", id=1, text="large")])
     lake.delete(sinks.tables)
-    broker.produce(sinks.topic, [change("d", id=1), ({"id": 1}, None), change("c", id=2, text=UNCHANGED)], headers=[("__debezium.oldkey", '{"id": 1}')])
+    broker.produce(
+        sinks.topic,
+        [change("d", id=1), ({"id": 1}, None), change("c", id=2, text=UNCHANGED)],
+        headers=[("__debezium.oldkey", '{"id": 1}')],
+    )
     lake.caught_up(lake.create(sinks.topic, sinks.tables, mode="merge", commit_interval_ms=86_400_000))
     assert sinks.select("id", "text") == [(2, "large")]
     lake.delete(sinks.tables)
@@ -94,7 +127,11 @@ def test_unchanged_value_follows_a_new_key_and_is_never_invented(broker, service
 
 def test_no_commit_divides_a_change_of_the_key(broker, service, lake):
     sinks = Sinks(lake, [change("c", id=1, text="large")])
-    broker.produce(sinks.topic, [change("d", id=0), change("d", id=1), ({"id": 1}, None)], headers=[("__debezium.newkey", '{"id": 2}')])
+    broker.produce(
+        sinks.topic,
+        [change("d", id=0), change("d", id=1), ({"id": 1}, None)],
+        headers=[("__debezium.newkey", '{"id": 2}')],
+    )
     for table in sinks.tables:
         service.wait_for_job("sinks", table.name, lambda job: job["status"]["partitions"][0]["committed_offset"] > 1)
     sinks.send(change("c", id=2, text=UNCHANGED), headers=[("__debezium.oldkey", '{"id": "AQ=="}')])
@@ -117,34 +154,68 @@ def test_connect_schemas_decide_the_types(lake):
     def wrapped(id_type, op, **row):
         fields = [
             {"field": "id", "type": id_type},
-            {"field": "price", "type": "bytes", "name": "org.apache.kafka.connect.data.Decimal", "parameters": {"scale": "2"}},
+            {
+                "field": "price",
+                "type": "bytes",
+                "name": "org.apache.kafka.connect.data.Decimal",
+                "parameters": {"scale": "2"},
+            },
             {"field": "due", "type": "int32", "name": "io.debezium.time.Date"},
             {"field": "paid", "type": "int64", "name": "io.debezium.time.MicroTimestamp"},
             {"field": "photo", "type": "bytes"},
         ]
         schemas = fields[:1], [{"field": "after", "type": "struct", "fields": fields}]
-        return tuple({"schema": {"type": "struct", "fields": schema}, "payload": payload} for schema, payload in zip(schemas, change(op, **row)))
+        return tuple(
+            {"schema": {"type": "struct", "fields": schema}, "payload": payload}
+            for schema, payload in zip(schemas, change(op, **row))
+        )
 
     row = {"price": "gA==", "due": -1, "paid": 5}
     sinks = Sinks(lake, [wrapped("int32", "c", id=n, photo="/w==", **row) for n in (1, 2)])
-    sinks.send(wrapped("int64", "u", id=1, photo=base64.b64encode(UNCHANGED.encode()).decode(), **row), wrapped("int64", "c", id=2**40, photo="/w==", **row))
+    sinks.send(
+        wrapped("int64", "u", id=1, photo=base64.b64encode(UNCHANGED.encode()).decode(), **row),
+        wrapped("int64", "c", id=2**40, photo="/w==", **row),
+    )
     assert sinks.select("id", *TYPED, "_overflow") == [(n, *TYPED.values(), None) for n in (1, 2, 2**40)]
 
 
 def test_avro_keys_survive_a_new_schema(service, lake):
     def record(name, **fields):
-        return {"type": "record", "name": name, "fields": [{"name": field, "type": ["null", of], "default": None} for field, of in fields.items()]}
+        return {
+            "type": "record",
+            "name": name,
+            "fields": [{"name": field, "type": ["null", of], "default": None} for field, of in fields.items()],
+        }
 
     def encoded(id_type, op, **row):
         price = {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}
-        due, paid = {"type": "int", "connect.name": "io.debezium.time.Date"}, {"type": "long", "connect.name": "io.debezium.time.MicroTimestamp"}
-        value = record("Value", id=id_type, price=price, due=due, paid=paid, photo="bytes", stock={"type": "map", "values": "long"})
-        schemas = {"key": record("Key", id=id_type), "value": record("Envelope", before=value, after="Value", source=record("Source", db="string"), op="string")}
-        return tuple(AvroSerializer(registry, json.dumps(schemas[part]))(data, SerializationContext(sinks.topic, part)) for part, data in zip(schemas, change(op, **row)))
+        due, paid = (
+            {"type": "int", "connect.name": "io.debezium.time.Date"},
+            {"type": "long", "connect.name": "io.debezium.time.MicroTimestamp"},
+        )
+        value = record(
+            "Value", id=id_type, price=price, due=due, paid=paid, photo="bytes", stock={"type": "map", "values": "long"}
+        )
+        schemas = {
+            "key": record("Key", id=id_type),
+            "value": record("Envelope", before=value, after="Value", source=record("Source", db="string"), op="string"),
+        }
+        return tuple(
+            AvroSerializer(registry, json.dumps(schemas[part]))(data, SerializationContext(sinks.topic, part))
+            for part, data in zip(schemas, change(op, **row))
+        )
 
-    sinks, registry, row = Sinks(lake), SchemaRegistryClient({"url": service.registry}), {"price": TYPED["price"], "due": -1, "paid": 5, "stock": {"a": 1}}
+    sinks, registry, row = (
+        Sinks(lake),
+        SchemaRegistryClient({"url": service.registry}),
+        {"price": TYPED["price"], "due": -1, "paid": 5, "stock": {"a": 1}},
+    )
     sinks.send(*(encoded("int", "r", id=n, photo=b"\xff", **row) for n in (1, 2, 3, 4)))
-    sinks.send(encoded("long", "u", id=1, photo=UNCHANGED.encode(), **row), encoded("long", "d", id=2), (encoded("long", "d", id=3)[0], None))
+    sinks.send(
+        encoded("long", "u", id=1, photo=UNCHANGED.encode(), **row),
+        encoded("long", "d", id=2),
+        (encoded("long", "d", id=3)[0], None),
+    )
     assert sinks.select("id", *TYPED, "stock") == [(n, *TYPED.values(), [("a", 1)]) for n in (1, 4)]
 
 
@@ -159,7 +230,11 @@ def test_several_topic_partitions(lake):
 
 @pytest.mark.slow
 def test_partitions_with_unordered_timestamps_and_transactions_are_read_completely(broker, lake):
-    topic, pick, producer = broker.topic(7, {"retention.ms": -1}), random.Random(1), broker.producer({"transactional.id": "unordered"})
+    topic, pick, producer = (
+        broker.topic(7, {"retention.ms": -1}),
+        random.Random(1),
+        broker.producer({"transactional.id": "unordered"}),
+    )
     producer.init_transactions()
     for n, end in enumerate([producer.commit_transaction, producer.abort_transaction] * 2):
         producer.begin_transaction()
@@ -174,7 +249,10 @@ def test_partitions_with_unordered_timestamps_and_transactions_are_read_complete
 @pytest.mark.slow
 @pytest.mark.parametrize("has_table", [True, False])
 def test_row_behind_an_open_transaction_stays_deleted(broker, lake, has_table):
-    sinks, producer = Sinks(lake, [change("c", id=0)] * has_table, partitions=2, **BY_TIMESTAMP), broker.producer({"transactional.id": "open"})
+    sinks, producer = (
+        Sinks(lake, [change("c", id=0)] * has_table, partitions=2, **BY_TIMESTAMP),
+        broker.producer({"transactional.id": "open"}),
+    )
     producer.init_transactions()
     producer.begin_transaction()
     producer.produce(sinks.topic, "{}", "aborted", partition=0)
@@ -185,7 +263,10 @@ def test_row_behind_an_open_transaction_stays_deleted(broker, lake, has_table):
         lake.delete(sinks.tables)
         lake.create(sinks.topic, sinks.tables, **BY_TIMESTAMP)
     producer.abort_transaction()
-    broker.wait("the transaction has ended", lambda: any(json.loads(it.key()) == {"id": 2} for it in broker.consume(sinks.topic)))
+    broker.wait(
+        "the transaction has ended",
+        lambda: any(json.loads(it.key()) == {"id": 2} for it in broker.consume(sinks.topic)),
+    )
     lake.caught_up(sinks.tables)
     assert sinks.select("id") == [(0,), (2,)]
     sinks.send(change("c", id=1), partition=0)
@@ -193,14 +274,17 @@ def test_row_behind_an_open_transaction_stays_deleted(broker, lake, has_table):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commits, is_known", [
-    ([[("d", 1, 2)], [("c", 0, 1)]], True),
-    ([[("c", 0, 4), ("d", 0, 1), ("c", 1, 3)]], True),
-    ([[("c", 0, 2)], [("d", 1, 1)]], False),
-    ([[("c", 0, 2), ("d", 1, 1)]], False),
-    ([[("c", 1, 1), ("d", 0, 1)]], False),
-    ([[("c", 0, 4), ("d", 0, 1)], [("c", 1, 3)]], False),
-])
+@pytest.mark.parametrize(
+    "commits, is_known",
+    [
+        ([[("d", 1, 2)], [("c", 0, 1)]], True),
+        ([[("c", 0, 4), ("d", 0, 1), ("c", 1, 3)]], True),
+        ([[("c", 0, 2)], [("d", 1, 1)]], False),
+        ([[("c", 0, 2), ("d", 1, 1)]], False),
+        ([[("c", 1, 1), ("d", 0, 1)]], False),
+        ([[("c", 0, 4), ("d", 0, 1)], [("c", 1, 3)]], False),
+    ],
+)
 def test_moved_key_is_deleted_or_stops_the_sink(broker, service, lake, commits, is_known):
     topic, table = broker.topic(2, {"retention.ms": -1}), Delta(lake)
     broker.produce(topic, [change("c", id=0)], timestamp=1)
@@ -328,7 +412,10 @@ def test_warns_of_empty_partition_values_that_read_as_null(service, lake):
 
 @pytest.mark.slow
 def test_transaction_markers_are_not_missed_tombstones(broker, lake):
-    topic, producer = broker.topic(configs={"cleanup.policy": "compact", "delete.retention.ms": 0}), broker.producer({"transactional.id": "markers"})
+    topic, producer = (
+        broker.topic(configs={"cleanup.policy": "compact", "delete.retention.ms": 0}),
+        broker.producer({"transactional.id": "markers"}),
+    )
     producer.init_transactions()
     tables = [Delta(lake)]
     for n, end in enumerate([producer.commit_transaction, producer.abort_transaction, producer.commit_transaction]):
@@ -372,7 +459,9 @@ def test_rejected_records_change_nothing(service, lake):
 
 @pytest.mark.slow
 def test_other_engines_rewrite_the_table(lake):
-    sinks = Sinks(lake, [change("c", id=n, region="e u", items=[{"a": "x"}], old="kept") for n in range(4)], partition_by="region")
+    sinks = Sinks(
+        lake, [change("c", id=n, region="e u", items=[{"a": "x"}], old="kept") for n in range(4)], partition_by="region"
+    )
     for table in sinks.tables:
         table.load().delete("id = 0")
     sinks.delta.load().create_checkpoint()
@@ -393,9 +482,17 @@ def test_delta_features_and_int96_timestamps(broker, service, lake):
     vectors, append_only, spark = lake.caught_up(lake.create(topic, tables, mode="merge", types=["until=timestamp"]))
     vectors.load().alter.add_feature(TableFeatures.DeletionVectors, allow_protocol_versions_increase=True)
     append_only.load().alter.set_table_properties({"delta.appendOnly": "true"})
-    pyarrow.parquet.write_table(spark.read(), file := spark.directory / "spark.parquet", use_deprecated_int96_timestamps=True)
+    pyarrow.parquet.write_table(
+        spark.read(), file := spark.directory / "spark.parquet", use_deprecated_int96_timestamps=True
+    )
     spark.load().delete()
-    add = {"path": file.name, "size": file.stat().st_size, "partitionValues": {}, "modificationTime": 0, "dataChange": True}
+    add = {
+        "path": file.name,
+        "size": file.stat().st_size,
+        "partitionValues": {},
+        "modificationTime": 0,
+        "dataChange": True,
+    }
     (spark.directory / f"_delta_log/{spark.load().version() + 1:020}.json").write_text(json.dumps({"add": add}))
     broker.produce(topic, [change("d", id=1)])
     service.wait_for_state("sinks", vectors.name, "failed", "deletionVectors")
@@ -436,10 +533,14 @@ def test_small_files_are_compacted(lake):
     sinks = Sinks(lake, mode="append", compact=True, partition_by="part_id")
     for n in range(8):
         sinks.send(*({"n": n, "part_id": part, f"new{n // 4}": n} for part in range(8)))
-    assert sinks.select("n", "part_id", "new1") == [(n, part, n if n >= 4 else None) for n in range(8) for part in range(8)]
+    assert sinks.select("n", "part_id", "new1") == [
+        (n, part, n if n >= 4 else None) for n in range(8) for part in range(8)
+    ]
     iceberg, delta = sinks.iceberg.load(), sinks.delta.load()
     assert len(iceberg.scan().plan_files()) < 64 > len(delta.file_uris())
-    assert "replace" in [it.summary.operation.value for it in iceberg.snapshots()] and "OPTIMIZE" in [it["operation"] for it in delta.history()]
+    assert "replace" in [it.summary.operation.value for it in iceberg.snapshots()] and "OPTIMIZE" in [
+        it["operation"] for it in delta.history()
+    ]
     assert iceberg.current_snapshot().summary["total-records"] == "64"
 
 

@@ -1,4 +1,5 @@
 """SQL over HTTP: results, formats, pushdown and visibility."""
+
 import base64
 import csv
 import http.client
@@ -8,9 +9,9 @@ import time
 
 import pyarrow.parquet
 import pytest
-from system.harness.waiting import wait_until
 
 from system.analytics.queries import ENDLESS
+from system.harness.waiting import wait_until
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
 
@@ -21,7 +22,11 @@ LARGE = 24_000
 @pytest.fixture(scope="module")
 def broker(unstarted_broker):
     if unstarted_broker.is_tailwater:
-        unstarted_broker.node.flags += [f"--remote-storage=file://{unstarted_broker.work}/bucket", "--remote-task-interval=200ms", "--remote-roll-interval=1s"]
+        unstarted_broker.node.flags += [
+            f"--remote-storage=file://{unstarted_broker.work}/bucket",
+            "--remote-task-interval=200ms",
+            "--remote-roll-interval=1s",
+        ]
     return unstarted_broker.start()
 
 
@@ -29,7 +34,11 @@ def broker(unstarted_broker):
 def topics(broker):
     broker.topic(3, name="orders")
     for partition in range(3):
-        broker.produce("orders", [{"item": "ab"[n % 2], "price": n, "to": {"city": "Oslo"}} for n in range(10)], partition=partition)
+        broker.produce(
+            "orders",
+            [{"item": "ab"[n % 2], "price": n, "to": {"city": "Oslo"}} for n in range(10)],
+            partition=partition,
+        )
     broker.produce(broker.topic(name="large"), [{"n": n} for n in range(LARGE)])
 
 
@@ -42,7 +51,11 @@ def test_aggregates_bare_sql(service):
     sql = b"SELECT item, count(*) n, avg(price) mean FROM orders WHERE _timestamp > now() - interval '1 hour' GROUP BY item ORDER BY item;"
     result = service.request("POST", "/v1/query", sql).ok()
     assert result["rows"] == [["a", 15, 4], ["b", 15, 5]]
-    assert [(one["name"], one["type"]) for one in result["columns"]] == [("item", "text"), ("n", "bigint"), ("mean", "numeric")]
+    assert [(one["name"], one["type"]) for one in result["columns"]] == [
+        ("item", "text"),
+        ("n", "bigint"),
+        ("mean", "numeric"),
+    ]
 
 
 def test_reads_nested_fields_and_json(queries):
@@ -66,8 +79,13 @@ def test_lists_and_describes_tables(broker, service, queries):
 def test_writes_csv_and_parquet_with_and_without_events(queries):
     sql = 'SELECT a.price, b.price, a."to" FROM orders a JOIN orders b USING (_partition, _offset) WHERE a._partition = 0 AND a.price = 3'
     files = {name: queries.query(sql, format=name).body for name in ("csv", "parquet")}
-    assert list(csv.reader(io.StringIO(files["csv"].decode()))) == [["price", "price_2", "to"], ["3", "3", '{"city":"Oslo"}']]
-    assert pyarrow.parquet.read_table(io.BytesIO(files["parquet"])).to_pylist() == [{"price": 3, "price_2": 3, "to": {"city": "Oslo"}}]
+    assert list(csv.reader(io.StringIO(files["csv"].decode()))) == [
+        ["price", "price_2", "to"],
+        ["3", "3", '{"city":"Oslo"}'],
+    ]
+    assert pyarrow.parquet.read_table(io.BytesIO(files["parquet"])).to_pylist() == [
+        {"price": 3, "price_2": 3, "to": {"city": "Oslo"}}
+    ]
     for name, file in files.items():
         events = list(queries.events(sql, format=name))
         assert b"".join(base64.b64decode(event.get("data", "")) for event in events) == file
@@ -81,7 +99,7 @@ def test_reports_progress(queries):
 
 def test_parallel_scan_returns_each_record_once(queries):
     result = queries.query("SELECT n FROM large").ok()
-    assert sorted(n for n, in result["rows"]) == list(range(LARGE))
+    assert sorted(n for (n,) in result["rows"]) == list(range(LARGE))
     assert {result["statistics"][name] for name in ("rows", "records_read", "offsets_read", "offsets_total")} == {LARGE}
 
 
@@ -121,7 +139,11 @@ def test_time_bounds_are_correct_with_unordered_timestamps(broker, queries):
 def test_latest_has_the_current_value_of_each_key(broker, queries):
     topic = broker.topic(2)
     broker.produce(topic, [("moved", {"n": 0})], partition=1, timestamp=int(time.time() * 1000) - 5000)
-    broker.produce(topic, [("a", {"n": 1}), ("b", {"n": 2}), ("a", {"n": 3}), ("b", None), ("moved", {"n": 4}), (None, {"n": 5})], partition=0)
+    broker.produce(
+        topic,
+        [("a", {"n": 1}), ("b", {"n": 2}), ("a", {"n": 3}), ("b", None), ("moved", {"n": 4}), (None, {"n": 5})],
+        partition=0,
+    )
     assert queries.rows(f"SELECT _key, n FROM latest('{topic}')") == [["a", 3], ["moved", 4]]
     assert queries.rows(f"SELECT n FROM latest('{topic}') WHERE _offset < 2") == []
     queries.query("SELECT * FROM latest('missing')").rejected(40401)
@@ -132,7 +154,9 @@ def test_hides_aborted_and_open_transactions(broker, queries):
     producer = broker.producer({"transactional.id": topic})
     producer.init_transactions(60)
     producer.list_topics(topic, timeout=60)
-    for n, end in enumerate([producer.abort_transaction, producer.commit_transaction, producer.abort_transaction, producer.flush]):
+    for n, end in enumerate(
+        [producer.abort_transaction, producer.commit_transaction, producer.abort_transaction, producer.flush]
+    ):
         producer.begin_transaction()
         producer.produce(topic, json.dumps({"n": n}), "key")
         producer.flush(60)

@@ -1,4 +1,5 @@
 """Hostile and oversized SQL: each such query fails alone."""
+
 import contextlib
 import http.client
 import os
@@ -9,9 +10,9 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from system.harness.waiting import wait_until
 
 from system.analytics.queries import ENDLESS, Queries
+from system.harness.waiting import wait_until
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
 
@@ -38,7 +39,11 @@ def listed(template, count, separator=", "):
 
 def chained(first, step, levels):
     """Returns a query in which each common table expression reads the one before it."""
-    return f"WITH t0 AS ({first})" + "".join(f", t{n + 1} AS ({step.format(f't{n}')})" for n in range(levels)) + f" SELECT * FROM t{levels}"
+    return (
+        f"WITH t0 AS ({first})"
+        + "".join(f", t{n + 1} AS ({step.format(f't{n}')})" for n in range(levels))
+        + f" SELECT * FROM t{levels}"
+    )
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +69,10 @@ def workers(service, threads_min=3):
     found = []
     for status in Path("/proc").glob("[0-9]*/status"):
         with contextlib.suppress(OSError):
-            if f"PPid:\t{service.process.pid}\n" in (text := status.read_text()) and int(text.split("Threads:")[1].split()[0]) >= threads_min:
+            if (
+                f"PPid:\t{service.process.pid}\n" in (text := status.read_text())
+                and int(text.split("Threads:")[1].split()[0]) >= threads_min
+            ):
                 found.append(int(status.parent.name))
     return found
 
@@ -116,7 +124,9 @@ def test_allocations_outside_the_memory_pool_fail_only_their_query(service, quer
 
 def test_limits_the_memory_of_all_services_together(start_service, cleanup):
     queries = Queries(start_service("--services-memory", "256MiB"), cleanup)
-    queries.query("SELECT count(DISTINCT repeat('x', 1000) || value) FROM range(10000000)").rejected(50301, "--services-memory")
+    queries.query("SELECT count(DISTINCT repeat('x', 1000) || value) FROM range(10000000)").rejected(
+        50301, "--services-memory"
+    )
     assert queries.column("SELECT item FROM orders") == ["apple"]
 
 
@@ -124,7 +134,9 @@ def test_one_users_statements_and_results_have_a_share_of_the_memory(start_servi
     service = start_service("--services-memory", "128MiB")
 
     def prepare_in_new_session():
-        connection = cleanup.enter_context(psycopg.connect(f"postgresql://127.0.0.1:{service.postgres_port}", autocommit=True))
+        connection = cleanup.enter_context(
+            psycopg.connect(f"postgresql://127.0.0.1:{service.postgres_port}", autocommit=True)
+        )
         results = (connection.pgconn.prepare(b"s%d" % n, b"SELECT '%s'" % (b"x" * 250_000)) for n in range(16))
         return next(filter(None, (result.error_message for result in results)), b"")
 
@@ -142,7 +154,12 @@ def test_worker_is_reused(service, queries):
 
 
 def test_rejects_long_and_deep_queries(queries):
-    queries.assert_rejected(TOO_COMPLEX, "SELECT 1" + "+1" * 11000, "SELECT " + nested("({})", "1", 5000), "SELECT " + "INTERVAL " * 19000 + "1")
+    queries.assert_rejected(
+        TOO_COMPLEX,
+        "SELECT 1" + "+1" * 11000,
+        "SELECT " + nested("({})", "1", 5000),
+        "SELECT " + "INTERVAL " * 19000 + "1",
+    )
     assert queries.column("SELECT _offset" + "+1" * 200 + " FROM orders") == [200]
 
 
@@ -176,7 +193,9 @@ def test_time_limit_ends_a_query_whose_client_does_not_read(service, queries):
 
 
 def test_does_not_stream_over_http_1_0(service, cleanup):
-    connection = cleanup.enter_context(socket.create_connection(service.url.removeprefix("http://").split(":"), timeout=60))
+    connection = cleanup.enter_context(
+        socket.create_connection(service.url.removeprefix("http://").split(":"), timeout=60)
+    )
     sql = b"SELECT * FROM range(100000)"
     connection.sendall(b"POST /v1/query HTTP/1.0\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (len(sql), sql))
     assert b"use HTTP/1.1" in connection.makefile("rb").read()[:1000]

@@ -1,4 +1,5 @@
 """Authentication, ACLs, TLS and per-user limits of SQL, over HTTP and the PostgreSQL protocol."""
+
 import socket
 import struct
 import subprocess
@@ -7,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
-from system.harness.waiting import wait_until
 
 from system.analytics.queries import ENDLESS
+from system.harness.waiting import wait_until
 from system.services.schemas import caller, record
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
@@ -33,14 +34,24 @@ def topics(broker):
 
 def connect(service, cleanup, user, **options):
     name, password = user.split(":")
-    return cleanup.enter_context(psycopg.connect(host="127.0.0.1", port=service.postgres_port, user=name, password=password, autocommit=True, **options))
+    return cleanup.enter_context(
+        psycopg.connect(
+            host="127.0.0.1", port=service.postgres_port, user=name, password=password, autocommit=True, **options
+        )
+    )
 
 
 def test_caller_sees_only_readable_topics(service, queries, alice):
     queries.query("SELECT 1").rejected(40101)
     assert queries.column("SELECT payroll_id FROM payroll", user=service.root) == [1]
     assert queries.rows("SELECT orders_id, current_user FROM latest('orders')", user=alice) == [[1, "alice"]]
-    for sql in ("SELECT count(*) FROM payroll", "DESCRIBE payroll", "SELECT * FROM latest('payroll')", "SELECT 1 FROM orders, hidden", "SELECT * FROM missing"):
+    for sql in (
+        "SELECT count(*) FROM payroll",
+        "DESCRIBE payroll",
+        "SELECT * FROM latest('payroll')",
+        "SELECT 1 FROM orders, hidden",
+        "SELECT * FROM missing",
+    ):
         queries.query(sql, alice).rejected(40301)
     service.request("GET", "/v1/tables/payroll", user=alice).rejected(40301)
     assert service.request("GET", "/v1/tables", user=alice).ok() == ["orders"]
@@ -60,7 +71,9 @@ def test_limits_password_guesses(service, cleanup):
     with ThreadPoolExecutor(25) as clients:
         guesses = [clients.submit(connect, service, cleanup, f"mallory:guess{attempt}") for attempt in range(25)]
     assert all("rejected the credentials" in str(it.exception()) for it in guesses)
-    assert time.monotonic() - began > 4, "no machine is fast enough for more than four guesses a second after the first few"
+    assert time.monotonic() - began > 4, (
+        "no machine is fast enough for more than four guesses a second after the first few"
+    )
 
 
 @pytest.mark.parametrize("proxies", ["127.0.0.0/8", "10.0.0.1"])
@@ -70,7 +83,9 @@ def test_only_a_trusted_proxy_can_name_its_clients(broker, start_service, proxie
     name, password = broker.user(f"behind-{proxies[:2]}").split(":")
 
     def status(client, password):
-        return service.request("GET", "/v1/tables", user=f"{name}:{password}", headers={"X-Forwarded-For": f"192.0.2.2, {client}"}).status
+        return service.request(
+            "GET", "/v1/tables", user=f"{name}:{password}", headers={"X-Forwarded-For": f"192.0.2.2, {client}"}
+        ).status
 
     def postgres_reply(client):
         def framed(body):
@@ -78,7 +93,9 @@ def test_only_a_trusted_proxy_can_name_its_clients(broker, start_service, proxie
 
         with socket.create_connection(("127.0.0.1", service.postgres_port)) as connection:
             header = f"PROXY TCP4 {client} 127.0.0.1 1 2\r\n".encode()
-            connection.sendall(header + framed(f"\0\3\0\0user\0{name}\0\0") + b"p" + framed(f"{password}\0") + b"X" + framed(""))
+            connection.sendall(
+                header + framed(f"\0\3\0\0user\0{name}\0\0") + b"p" + framed(f"{password}\0") + b"X" + framed("")
+            )
             return connection.makefile("rb").read()
 
     assert status("192.0.2.1", "guess") == 401
@@ -104,7 +121,9 @@ def test_requires_tls_if_configured(broker, alice, start_service, cleanup):
     certificate, key = broker.work / "server.pem", broker.work / "server-key.pem"
     command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
     subprocess.run([*command.split(), "-out", certificate, "-keyout", key], check=True, capture_output=True)
-    other = start_service("--services-tls-cert", certificate, "--services-tls-key", key, "--services-ca", certificate, ca=certificate)
+    other = start_service(
+        "--services-tls-cert", certificate, "--services-tls-key", key, "--services-ca", certificate, ca=certificate
+    )
     connection = connect(other, cleanup, alice, sslmode="verify-full", sslrootcert=str(certificate))
     assert connection.execute("SELECT current_user").fetchall() == [("alice",)]
     with pytest.raises(psycopg.OperationalError, match="requires TLS"):
@@ -140,7 +159,9 @@ def test_one_user_cannot_take_all_connections(service, queries, alice, cleanup):
 def test_record_with_an_unreadable_schema_can_be_skipped(broker, service, queries):
     topic = broker.topic()
     reader = broker.user("skipper", f"topic:{topic}=read")
-    hidden_id = caller(service.registry, user=service.root)("POST", "/subjects/hidden-value/versions", record("n")).ok()["id"]
+    hidden_id = caller(service.registry, user=service.root)(
+        "POST", "/subjects/hidden-value/versions", record("n")
+    ).ok()["id"]
     broker.produce(topic, [{"n": 1}, hidden_id.to_bytes(5, "big") + b"\x02", {"n": 1}])
     queries.query(f"SELECT sum(n) FROM {topic}", reader).rejected(42211, "offset 1")
     result = queries.query(f"SELECT sum(n) FROM {topic}", reader, skip_invalid=True).ok()

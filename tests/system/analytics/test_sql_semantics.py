@@ -1,4 +1,5 @@
 """Queries that DataFusion or the pushdown could get wrong, compared with DuckDB."""
+
 from collections import Counter
 
 import duckdb
@@ -19,7 +20,9 @@ def topics(broker):
 @pytest.fixture(scope="module")
 def oracle():
     with duckdb.connect() as oracle:
-        oracle.execute("CREATE TABLE t (_offset bigint, n bigint)").executemany("INSERT INTO t VALUES (?, ?)", list(enumerate(VALUES)))
+        oracle.execute("CREATE TABLE t (_offset bigint, n bigint)").executemany(
+            "INSERT INTO t VALUES (?, ?)", list(enumerate(VALUES))
+        )
         yield oracle
 
 
@@ -34,15 +37,25 @@ def assert_filters_match(queries, oracle, *conditions):
 
 def test_calls_of_a_table_function_are_different_tables(queries):
     assert queries.rows("SELECT (SELECT count(*) FROM latest('t')) a, (SELECT count(*) FROM latest('u')) b") == [[8, 1]]
-    assert queries.column("SELECT n FROM t WHERE n IN (SELECT n FROM latest('t')) AND n IN (SELECT n FROM latest('u'))") == [1]
+    assert queries.column(
+        "SELECT n FROM t WHERE n IN (SELECT n FROM latest('t')) AND n IN (SELECT n FROM latest('u'))"
+    ) == [1]
 
 
 def test_any_and_all_on_the_same_table(queries, oracle):
-    assert_filters_match(queries, oracle, "n > ALL (SELECT n FROM t WHERE _offset = 2)", "n < ANY (SELECT n FROM t)", "n > ANY (SELECT n FROM t u WHERE u._offset < t._offset)")
+    assert_filters_match(
+        queries,
+        oracle,
+        "n > ALL (SELECT n FROM t WHERE _offset = 2)",
+        "n < ANY (SELECT n FROM t)",
+        "n > ANY (SELECT n FROM t u WHERE u._offset < t._offset)",
+    )
 
 
 def test_in_with_nulls(queries, oracle):
-    assert_filters_match(queries, oracle, 
+    assert_filters_match(
+        queries,
+        oracle,
         "n NOT IN (SELECT n FROM t WHERE _offset < 2) OR n = 8",
         "n NOT IN (SELECT n FROM t WHERE _offset = 2)",
         "n NOT IN (SELECT n FROM t WHERE n > 100)",
@@ -60,23 +73,44 @@ def test_rejects_subqueries_that_a_join_cannot_replace(queries):
 
 
 def test_offset_filters(queries, oracle):
-    assert_filters_match(queries, oracle, "_offset > 2.5", "_offset <= 9223372036854775807", "(_offset > 5 AND _offset < 3) OR _offset = 4")
+    assert_filters_match(
+        queries,
+        oracle,
+        "_offset > 2.5",
+        "_offset <= 9223372036854775807",
+        "(_offset > 5 AND _offset < 3) OR _offset = 4",
+    )
 
 
 def test_limit_on_a_sorted_subquery(queries, oracle):
-    assert_matches(queries, oracle, "WITH sorted AS (SELECT n FROM t ORDER BY n DESC NULLS LAST) SELECT * FROM sorted LIMIT 2")
+    assert_matches(
+        queries, oracle, "WITH sorted AS (SELECT n FROM t ORDER BY n DESC NULLS LAST) SELECT * FROM sorted LIMIT 2"
+    )
 
 
 def test_outer_join_never_loses_its_shared_column(queries, oracle):
     assert_matches(queries, oracle, "SELECT n FROM t LEFT JOIN (SELECT 1 n) a USING (n)")
-    for sql in ("SELECT * FROM t LEFT JOIN u a USING (n)", "SELECT n FROM (u NATURAL RIGHT JOIN t)", "SELECT n FROM u FULL JOIN t USING (n)"):
+    for sql in (
+        "SELECT * FROM t LEFT JOIN u a USING (n)",
+        "SELECT n FROM (u NATURAL RIGHT JOIN t)",
+        "SELECT n FROM u FULL JOIN t USING (n)",
+    ):
         queries.query(sql).rejected(40011)
 
 
 def test_window_aggregates(queries, oracle):
-    assert_matches(queries, oracle, "SELECT sum(n) OVER w, count(*) OVER w, max(n::text) OVER (), avg(n) OVER (ORDER BY _offset DESC) FROM t WINDOW w AS (ORDER BY _offset ROWS BETWEEN 2 PRECEDING AND 1 PRECEDING)")
+    assert_matches(
+        queries,
+        oracle,
+        "SELECT sum(n) OVER w, count(*) OVER w, max(n::text) OVER (), avg(n) OVER (ORDER BY _offset DESC) FROM t WINDOW w AS (ORDER BY _offset ROWS BETWEEN 2 PRECEDING AND 1 PRECEDING)",
+    )
 
 
 def test_rejects_clauses_that_would_be_ignored(queries):
-    for rest in ("t EXCEPT ALL SELECT 1", "t INTERSECT ALL SELECT 1", "t TABLESAMPLE BERNOULLI (1)", "range(3) WITH ORDINALITY"):
+    for rest in (
+        "t EXCEPT ALL SELECT 1",
+        "t INTERSECT ALL SELECT 1",
+        "t TABLESAMPLE BERNOULLI (1)",
+        "range(3) WITH ORDINALITY",
+    ):
         queries.query(f"SELECT 1 FROM {rest}").rejected(40011)

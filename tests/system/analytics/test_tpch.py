@@ -1,4 +1,5 @@
 """The 22 TPC-H queries at scale factor 0.01 on Avro topics, compared with DuckDB on the same data."""
+
 import io
 import json
 import re
@@ -39,7 +40,9 @@ def query_text(number):
 @pytest.fixture(scope="module")
 def oracle(broker, service):
     """DuckDB, with the same tables as the broker."""
-    subprocess.run([Path(sys.prefix) / "bin/tpchgen-cli", "parquet", "-q", "-s", "0.01", "-o", broker.work / "tpch"], check=True)
+    subprocess.run(
+        [Path(sys.prefix) / "bin/tpchgen-cli", "parquet", "-q", "-s", "0.01", "-o", broker.work / "tpch"], check=True
+    )
     with duckdb.connect() as oracle:
         for file in (broker.work / "tpch").glob("*.parquet"):
             table = oracle.read_parquet(str(file))
@@ -50,8 +53,14 @@ def oracle(broker, service):
 
 def load(broker, service, topic, table):
     names = table.columns
-    schema = {"type": "record", "name": topic, "fields": [{"name": name, "type": AVRO_TYPES[str(kind)]} for name, kind in zip(names, table.types)]}
-    schema_id = request("POST", f"{service.registry}/subjects/{topic}-value/versions", {"schema": json.dumps(schema)}).ok()["id"]
+    schema = {
+        "type": "record",
+        "name": topic,
+        "fields": [{"name": name, "type": AVRO_TYPES[str(kind)]} for name, kind in zip(names, table.types)],
+    }
+    schema_id = request(
+        "POST", f"{service.registry}/subjects/{topic}-value/versions", {"schema": json.dumps(schema)}
+    ).ok()["id"]
     parsed = fastavro.parse_schema(schema)
 
     def record(row):

@@ -1,4 +1,5 @@
 """Generated views over generated changes equal the results of DuckDB, of batch SQL and of Flink. VIEW_SEED varies the test."""
+
 import json
 import os
 import random
@@ -23,19 +24,56 @@ SEED = int(os.environ.get("VIEW_SEED", "1"))
 CHOICES = {
     "source": ["{a}", "latest('{a}')", "latest('{b}')", "(SELECT * FROM latest('{b}') WHERE {test})"],
     "test": ["n > 2", "g <> 'g1' OR x < 3", "x IS NOT NULL", "n BETWEEN 1 AND 7"],
-    "aggregate": ["count(*)", "count(x)", "sum(n)", "sum(x)", "avg(n)", "avg(x)", "min(n)", "max(x)", "max(g)", "count(DISTINCT n)", "sum(DISTINCT n)", "median(x)", "var_pop(x)",
-                  "bool_or(n > 7)", "sum(n) FILTER (WHERE {test})", ("last_value(n ORDER BY id)", "last(n ORDER BY id)"), "string_agg(g, '' ORDER BY id)"],
+    "aggregate": [
+        "count(*)",
+        "count(x)",
+        "sum(n)",
+        "sum(x)",
+        "avg(n)",
+        "avg(x)",
+        "min(n)",
+        "max(x)",
+        "max(g)",
+        "count(DISTINCT n)",
+        "sum(DISTINCT n)",
+        "median(x)",
+        "var_pop(x)",
+        "bool_or(n > 7)",
+        "sum(n) FILTER (WHERE {test})",
+        ("last_value(n ORDER BY id)", "last(n ORDER BY id)"),
+        "string_agg(g, '' ORDER BY id)",
+    ],
     "join": ["JOIN", "LEFT JOIN", "RIGHT JOIN", "FULL JOIN"],
     "order": ["n DESC NULLS FIRST, id", "x, id DESC NULLS FIRST"],
     "not": ["", "NOT"],
-    "tumble": [("tumble({a}, _timestamp, interval '1 minute')", "(SELECT *, time_bucket(interval 1 minute, _timestamp) window_start FROM {a})")],
-    "hop": [("hop({b}, _timestamp, interval '1 minute', interval '3 minutes')", "(SELECT *, time_bucket(interval 1 minute, _timestamp) - i * interval 1 minute window_start FROM {b}, range(3) r(i))")],
-    "session": [("session({a}, _timestamp, interval '30 seconds', g)", """(
+    "tumble": [
+        (
+            "tumble({a}, _timestamp, interval '1 minute')",
+            "(SELECT *, time_bucket(interval 1 minute, _timestamp) window_start FROM {a})",
+        )
+    ],
+    "hop": [
+        (
+            "hop({b}, _timestamp, interval '1 minute', interval '3 minutes')",
+            "(SELECT *, time_bucket(interval 1 minute, _timestamp) - i * interval 1 minute window_start FROM {b}, range(3) r(i))",
+        )
+    ],
+    "session": [
+        (
+            "session({a}, _timestamp, interval '30 seconds', g)",
+            """(
         SELECT *, min(_timestamp) OVER w window_start, max(_timestamp) OVER w + interval 30 second window_end FROM (
             SELECT *, count(*) FILTER (gap > interval 30 second) OVER (PARTITION BY g ORDER BY _timestamp) s
             FROM (SELECT *, _timestamp - lag(_timestamp) OVER (PARTITION BY g ORDER BY _timestamp) gap FROM {a}))
-        WINDOW w AS (PARTITION BY g, s))""")],
-    "as_of": [("ASOF JOIN {b} r MATCH_CONDITION (l._timestamp >= r._timestamp) ON", "ASOF LEFT JOIN {b} r ON l._timestamp >= r._timestamp AND")],
+        WINDOW w AS (PARTITION BY g, s))""",
+        )
+    ],
+    "as_of": [
+        (
+            "ASOF JOIN {b} r MATCH_CONDITION (l._timestamp >= r._timestamp) ON",
+            "ASOF LEFT JOIN {b} r ON l._timestamp >= r._timestamp AND",
+        )
+    ],
 }
 TEMPLATES = [
     "SELECT g, n + 1, x FROM {source} WHERE {test}",
@@ -70,21 +108,44 @@ class Workload:
     """Two topics with updates, tombstones and nulls, whose times are out of order by up to a minute."""
 
     def __init__(self, broker):
-        self.random, self.oracle, self.count, self.producer = random.Random(SEED), duckdb.connect(), 0, broker.producer()
-        self.topics = {name: broker.topic(partitions, {"retention.ms": -1}) for name, partitions in (("a", 3), ("b", 1))}
-        self.oracle.sql("CREATE MACRO latest(t) AS TABLE FROM query_table(t) QUALIFY sequence = max(sequence) OVER (PARTITION BY _key) AND id IS NOT NULL")
+        self.random, self.oracle, self.count, self.producer = (
+            random.Random(SEED),
+            duckdb.connect(),
+            0,
+            broker.producer(),
+        )
+        self.topics = {
+            name: broker.topic(partitions, {"retention.ms": -1}) for name, partitions in (("a", 3), ("b", 1))
+        }
+        self.oracle.sql(
+            "CREATE MACRO latest(t) AS TABLE FROM query_table(t) QUALIFY sequence = max(sequence) OVER (PARTITION BY _key) AND id IS NOT NULL"
+        )
         for topic in self.topics.values():
-            self.oracle.sql(f"CREATE TABLE {topic} (sequence int, _key text, _timestamp timestamptz, id int, g text, n int, x double)")
+            self.oracle.sql(
+                f"CREATE TABLE {topic} (sequence int, _key text, _timestamp timestamptz, id int, g text, n int, x double)"
+            )
 
     def produce(self, count):
         pick = self.random.choice
         for _ in range(count):
             self.count += 1
-            topic, key, time = pick(list(self.topics.values())), f"k{pick(range(20))}", 1_750_000_000_000 + (3 * self.count + pick(range(60))) * 1000 + self.count % 997
-            row = {"id": self.count, "g": pick(["g0", "g1", "g2", None]), "n": pick([*range(9), None]), "x": pick([0.25, 2.0, -7.75, 100.5, None])}
+            topic, key, time = (
+                pick(list(self.topics.values())),
+                f"k{pick(range(20))}",
+                1_750_000_000_000 + (3 * self.count + pick(range(60))) * 1000 + self.count % 997,
+            )
+            row = {
+                "id": self.count,
+                "g": pick(["g0", "g1", "g2", None]),
+                "n": pick([*range(9), None]),
+                "x": pick([0.25, 2.0, -7.75, 100.5, None]),
+            }
             is_deleted = self.random.random() < 0.15
             self.producer.produce(topic, None if is_deleted else json.dumps(row), key, timestamp=time)
-            self.oracle.execute(f"INSERT INTO {topic} VALUES (?, ?, make_timestamptz(?), ?, ?, ?, ?)", [self.count, key, time * 1000, *([None] * 4 if is_deleted else row.values())])
+            self.oracle.execute(
+                f"INSERT INTO {topic} VALUES (?, ?, make_timestamptz(?), ?, ?, ?, ?)",
+                [self.count, key, time * 1000, *([None] * 4 if is_deleted else row.values())],
+            )
         assert self.producer.flush(60) == 0
 
     def expand(self, template):
@@ -92,7 +153,10 @@ class Workload:
         pair = template, template
         while found := re.search(r"{(\w{2,})}", pair[0]):
             choice = self.random.choice(CHOICES[found[1]])
-            pair = [sql.replace(found[0], part, 1) for sql, part in zip(pair, choice if isinstance(choice, tuple) else [choice] * 2)]
+            pair = [
+                sql.replace(found[0], part, 1)
+                for sql, part in zip(pair, choice if isinstance(choice, tuple) else [choice] * 2)
+            ]
         return [sql.format(**self.topics) for sql in pair]
 
     def expected(self, sql):
@@ -103,7 +167,10 @@ def test_views_equal_batch_results_through_failures(broker, service, start_servi
     workload = Workload(broker)
     workload.produce(80)
     # The watermarks drop state, but no record is late.
-    created = {views.create(sql=ours, lateness_ms=65_000, idle_timeout_ms=3_600_000): (ours, theirs) for ours, theirs in map(workload.expand, TEMPLATES)}
+    created = {
+        views.create(sql=ours, lateness_ms=65_000, idle_timeout_ms=3_600_000): (ours, theirs)
+        for ours, theirs in map(workload.expand, TEMPLATES)
+    }
     name, (_, theirs) = list(created.items())[3]
     stacked = "SELECT g, count(*), max(window_start) FROM {} GROUP BY g"
     created[views.create(sql=stacked.format(name))] = (stacked.format(name), stacked.format(f"({theirs})"))
@@ -131,7 +198,10 @@ def test_views_equal_batch_results_through_failures(broker, service, start_servi
     broker.wait("both instances run views", lambda: len(instances()) == 2)
     workload.produce(80)
     check()
-    assert [it.request("POST", f"/v1/views/{list(created)[-1]}/lookup", {"keys": ["g0"]}).ok()["rows"][0]["g"] for it in (service, other)] == ["g0"] * 2
+    assert [
+        it.request("POST", f"/v1/views/{list(created)[-1]}/lookup", {"keys": ["g0"]}).ok()["rows"][0]["g"]
+        for it in (service, other)
+    ] == ["g0"] * 2
     workload.produce(40)
     with suspended(other):
         workload.produce(40)
@@ -140,16 +210,26 @@ def test_views_equal_batch_results_through_failures(broker, service, start_servi
     check()
     assert sum("watermark_ms" in views.caught_up(name) for name in created) >= 5
     for name, (ours, theirs) in created.items():
-        assert canonical(queries.rows(ours)) == canonical(queries.rows(f"SELECT * FROM {name}")) == workload.expected(theirs), ours
+        assert (
+            canonical(queries.rows(ours))
+            == canonical(queries.rows(f"SELECT * FROM {name}"))
+            == workload.expected(theirs)
+        ), ours
 
 
 @pytest.mark.slow
 def test_flink_computes_the_same_from_the_export(broker, cli, views):
     workload = Workload(broker)
     workload.produce(300)
-    templates = [TEMPLATES[index].replace("{source}", "latest('{a}')").replace("{aggregate}", "count(*), avg(n), max(x)") for index in (0, 3, 4, 5, 7, 10, 11, 12)]
+    templates = [
+        TEMPLATES[index].replace("{source}", "latest('{a}')").replace("{aggregate}", "count(*), avg(n), max(x)")
+        for index in (0, 3, 4, 5, 7, 10, 11, 12)
+    ]
     broker.produce(timed := broker.topic(), [json.dumps({"at": f"2026-01-01T00:{it:02}:30Z"}) for it in range(9)])
-    templates += ["SELECT count(*) FROM {a}", f"SELECT window_start, count(*) FROM tumble({timed}, at, interval '2 minutes') GROUP BY 1"]
+    templates += [
+        "SELECT count(*) FROM {a}",
+        f"SELECT window_start, count(*) FROM tumble({timed}, at, interval '2 minutes') GROUP BY 1",
+    ]
     names = [views.create(sql=workload.expand(it)[0]) for it in templates]
     for name in names:
         broker.topic(name=f"{name}_flink", configs={"retention.ms": -1})
@@ -167,4 +247,7 @@ def test_flink_computes_the_same_from_the_export(broker, cli, views):
                     rows.append(list(change.get("after", change).values()))
         assert canonical(rows) == canonical(views.rows(name)), (broker.work / name).read_text()
     broker.produce(timed, [None])
-    assert "a record has no event time" in subprocess.run([FLINK, names[-1]], cwd=broker.work, capture_output=True, text=True).stderr
+    assert (
+        "a record has no event time"
+        in subprocess.run([FLINK, names[-1]], cwd=broker.work, capture_output=True, text=True).stderr
+    )

@@ -1,4 +1,5 @@
 """Tests aiokafka: admin requests, every codec and acks level, and consuming by manual assignment."""
+
 import asyncio
 import ssl
 

@@ -3,6 +3,7 @@
 All groups run the same step concurrently, and a group that fails a step skips the rest. Each step of each group is a
 subtest.
 """
+
 import time
 
 from system.harness.group import CheckFailed
@@ -28,7 +29,9 @@ class Steps:
 
     def all(self, step, act, until=None):
         mark = time.monotonic()
-        waiting = [lane for lane in list(self.lanes) if self._try(lane, step, lambda lane: act(lane) and False) is not None]
+        waiting = [
+            lane for lane in list(self.lanes) if self._try(lane, step, lambda lane: act(lane) and False) is not None
+        ]
 
         def are_done():
             for lane in list(waiting):

@@ -1,4 +1,5 @@
 """A background producer that runs while the groups of a test consume, and what the test asks their broker."""
+
 import threading
 import time
 
@@ -30,13 +31,17 @@ class Workload:
         self.sending = threading.Event()
         self.sender = None
 
-        broker.configure({"group.consumer.session.timeout.ms": consumer_session_ms, "group.consumer.heartbeat.interval.ms": 500})
+        broker.configure(
+            {"group.consumer.session.timeout.ms": consumer_session_ms, "group.consumer.heartbeat.interval.ms": 500}
+        )
         broker.start(*flags)
         broker.cleanup.callback(self.sending.clear)
         self._connect()
 
     def _connect(self):
-        self.admin = AdminClient({"bootstrap.servers": self.broker.bootstrap, "reconnect.backoff.max.ms": 500, "log_level": 2})
+        self.admin = AdminClient(
+            {"bootstrap.servers": self.broker.bootstrap, "reconnect.backoff.max.ms": 500, "log_level": 2}
+        )
 
     def restart_broker(self):
         self.broker.restart()
@@ -70,7 +75,11 @@ class Workload:
             raise AssertionError(f"the producer failed: {self.errors[:2]}")
 
     def _send(self, topics):
-        config = {"bootstrap.servers": self.broker.bootstrap, "enable.idempotence": True, "reconnect.backoff.max.ms": 500}
+        config = {
+            "bootstrap.servers": self.broker.bootstrap,
+            "enable.idempotence": True,
+            "reconnect.backoff.max.ms": 500,
+        }
         producer = Producer({**config, "linger.ms": 5, "message.timeout.ms": 60_000, "log_level": 2})
 
         def delivered(error, message):

@@ -1,4 +1,5 @@
 """Tests kcat: produces lines with keys and headers for every codec and acks level, and consumes them."""
+
 import json
 import subprocess
 
@@ -11,7 +12,12 @@ LINES = [f"key {i}\tline {i} " + "word " * (i * 7) for i in range(40)]
 def kcat(target, *words, **more):
     security = [word for key, value in target.librdkafka_security().items() for word in ("-X", f"{key}={value}")]
     done = subprocess.run(
-        ["kcat", "-b", target.bootstrap, *security, *words], capture_output=True, timeout=60, check=False, text=True, **more
+        ["kcat", "-b", target.bootstrap, *security, *words],
+        capture_output=True,
+        timeout=60,
+        check=False,
+        text=True,
+        **more,
     )
     if done.returncode != 0:
         raise AssertionError(f"kcat {' '.join(words)}: {done.stderr.strip()[-300:]}")

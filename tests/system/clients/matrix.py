@@ -1,4 +1,5 @@
 """The clients of the matrix. Each is a function that tests a `Target`, and reports its cases as subtests."""
+
 from confluent_kafka import OFFSET_BEGINNING
 
 from system import TESTS
@@ -50,5 +51,17 @@ def console_tools(target, subtests):
 
 
 # These produce and consume with every codec and acks level, and can authenticate.
-RECORDS = {"kcat": kcat.check, "java": java, "confluent": confluent.check, "aiokafka": aio.check, "kafkajs": kafkajs, "franz-go": franz_go}
-TRANSACTIONS = {"java": java_transactions, "python": transactions.check, "kafkajs": kafkajs_transactions, "franz-go": franz_go_transactions}
+RECORDS = {
+    "kcat": kcat.check,
+    "java": java,
+    "confluent": confluent.check,
+    "aiokafka": aio.check,
+    "kafkajs": kafkajs,
+    "franz-go": franz_go,
+}
+TRANSACTIONS = {
+    "java": java_transactions,
+    "python": transactions.check,
+    "kafkajs": kafkajs_transactions,
+    "franz-go": franz_go_transactions,
+}

@@ -1,4 +1,5 @@
 """The broker that the clients of the matrix test, and how they connect to it."""
+
 import itertools
 import os
 import subprocess
@@ -103,7 +104,9 @@ class Target:
 
     def run_program(self, subtests, *words):
         """Runs a program of tests/clients. Each of its lines `PASS NAME` and `FAIL NAME: REASON` becomes a subtest."""
-        done = subprocess.run(words, env={**os.environ, **self.environment()}, capture_output=True, text=True, timeout=420, check=False)
+        done = subprocess.run(
+            words, env={**os.environ, **self.environment()}, capture_output=True, text=True, timeout=420, check=False
+        )
         results = [line for line in done.stdout.splitlines() if line.startswith(("PASS ", "FAIL ", "SKIP "))]
         for line in results:
             outcome, _, name = line.partition(" ")

@@ -1,4 +1,5 @@
 """Compares the output of kafka-consumer-groups on Tailwater and on Apache Kafka."""
+
 import pytest
 
 from system.clients.target import Target

@@ -1,4 +1,5 @@
 """Tests consumer groups of every client, in each protocol that it supports, while records are being produced."""
+
 import pytest
 
 from system.clients.group_steps import PROTOCOLS, Steps, begin, check_commits, finish, gone, shared, start_groups
@@ -58,7 +59,7 @@ def no_rebalance(lane, mark):
     with lane.lock:
         now = lane.moves.get(lane.b, [])
     if now != lane.before:
-        raise CheckFailed(f"the other member was rebalanced: {now[len(lane.before):]}")
+        raise CheckFailed(f"the other member was rebalanced: {now[len(lane.before) :]}")
     return True
 
 

@@ -2,6 +2,7 @@
 
 The slow variant tests three nodes, with topics that have three replicas.
 """
+
 import pytest
 
 from system.clients import matrix

@@ -1,4 +1,5 @@
 """Runs Kafka's DumpLogSegments on __consumer_offsets after a clean shutdown, before and after compaction."""
+
 import contextlib
 import json
 import re
@@ -107,9 +108,18 @@ def test_offsets_are_dumped_and_survive_compaction(deploy, report):
         last_offset = commit_many(broker, 500, "min.compaction.lag.ms=0", "min.cleanable.dirty.ratio=0.01")
         broker.wait("the cleaner has compacted every partition", lambda: is_compacted(broker))
         count_after = count_commits(broker, last_offset)
-        report("dump offsets after a compaction", count_after < count_before, f"{count_before} records before, {count_after} after")
+        report(
+            "dump offsets after a compaction",
+            count_after < count_before,
+            f"{count_before} records before, {count_after} after",
+        )
 
-        described = [broker.tool("consumer.group.ConsumerGroupCommand", "--describe", "--group", group, "--offsets") for group in GROUPS]
-        have_resumed = all(re.search(rf"(?m)^{group} +{TOPIC} +0 +{last_offset} ", text) for group, text in zip(GROUPS, described))
+        described = [
+            broker.tool("consumer.group.ConsumerGroupCommand", "--describe", "--group", group, "--offsets")
+            for group in GROUPS
+        ]
+        have_resumed = all(
+            re.search(rf"(?m)^{group} +{TOPIC} +0 +{last_offset} ", text) for group, text in zip(GROUPS, described)
+        )
         report("dump groups resume after compaction", have_resumed, described)
         broker.node.stop()

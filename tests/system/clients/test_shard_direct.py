@@ -1,6 +1,7 @@
 """Runs stock clients against a broker with shard-direct routing. The clients must connect to the owning shard, so
 that the broker counts no cross-shard requests.
 """
+
 import re
 import signal
 import subprocess
@@ -67,7 +68,9 @@ def brokers_are_shards(broker):
 def no_cross_shard_requests(broker):
     counters = counted(broker)
     assert counters.get("wal_writes", 0) > 0, counters
-    assert "cross_shard_requests" not in counters, f"{counters['cross_shard_requests']} cross-shard requests: {counters}"
+    assert "cross_shard_requests" not in counters, (
+        f"{counters['cross_shard_requests']} cross-shard requests: {counters}"
+    )
 
 
 def test_clients_connect_to_the_owning_shard(deploy, report, subtests):

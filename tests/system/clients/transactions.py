@@ -5,6 +5,7 @@ abort, commit), each of which writes to all partitions and includes a group offs
 committed records and read_uncommitted all records, in order. Then a second producer with the same transactional ID
 starts while the first has an open transaction: the first must be fenced, and its last records must stay invisible.
 """
+
 import asyncio
 
 import aiokafka

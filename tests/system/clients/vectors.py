@@ -2,6 +2,7 @@
 
 The vectors cover null, empty, binary and large keys and values, and repeated, empty and null headers.
 """
+
 import base64
 import hashlib
 import json
@@ -54,7 +55,10 @@ def write(path):
     with path.open("w", encoding="utf-8") as out:
         for vector in VECTORS:
             headers = [[name, text(value)] for name, value in vector["headers"]]
-            print(json.dumps({**vector, "key": text(vector["key"]), "value": text(vector["value"]), "headers": headers}), file=out)
+            print(
+                json.dumps({**vector, "key": text(vector["key"]), "value": text(vector["value"]), "headers": headers}),
+                file=out,
+            )
 
 
 def compare(got, first, vectors=VECTORS):

@@ -1,4 +1,5 @@
 """Faults of one node, as context managers, and `inject`, which applies one while clients run."""
+
 import contextlib
 import shutil
 

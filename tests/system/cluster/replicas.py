@@ -1,15 +1,25 @@
 """Compares the replicas of every partition, including internal ones, by fetching from each of them."""
-from system.harness.batches import HEAD
 
 from system.cluster.workload import assert_equal
+from system.harness.batches import HEAD
 
 FOLLOWER_FETCHING = "org.apache.kafka.common.replica.RackAwareReplicaSelector"
 FETCH_BYTES = 8 << 20
 
 
 def fetch(node, topic, index, offset):
-    wanted = {"partition": index, "current_leader_epoch": -1, "fetch_offset": offset, "partition_max_bytes": FETCH_BYTES}
-    request = {"replica_id": -1, "max_bytes": FETCH_BYTES, "session_epoch": -1, "topics": [{"topic": topic, "partitions": [wanted]}]}
+    wanted = {
+        "partition": index,
+        "current_leader_epoch": -1,
+        "fetch_offset": offset,
+        "partition_max_bytes": FETCH_BYTES,
+    }
+    request = {
+        "replica_id": -1,
+        "max_bytes": FETCH_BYTES,
+        "session_epoch": -1,
+        "topics": [{"topic": topic, "partitions": [wanted]}],
+    }
     # A follower serves only consumers that name a rack. No node is in this one, so the leader does not redirect.
     request["rack_id"] = "elsewhere"
     return node.call(1, 11, request)["responses"][0]["partitions"][0]
@@ -17,7 +27,9 @@ def fetch(node, topic, index, offset):
 
 def list_offset(node, topic, index, timestamp):
     wanted = {"partition_index": index, "current_leader_epoch": -1, "timestamp": timestamp}
-    found = node.call(2, 5, {"replica_id": -1, "topics": [{"name": topic, "partitions": [wanted]}]})["topics"][0]["partitions"][0]
+    found = node.call(2, 5, {"replica_id": -1, "topics": [{"name": topic, "partitions": [wanted]}]})["topics"][0][
+        "partitions"
+    ][0]
     return None if found["error_code"] else found["offset"]
 
 
@@ -46,7 +58,9 @@ def read_replicas(cluster, topic, index):
     start, end = (list_offset(cluster.nodes[state["leader_id"]], topic, index, timestamp) for timestamp in (-2, -1))
     if None in (start, end):
         return None
-    logs = {replica: read_batches(cluster.nodes[replica], topic, index, start, end) for replica in state["replica_nodes"]}
+    logs = {
+        replica: read_batches(cluster.nodes[replica], topic, index, start, end) for replica in state["replica_nodes"]
+    }
     return None if None in logs.values() else logs
 
 
@@ -67,7 +81,9 @@ def compare(cluster, factor=3, diskless=()):
     """Checks that every partition has `factor` identical replicas, leader epochs included. `diskless` topics have one."""
     partitions, count = cluster.wait("a node responds", cluster.running()[0].partitions), 0
     for topic, index in partitions:
-        logs = cluster.wait(f"all replicas serve {topic}-{index}", lambda at=(topic, index): read_replicas(cluster, *at))
+        logs = cluster.wait(
+            f"all replicas serve {topic}-{index}", lambda at=(topic, index): read_replicas(cluster, *at)
+        )
         assert len(logs) == (1 if topic in diskless else factor), f"{topic}-{index} has the replicas {list(logs)}"
         (first, expected), *others = logs.items()
         for replica, batches in others:

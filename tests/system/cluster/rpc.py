@@ -1,9 +1,9 @@
 """Raw requests to a node's cluster listener."""
+
 import contextlib
 import struct
 
 from system.harness import protocol
-
 from system.harness.node import APIS
 
 PREAMBLE = b"TWCL\0\x01\0\0"

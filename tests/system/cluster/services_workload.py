@@ -3,6 +3,7 @@
 A client of each protocol writes numbered records to `messages`, through changing nodes. A transform, a pipeline, a view,
 an index, a Delta sink and the edge service read them. A capture and a merging sink copy a PostgreSQL table.
 """
+
 import contextlib
 import itertools
 import json
@@ -10,7 +11,6 @@ import random
 import threading
 from collections import Counter, defaultdict
 
-from system.harness.ports import free_port
 from deltalake import DeltaTable
 
 from system.analytics.processors import table
@@ -18,6 +18,7 @@ from system.cluster.workload import assert_equal, start_thread
 from system.edge.sites import site_file
 from system.gateways import protocols
 from system.gateways.protocols import GATEWAYS, TOPIC
+from system.harness.ports import free_port
 from system.harness.services import Endpoints
 from system.harness.web import request
 
@@ -44,11 +45,27 @@ class ServicesWorkload:
 
     def _add_services(self, node):
         is_site = node.id == 1
-        endpoints = Endpoints(self.cluster, ["console", "registry", "http", "analytics", *GATEWAYS, *["edge"] * is_site])
+        endpoints = Endpoints(
+            self.cluster, ["console", "registry", "http", "analytics", *GATEWAYS, *["edge"] * is_site]
+        )
         node.flags += [*endpoints.flags, "--analytics-postgres", f"127.0.0.1:{free_port()}"]
         if is_site:
-            credentials, file = self.hub.work / "site.properties", site_file({"heartbeat": "5s", "forward": {TOPIC: {}}})
-            self.hub.command("fleet", "enroll", SITE, "--credentials", credentials, "--upstream", self.hub.sasl_bootstrap, "-f", "-", stdin=file)
+            credentials, file = (
+                self.hub.work / "site.properties",
+                site_file({"heartbeat": "5s", "forward": {TOPIC: {}}}),
+            )
+            self.hub.command(
+                "fleet",
+                "enroll",
+                SITE,
+                "--credentials",
+                credentials,
+                "--upstream",
+                self.hub.sasl_bootstrap,
+                "-f",
+                "-",
+                stdin=file,
+            )
             node.flags += ["--edge-upstream", credentials]
         return endpoints
 
@@ -75,13 +92,26 @@ class ServicesWorkload:
     def _create_jobs(self):
         work, interval = self.cluster.work, ["--commit-interval", "10s"]
         self.analytics("transforms", "create", "transformed", "--jq", ".", "--input", TOPIC, "--output", "transformed")
-        self.analytics("pipelines", "create", "piped", "--source", f"{{topics: [{TOPIC}]}}", "--output", "{topic: piped}")
+        self.analytics(
+            "pipelines", "create", "piped", "--source", f"{{topics: [{TOPIC}]}}", "--output", "{topic: piped}"
+        )
         self.analytics("query", f"CREATE MATERIALIZED VIEW totals AS SELECT writer, count(*) FROM {TOPIC} GROUP BY 1")
         self.analytics("indexes", "create", "words", "--topic", TOPIC)
         self.analytics("sinks", "create", "appended", "--topic", TOPIC, "--delta", work / "appended", *interval)
         url = f"postgres://postgres@127.0.0.1:{self.database.port}/postgres"
         self.analytics("cdc", "create", "shop", "--postgres", url, "--tables", "public.stock", "--wait")
-        self.analytics("sinks", "create", "merged", "--topic", "shop.public.stock", "--delta", work / "merged", "--mode", "merge", *interval)
+        self.analytics(
+            "sinks",
+            "create",
+            "merged",
+            "--topic",
+            "shop.public.stock",
+            "--delta",
+            work / "merged",
+            "--mode",
+            "merge",
+            *interval,
+        )
 
     def _repeat(self, name, action):
         """Calls `action` with the services of any node until the end. It may fail, as long as `wait_for_progress` returns."""
@@ -109,13 +139,21 @@ class ServicesWorkload:
     def _change_rows(self, _services):
         for _ in range(SESSION_RECORDS):
             changed, deleted = random.sample(range(100), 2)
-            self.sql(f"INSERT INTO stock VALUES ({changed}, 1) ON CONFLICT (id) DO UPDATE SET amount = stock.amount + 1; DELETE FROM stock WHERE id = {deleted}")
+            self.sql(
+                f"INSERT INTO stock VALUES ({changed}, 1) ON CONFLICT (id) DO UPDATE SET amount = stock.amount + 1; DELETE FROM stock WHERE id = {deleted}"
+            )
 
     def _query(self, services):
-        request("POST", f"{services.urls['analytics']}/v1/query", {"sql": f"SELECT writer, count(*) FROM {TOPIC} GROUP BY 1"}).ok()
+        request(
+            "POST",
+            f"{services.urls['analytics']}/v1/query",
+            {"sql": f"SELECT writer, count(*) FROM {TOPIC} GROUP BY 1"},
+        ).ok()
 
     def _use_registry(self, services):
-        request("POST", f"{services.urls['registry']}/subjects/s{random.randrange(20)}/versions", {"schema": '"long"'}).ok()
+        request(
+            "POST", f"{services.urls['registry']}/subjects/s{random.randrange(20)}/versions", {"schema": '"long"'}
+        ).ok()
 
     def _open_console(self, services):
         assert request("GET", f"{services.urls['console']}/topics").status == 200
@@ -137,17 +175,35 @@ class ServicesWorkload:
         values, acknowledged = self._values(TOPIC), set(itertools.chain(*self.acknowledged.values()))
         assert not acknowledged - set(values), f"{TOPIC} lacks {list(acknowledged - set(values))[:5]}"
         records = [json.loads(it) for it in values]
-        jobs = {"transforms": ["transformed"], "pipelines": ["piped"], "views": ["totals"], "indexes": ["words"], "cdc": ["shop"], "sinks": ["appended", "merged"]}
+        jobs = {
+            "transforms": ["transformed"],
+            "pipelines": ["piped"],
+            "views": ["totals"],
+            "indexes": ["words"],
+            "cdc": ["shop"],
+            "sinks": ["appended", "merged"],
+        }
         for kind, names in jobs.items():
             for name in names:
                 self.analytics(kind, "status", name, "--wait")
         for topic in ("transformed", "piped"):
             assert_equal(topic, [json.loads(it) for it in self._values(topic)], records)
         assert dict(table(self.cluster, "totals")) == Counter(it["writer"] for it in records)
-        assert_equal("the Delta table", [it["id"] for it in sorted(self._rows("appended"), key=lambda it: it["_offset"])], [it["id"] for it in records])
-        assert sorted((it["id"], it["amount"]) for it in self._rows("merged")) == self.sql("SELECT * FROM stock ORDER BY id")
-        self.hub.wait("all records are forwarded", lambda: [it.value() for it in self.hub.consume(f"sites.{SITE}.{TOPIC}")] == values)
-        self.cluster.say(f"{len(acknowledged)} records were acknowledged by the services, and every job has all {len(values)} once")
+        assert_equal(
+            "the Delta table",
+            [it["id"] for it in sorted(self._rows("appended"), key=lambda it: it["_offset"])],
+            [it["id"] for it in records],
+        )
+        assert sorted((it["id"], it["amount"]) for it in self._rows("merged")) == self.sql(
+            "SELECT * FROM stock ORDER BY id"
+        )
+        self.hub.wait(
+            "all records are forwarded",
+            lambda: [it.value() for it in self.hub.consume(f"sites.{SITE}.{TOPIC}")] == values,
+        )
+        self.cluster.say(
+            f"{len(acknowledged)} records were acknowledged by the services, and every job has all {len(values)} once"
+        )
 
     def _values(self, topic):
         return [it.value() for it in self.cluster.consume(topic)]

@@ -1,4 +1,5 @@
 """The balancer, leader racks, and hot partitions and keys, through the commands."""
+
 import json
 from collections import Counter
 
@@ -7,7 +8,12 @@ import pytest
 from system.harness.cluster import StableCluster, Standalone
 
 # The test machine's disk may be nearly full.
-FAST = {"balancer.interval.ms": 200, "balancer.cooldown.ms": 500, "balancer.dead.broker.timeout.ms": 1000, "balancer.disk.max.percent": 100}
+FAST = {
+    "balancer.interval.ms": 200,
+    "balancer.cooldown.ms": 500,
+    "balancer.dead.broker.timeout.ms": 1000,
+    "balancer.disk.max.percent": 100,
+}
 
 
 @pytest.fixture
@@ -29,7 +35,10 @@ def replicas(cluster):
 
 
 def wait_for_leaders(cluster, node):
-    cluster.wait(f"{node} leads all partitions", lambda: {row["leader"] for row in rows(cluster, "topics", "describe", "events")} == {node.id})
+    cluster.wait(
+        f"{node} leads all partitions",
+        lambda: {row["leader"] for row in rows(cluster, "topics", "describe", "events")} == {node.id},
+    )
 
 
 @pytest.mark.slow
@@ -50,7 +59,9 @@ def test_dead_broker_is_replaced_and_gets_its_share_back(cluster):
     spare.flags += ["--cluster-advertise", spare.voter.partition("@")[2]]
     spare.start()
     cluster.wait("the replicas are replaced", lambda: lost.id not in replicas(cluster))
-    cluster.cli.run("topics", "alter", "events", "-c", "leader.rack=typo", "-b", cluster.bootstrap, status=1, says="have the racks")
+    cluster.cli.run(
+        "topics", "alter", "events", "-c", "leader.rack=typo", "-b", cluster.bootstrap, status=1, says="have the racks"
+    )
     cluster.command("topics", "alter", "events", "-c", f"leader.rack={lost.flags[1]}")
     cluster.command("cluster", "rebalance", "--yes")
     wait_for_leaders(cluster, spare)
@@ -60,7 +71,9 @@ def test_dead_broker_is_replaced_and_gets_its_share_back(cluster):
     cluster.wait_until_replicated()
     assert rows(cluster, "cluster", "rebalance", "--by-load", "--dry-run")
     cluster.command("configs", "set", "balancer.mode=full")
-    cluster.wait("the rack's brokers share its replicas", lambda: replicas(cluster)[lost.id] == replicas(cluster)[4] == 6)
+    cluster.wait(
+        "the rack's brokers share its replicas", lambda: replicas(cluster)[lost.id] == replicas(cluster)[4] == 6
+    )
     cluster.wait("the balancer has finished", lambda: balancer(cluster)["state"] == "balanced")
     assert controller.metric("balancer_moves_started_total") == 12 + 6
 
@@ -81,6 +94,12 @@ def test_describe_names_the_hot_partition_and_key(deploy):
         broker.command("produce", "events", "-p", 1, "-k", "busy", stdin=("x" * 100_000 + "\n") * 50)
         describe = ["topics", "describe", "events"]
         broker.cli.run(*describe, "-b", broker.bootstrap, says="Hot partitions: 1")
-        assert [(row["hot"], row["suggested_partitions"]) for row in rows(broker, *describe, "--load")] == [(False, 3), (True, 3), (False, 3)]
-        assert rows(broker, *describe, "--hot-keys") == [{"partition": 1, "key": "busy", "records": 50, "sampled": 50, "percent": 100}]
+        assert [(row["hot"], row["suggested_partitions"]) for row in rows(broker, *describe, "--load")] == [
+            (False, 3),
+            (True, 3),
+            (False, 3),
+        ]
+        assert rows(broker, *describe, "--hot-keys") == [
+            {"partition": 1, "key": "busy", "records": 50, "sampled": 50, "percent": 100}
+        ]
         assert rows(broker, *describe, "--load")[1]["out_bytes_per_s"] > 0

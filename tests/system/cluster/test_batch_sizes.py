@@ -1,4 +1,5 @@
 """Scenarios with batches that bypass the WAL. Those of 100 MB are larger than the WAL and than the memory for replication."""
+
 import os
 import random
 
@@ -17,7 +18,9 @@ BATCH_BYTES_MAX = 100_000_000
 
 def produce(cluster, values):
     """Produces with acks=all, and checks that every value is acknowledged."""
-    producer = Producer({"bootstrap.servers": cluster.bootstrap, "message.max.bytes": BATCH_BYTES_MAX, "enable.idempotence": True})
+    producer = Producer(
+        {"bootstrap.servers": cluster.bootstrap, "message.max.bytes": BATCH_BYTES_MAX, "enable.idempotence": True}
+    )
     errors = []
     for value in values:
         producer.produce(TOPIC, value, on_delivery=lambda error, _: errors.append(error))
@@ -26,9 +29,15 @@ def produce(cluster, values):
 
 
 def consume(cluster, count):
-    consumer, messages = Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "unused", "enable.auto.commit": False}), []
+    consumer, messages = (
+        Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "unused", "enable.auto.commit": False}),
+        [],
+    )
     consumer.assign([TopicPartition(TOPIC, 0, 0)])
-    cluster.wait(f"{count} records are read", lambda: messages.extend(consumer.consume(count - len(messages), 1)) or len(messages) == count)
+    cluster.wait(
+        f"{count} records are read",
+        lambda: messages.extend(consumer.consume(count - len(messages), 1)) or len(messages) == count,
+    )
     consumer.close()
     return [message.value() for message in messages]
 

@@ -2,17 +2,17 @@
 
 A probe sends a number every 10 ms, and prints `producer NUMBER` when it is acknowledged and `consumer NUMBER` when it is read.
 """
+
 import itertools
 import subprocess
 import sys
 import time
 
 import pytest
-from system.harness.installation import JAVA, SCRATCH
 
 from system import TESTS
 from system.cluster.workload import start_thread
-from system.harness.installation import CLASSPATH
+from system.harness.installation import CLASSPATH, JAVA, SCRATCH
 
 PROBES = {
     "librdkafka": [sys.executable, TESTS / "clients/python/probe.py"],
@@ -28,7 +28,9 @@ def start_probe(cluster, name):
     """Returns the (time, value) pairs of the producer and the consumer, which keep growing."""
     cluster.create_topic(name, 1)
     with (cluster.work / f"{name}.log").open("a") as log:
-        process = subprocess.Popen([*PROBES[name], cluster.bootstrap, name], stdout=subprocess.PIPE, stderr=log, text=True)
+        process = subprocess.Popen(
+            [*PROBES[name], cluster.bootstrap, name], stdout=subprocess.PIPE, stderr=log, text=True
+        )
     events = {"producer": [], "consumer": []}
 
     def read():
@@ -41,7 +43,9 @@ def start_probe(cluster, name):
 
 def wait_for_records(cluster, clients, count):
     targets = {name: len(pairs) + count for name, pairs in clients.items()}
-    cluster.wait("all clients make progress", lambda: all(len(clients[name]) >= target for name, target in targets.items()))
+    cluster.wait(
+        "all clients make progress", lambda: all(len(clients[name]) >= target for name, target in targets.items())
+    )
 
 
 @pytest.mark.slow
@@ -58,10 +62,19 @@ def test_client_failover(cluster):
         starts = {name: len(pairs) - 1 for name, pairs in clients.items()}
         victim.kill()
         wait_for_records(cluster, clients, 100)
-        gaps = {name: max(b[0] - a[0] for a, b in itertools.pairwise(pairs[starts[name] :])) for name, pairs in clients.items()}
-        cluster.say(f"leader{' and controller' * kills_controller} killed: " + ", ".join(f"{name} {gap * 1000:.0f} ms" for name, gap in gaps.items()))
+        gaps = {
+            name: max(b[0] - a[0] for a, b in itertools.pairwise(pairs[starts[name] :]))
+            for name, pairs in clients.items()
+        }
+        cluster.say(
+            f"leader{' and controller' * kills_controller} killed: "
+            + ", ".join(f"{name} {gap * 1000:.0f} ms" for name, gap in gaps.items())
+        )
         victim.start()
         cluster.wait_until_replicated()
     for name in PROBES:
         acknowledged = {value for _, value in list(clients[f"{name} producer"])}
-        cluster.wait(f"{name} has read all records", lambda sent=acknowledged, read=clients[f"{name} consumer"]: sent <= {value for _, value in list(read)})
+        cluster.wait(
+            f"{name} has read all records",
+            lambda sent=acknowledged, read=clients[f"{name} consumer"]: sent <= {value for _, value in list(read)},
+        )

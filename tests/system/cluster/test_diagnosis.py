@@ -2,6 +2,7 @@
 
 A busy machine adds true causes of its own, so these tests only wait for the planted one to appear.
 """
+
 import contextlib
 import itertools
 import json
@@ -13,9 +14,9 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
-from system.harness.metrics import Scrape
 
 from system.harness.cluster import StableCluster, Standalone
+from system.harness.metrics import Scrape
 from system.harness.process import CHILD
 
 KERNEL = tuple(map(int, os.uname().release.split(".")[:2]))
@@ -50,9 +51,14 @@ def running(*words, **options):
 @contextlib.contextmanager
 def flood(broker, record_bytes):
     """Sends one record per request to the partition `flooded-0`, as fast as possible."""
-    settings = [f"-X{key}={value}" for key, value in {**UNBATCHED, "client.id": "flood", "queue.buffering.max.messages": 500}.items()]
+    settings = [
+        f"-X{key}={value}"
+        for key, value in {**UNBATCHED, "client.id": "flood", "queue.buffering.max.messages": 500}.items()
+    ]
     with running("yes", "x" * record_bytes, stdout=subprocess.PIPE) as lines:
-        with running("kcat", "-P", "-b", broker.bootstrap, "-t", broker.topic(name="flooded"), *settings, stdin=lines.stdout):
+        with running(
+            "kcat", "-P", "-b", broker.bootstrap, "-t", broker.topic(name="flooded"), *settings, stdin=lines.stdout
+        ):
             yield
 
 
@@ -113,7 +119,10 @@ def test_wal_on_a_second_device_has_its_own_limits(broker, cleanup, engine):
 
 
 def has_waited_in_its_socket(broker):
-    return any(row["stage"] == "socket_queue" and row["stage_us"] > 500_000 for row in broker.cli.rows("latency", "Produce", "--slow"))
+    return any(
+        row["stage"] == "socket_queue" and row["stage_us"] > 500_000
+        for row in broker.cli.rows("latency", "Produce", "--slow")
+    )
 
 
 @pytest.mark.parametrize("engine", ["uring", "glommio", "epoll"])
@@ -162,7 +171,11 @@ def test_idle_consumer(broker):
 
 def test_busy_process_on_the_cpu_of_a_shard(broker):
     broker.start()
-    [shard] = [task for task in Path(f"/proc/{broker.node.process.pid}/task").iterdir() if (task / "comm").read_text() == "shard-0\n"][:1]
+    [shard] = [
+        task
+        for task in Path(f"/proc/{broker.node.process.pid}/task").iterdir()
+        if (task / "comm").read_text() == "shard-0\n"
+    ][:1]
     cpu = (shard / "status").read_text().split("Cpus_allowed_list:")[1].split()[0]
     with flood(broker, 10), running("taskset", "-c", cpu, "sh", "-c", "while :; do :; done"):
         assert "shard 0" in wait_for(broker, "shard_preempted")
@@ -232,5 +245,7 @@ def test_napi_busy_polling(broker, engine):
     broker.node.engine = engine
     broker.node.start_and_wait("--napi-busy-poll-us", 20)
     broker.cli.run("produce", broker.topic(), "value")
-    descriptors = subprocess.run(f"cat /proc/{broker.node.process.pid}/fdinfo/*", shell=True, capture_output=True, text=True).stdout
+    descriptors = subprocess.run(
+        f"cat /proc/{broker.node.process.pid}/fdinfo/*", shell=True, capture_output=True, text=True
+    ).stdout
     assert engine == "epoll" or "NAPI:\tenabled" in descriptors

@@ -3,6 +3,7 @@
 A kill would hide a leak, so one node keeps running until the end. Its memory and descriptors must level off, as must
 the disk use of all nodes.
 """
+
 import contextlib
 import itertools
 import json
@@ -15,7 +16,6 @@ from collections import Counter, defaultdict
 from pathlib import Path
 
 import pytest
-from system.harness.services import services_process
 
 from system.analytics.postgres import Postgres
 from system.cluster import faults, replicas
@@ -23,6 +23,7 @@ from system.cluster.services_workload import ServicesWorkload
 from system.cluster.workload import Workload, start_thread
 from system.harness.cluster import Cluster, Standalone
 from system.harness.process import anonymous_bytes
+from system.harness.services import services_process
 
 DURATION_S = 60 * float(os.environ.get("ENDURANCE_MINUTES", 0))
 FAULT_INTERVAL_S, SAMPLE_INTERVAL_S = 60, 5
@@ -33,11 +34,21 @@ BULK_RECORDS_PER_S = 50
 SEGMENT = re.compile(r"/\d{20}[^/]*\.log$")
 # A resource has levelled off if its median in the last third of the run exceeds that in the second by at most this share
 # plus this amount. Four jobs have a worker process, and all of them may move to the sampled node.
-ALLOWANCES = {"memory": (0.05, 2 * MIB), "descriptors": (0.1, 8), "processes": (0, 4), "disk": (0.1, 8 * MIB), "topic size": (0, 64 * KIB)}
+ALLOWANCES = {
+    "memory": (0.05, 2 * MIB),
+    "descriptors": (0.1, 8),
+    "processes": (0, 4),
+    "disk": (0.1, 8 * MIB),
+    "topic size": (0, 64 * KIB),
+}
 # The broker's latency history and its shards' caches of freed buffers are still filling after an hour.
 BROKER_WARM_UP_BYTES = 4 * MIB
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(DURATION_S + 1800), pytest.mark.skipif(not DURATION_S, reason="ENDURANCE_MINUTES is not set")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(DURATION_S + 1800),
+    pytest.mark.skipif(not DURATION_S, reason="ENDURANCE_MINUTES is not set"),
+]
 
 
 class SmallCluster(Cluster):
@@ -47,7 +58,9 @@ class SmallCluster(Cluster):
 
 
 def process_tree(pid):
-    children = [int(child) for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split()]
+    children = [
+        int(child) for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split()
+    ]
     return [pid, *(each for child in children for each in process_tree(child))]
 
 
@@ -117,23 +130,36 @@ class Resources:
 
     def _disk_use(self):
         found = {}
-        for owner, directory in [("the bucket", self.cluster.work / "bucket"), *((str(it), it.data) for it in self.cluster.nodes.values())]:
+        for owner, directory in [
+            ("the bucket", self.cluster.work / "bucket"),
+            *((str(it), it.data) for it in self.cluster.nodes.values()),
+        ]:
             sizes = disk_bytes(directory, self.topics)
             found["disk", owner] = sizes.total()
-            found |= {("topic size", f"{name} on {owner}"): size for name, size in sizes.items() if name.startswith("_")}
+            found |= {
+                ("topic size", f"{name} on {owner}"): size for name, size in sizes.items() if name.startswith("_")
+            }
         return found
 
     def _process_use(self):
         workers = {worker_name(pid): pid for pid in process_tree(self.services)[1:]}
         found = {("processes", "the services"): 1 + len(workers)}
-        for name, pid in {"the broker": self.survivor.process.pid, "the services process": self.services, **workers}.items():
+        for name, pid in {
+            "the broker": self.survivor.process.pid,
+            "the services process": self.services,
+            **workers,
+        }.items():
             found["memory", name] = anonymous_bytes(pid)
             found["descriptors", name] = descriptors(pid)
-        found["memory", "the broker without its caches"] = found["memory", "the broker"] - self.survivor.metric("memory_used_bytes", pool="caches")
+        found["memory", "the broker without its caches"] = found["memory", "the broker"] - self.survivor.metric(
+            "memory_used_bytes", pool="caches"
+        )
         return found
 
     def save(self):
-        (self.cluster.work / "resources.json").write_text(json.dumps({" of ".join(key): values for key, values in self.samples.items()}))
+        (self.cluster.work / "resources.json").write_text(
+            json.dumps({" of ".join(key): values for key, values in self.samples.items()})
+        )
 
     def check(self):
         """Checks everything that has existed for a third of the run."""
@@ -141,7 +167,9 @@ class Resources:
         for (resource, owner), values in sorted(self.samples.items()):
             if len(values) >= samples_min:
                 medians = thirds(values)
-                unit, suffix = {"memory": (MIB, " MiB"), "disk": (MIB, " MiB"), "topic size": (KIB, " KiB")}.get(resource, (1, ""))
+                unit, suffix = {"memory": (MIB, " MiB"), "disk": (MIB, " MiB"), "topic size": (KIB, " KiB")}.get(
+                    resource, (1, "")
+                )
                 line = f"{resource} of {owner} in each third: {', '.join(f'{it / unit:.0f}' for it in medians)}{suffix}"
                 self.cluster.say(line)
                 growing += [line] * is_growing(resource, owner, values)
@@ -152,13 +180,20 @@ def start_bulk_load(cluster, stopping):
     """Returns a function that checks, after `stopping` is set, that no delivery has failed."""
     for name, mode in BULK_TOPICS.items():
         configs = ["segment.bytes=1048576", "retention.ms=120000", *["local.retention.ms=30000"] * (mode != "local")]
-        cluster.command("topics", "create", name, "-p", 3, "--storage-mode", mode, *(f"--config={it}" for it in configs))
-    producers, errors = {name: cluster.producer({"message.timeout.ms": 0, "linger.ms": 100}) for name in BULK_TOPICS}, []
+        cluster.command(
+            "topics", "create", name, "-p", 3, "--storage-mode", mode, *(f"--config={it}" for it in configs)
+        )
+    producers, errors = (
+        {name: cluster.producer({"message.timeout.ms": 0, "linger.ms": 100}) for name in BULK_TOPICS},
+        [],
+    )
 
     def run():
         while not stopping.wait(0.2):
             for (name, producer), _ in itertools.product(producers.items(), range(BULK_RECORDS_PER_S // 5)):
-                producer.produce(name, os.urandom(2000), os.urandom(4), on_delivery=lambda error, _: error and errors.append(error))
+                producer.produce(
+                    name, os.urandom(2000), os.urandom(4), on_delivery=lambda error, _: error and errors.append(error)
+                )
                 producer.poll(0)
 
     def check():
@@ -173,7 +208,9 @@ def shorten_internal_retention(cluster):
     """By default, these topics roll their segments after a week, and keep each transaction's marker for a day."""
     for topic in cluster.running()[0].metadata()["topics"]:
         if topic["name"][0] == "_":
-            cluster.command("configs", "set", "--topic", topic["name"], "segment.ms=120000", "delete.retention.ms=120000")
+            cluster.command(
+                "configs", "set", "--topic", topic["name"], "segment.ms=120000", "delete.retention.ms=120000"
+            )
 
 
 def kill_node(cluster, workload, node):
@@ -186,8 +223,17 @@ def kill_services(cluster, _workload, node):
 
 
 def test_nothing_is_lost_and_resources_level_off(deploy, cleanup):
-    hub, cluster = cleanup.enter_context(deploy("hub", Standalone)).enable_acls().start(), cleanup.enter_context(deploy("endurance", SmallCluster))
-    cluster.configure({"log.retention.check.interval.ms": 10_000, "offsets.topic.num.partitions": 3, "transaction.state.log.num.partitions": 3})
+    hub, cluster = (
+        cleanup.enter_context(deploy("hub", Standalone)).enable_acls().start(),
+        cleanup.enter_context(deploy("endurance", SmallCluster)),
+    )
+    cluster.configure(
+        {
+            "log.retention.check.interval.ms": 10_000,
+            "offsets.topic.num.partitions": 3,
+            "transaction.state.log.num.partitions": 3,
+        }
+    )
     (bucket := cluster.work / "bucket").mkdir()
     survivor, *victims = cluster.add_voters("--remote-storage", bucket.as_uri(), "--remote-sweep-interval", "30s")
     services = ServicesWorkload(cluster, hub, cleanup.enter_context(Postgres(wal_level="logical")))

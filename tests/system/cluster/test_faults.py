@@ -1,4 +1,5 @@
 """Scenarios in which nodes, links and disks fail, and operators move replicas, while clients run."""
+
 import contextlib
 import json
 import re
@@ -34,7 +35,10 @@ def elect_preferred_leaders(cluster):
         # The tool fails for a partition whose preferred replica has just left the ISR.
         with contextlib.suppress(AssertionError):
             cluster.tool("LeaderElectionCommand", "--election-type", "PREFERRED", "--all-topic-partitions")
-            return all(state["leader_id"] == state["replica_nodes"][0] for state in cluster.running()[0].partitions(EVENTS).values())
+            return all(
+                state["leader_id"] == state["replica_nodes"][0]
+                for state in cluster.running()[0].partitions(EVENTS).values()
+            )
 
     cluster.wait("kafka-leader-election has restored the preferred leaders", is_balanced)
 
@@ -47,7 +51,9 @@ def reassign(cluster, workload, assignment, *flags):
     file.write_text(json.dumps({"version": 1, "partitions": plan}))
     tool = ["reassign.ReassignPartitionsCommand", "--reassignment-json-file", file]
     cluster.tool(*tool, "--execute", *flags)
-    cluster.wait("the reassignment is complete", lambda: cluster.tool(*tool, "--verify").count("is completed") == PARTITIONS)
+    cluster.wait(
+        "the reassignment is complete", lambda: cluster.tool(*tool, "--verify").count("is completed") == PARTITIONS
+    )
     recover(cluster, workload)
 
 
@@ -56,7 +62,9 @@ def describe_quorum(cluster):
     voters = json.loads(re.search(r"CurrentVoters:\s*(.*)", status)[1])
     assert sorted(voter["id"] for voter in voters) == [1, 2, 3] and re.search(r"LeaderId:\s*[123]\n", status), status
     replication = cluster.tool("MetadataQuorumCommand", "describe", "--replication")
-    assert sorted(line.split()[-1] for line in replication.splitlines()[1:]) == ["Follower", "Follower", "Leader"], replication
+    assert sorted(line.split()[-1] for line in replication.splitlines()[1:]) == ["Follower", "Follower", "Leader"], (
+        replication
+    )
 
 
 def replace(cluster, workload, node):
@@ -68,13 +76,21 @@ def replace(cluster, workload, node):
 
     before = cluster.wait("the quorum is described", directory_ids)
     inject(cluster, workload, replaced, "a voter", node)
-    cluster.wait(f"the new {node} is a voter", lambda: (directory_ids() or {}).get(node.id, before[node.id]) != before[node.id])
+    cluster.wait(
+        f"the new {node} is a voter", lambda: (directory_ids() or {}).get(node.id, before[node.id]) != before[node.id]
+    )
     inject(cluster, workload, killed, "another voter", cluster.others(node)[0])
 
 
 def test_failover(cluster):
     # Timeouts that suit an unoptimized build on a busy machine, and fewer internal partitions.
-    cluster.configure({"broker.session.timeout.ms": 3000, "controller.quorum.election.timeout.ms": 500, "replica.stall.time.max.ms": 3000})
+    cluster.configure(
+        {
+            "broker.session.timeout.ms": 3000,
+            "controller.quorum.election.timeout.ms": 500,
+            "replica.stall.time.max.ms": 3000,
+        }
+    )
     cluster.configure({"offsets.topic.num.partitions": 6, "transaction.state.log.num.partitions": 6})
     cluster.start()
     workload = Workload(cluster)

@@ -1,4 +1,5 @@
 """Scenarios that follow docs/cluster.md to convert a standalone broker, and to add and remove nodes."""
+
 import json
 
 import pytest
@@ -35,10 +36,18 @@ def write_history(cluster, node):
 
 def consume(cluster, bootstrap, count):
     """Consumes `count` more records in the group, commits, and returns their numbers."""
-    config = {"bootstrap.servers": bootstrap, "group.id": GROUP, "auto.offset.reset": "earliest", "enable.auto.commit": False}
+    config = {
+        "bootstrap.servers": bootstrap,
+        "group.id": GROUP,
+        "auto.offset.reset": "earliest",
+        "enable.auto.commit": False,
+    }
     consumer, messages = Consumer(config), []
     consumer.subscribe([TOPIC])
-    cluster.wait(f"{GROUP} has read {count} records", lambda: messages.extend(consumer.consume(count - len(messages), 1)) or len(messages) == count)
+    cluster.wait(
+        f"{GROUP} has read {count} records",
+        lambda: messages.extend(consumer.consume(count - len(messages), 1)) or len(messages) == count,
+    )
     ends = {message.partition(): message.offset() + 1 for message in messages}
     consumer.commit(offsets=[TopicPartition(TOPIC, *end) for end in ends.items()], asynchronous=False)
     consumer.close()
@@ -52,7 +61,11 @@ def describe(cluster, node):
     assert all(found), found
     found[-1] = [(row["partition"], row["committed_offset"], row["log_end_offset"]) for row in found[-1]]
     metadata = node.metadata()
-    return found, metadata["cluster_id"], next(topic["topic_id"] for topic in metadata["topics"] if topic["name"] == TOPIC)
+    return (
+        found,
+        metadata["cluster_id"],
+        next(topic["topic_id"] for topic in metadata["topics"] if topic["name"] == TOPIC),
+    )
 
 
 def grow(cluster, first, consumed):
@@ -130,7 +143,9 @@ def test_convert_mirror(cluster):
     cluster.command("produce", "returns", "before")
     first = cluster.add(1)
     start_standalone(first)
-    cluster.command("links", "create", "old", "--from", source.address, "--topics", f"{TOPIC}|returns", "--groups", GROUP)
+    cluster.command(
+        "links", "create", "old", "--from", source.address, "--topics", f"{TOPIC}|returns", "--groups", GROUP
+    )
     cluster.command("links", "switchover", "old", "--one-way", "--topics", TOPIC)
     roll_back(cluster, first, source)
     source.kill()
@@ -141,7 +156,10 @@ def test_resize(cluster):
     """Adds a fourth node, moves the vote and replicas of node 1 to it, and puts a node into maintenance."""
     cluster.start()
     workload = Workload(cluster)
-    first, fourth = cluster.nodes[1], cluster.add(4, "--rack", "a", "--voters", VOTERS, "--cluster-advertise", "h4:9093")
+    first, fourth = (
+        cluster.nodes[1],
+        cluster.add(4, "--rack", "a", "--voters", VOTERS, "--cluster-advertise", "h4:9093"),
+    )
     fourth.start()
     cluster.wait_until_replicated()
     cluster.command("cluster", "rebalance", "--yes")

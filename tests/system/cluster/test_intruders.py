@@ -1,16 +1,25 @@
 """Scenarios with processes that do not belong in the cluster. It must keep serving, and lose nothing."""
+
 import contextlib
 import random
 import socket
 import uuid
 
 import pytest
-from system.harness import protocol
 
 from system.cluster import replicas
-from system.cluster.rpc import CLUSTER_RPC, IDENTIFY, PREAMBLE, cbor, frame, payload, rpc_frame, send_to_cluster_listener
+from system.cluster.rpc import (
+    CLUSTER_RPC,
+    IDENTIFY,
+    PREAMBLE,
+    cbor,
+    frame,
+    payload,
+    rpc_frame,
+    send_to_cluster_listener,
+)
 from system.cluster.workload import EVENTS, Workload
-from system.harness import network
+from system.harness import network, protocol
 from system.harness.cluster import VOTERS
 from system.harness.node import APIS, NamespaceNode
 
@@ -66,7 +75,12 @@ def send_garbage(node, cluster_id, generator):
         tail = noise(generator.randrange(200))
         damaged = bytearray(payload(cluster_id, "Identify"))
         damaged[generator.randrange(len(damaged))] ^= 1 << generator.randrange(8)
-        for data in (tail, bytes(damaged), payload(cluster_id, "Raft", tail), payload(cluster_id, "Raft", b"\x01" + tail)):
+        for data in (
+            tail,
+            bytes(damaged),
+            payload(cluster_id, "Raft", tail),
+            payload(cluster_id, "Raft", b"\x01" + tail),
+        ):
             send_to_cluster_listener(node, rpc_frame(data))
 
 
@@ -78,18 +92,32 @@ def send_forgeries(cluster, node, cluster_id):
     state = {"metadata_version": 1, "is_ready": False, "wants_shutdown": True, "is_degraded": True}
     heartbeat = {"Controller": {"BrokerHeartbeat": {"broker_id": 2, "broker_epoch": 1 << 40, **state}}}
     response = send_to_cluster_listener(node, rpc_frame(payload(cluster_id, heartbeat)))
-    assert any(word in response for word in (b"StaleBrokerEpoch", b"NotController", b"Unknown")), f"{node} responded with {response}"
+    assert any(word in response for word in (b"StaleBrokerEpoch", b"NotController", b"Unknown")), (
+        f"{node} responded with {response}"
+    )
 
     topic = next(each for each in node.metadata()["topics"] if each["name"] == EVENTS)
     wanted = [
-        {"partition": each["partition_index"], "current_leader_epoch": each["leader_epoch"], "fetch_offset": 1, "last_fetched_epoch": -1, "partition_max_bytes": 1000}
+        {
+            "partition": each["partition_index"],
+            "current_leader_epoch": each["leader_epoch"],
+            "fetch_offset": 1,
+            "last_fetched_epoch": -1,
+            "partition_max_bytes": 1000,
+        }
         for each in topic["partitions"]
     ]
     for replica, epoch in ((cluster.others(node)[0].id, 0), (99, 1)):
-        request = {"replica_state": {"replica_id": replica, "replica_epoch": epoch}, "max_bytes": 1000, "session_epoch": 0}
+        request = {
+            "replica_state": {"replica_id": replica, "replica_epoch": epoch},
+            "max_bytes": 1000,
+            "session_epoch": 0,
+        }
         with contextlib.closing(protocol.Connection(node.cluster_address, APIS)) as connection:
             connection.send(PREAMBLE)
-            response = connection.call(1, 17, {**request, "topics": [{"topic_id": topic["topic_id"], "partitions": wanted}]})
+            response = connection.call(
+                1, 17, {**request, "topics": [{"topic_id": topic["topic_id"], "partitions": wanted}]}
+            )
         served = [each for topic in response["responses"] for each in topic["partitions"] if each["error_code"] == 0]
         assert not served, f"{node} served a forged fetch of replica {replica}: {served}"
 

@@ -1,4 +1,5 @@
 """What a cluster tells its operators: the log, its levels, the commands that cover all nodes, and the bundle."""
+
 import contextlib
 import json
 import re
@@ -19,7 +20,9 @@ INVALID_CONFIG, INVALID_REQUEST = 40, 42
 def cluster(deploy):
     """Three nodes with the default log filter. The commands know only the address of the first."""
     with deploy("observability", StableCluster) as cluster:
-        cluster.configure({"group.initial.rebalance.delay.ms": 0, "offsets.topic.num.partitions": 1, "ssl.key.password": SECRET})
+        cluster.configure(
+            {"group.initial.rebalance.delay.ms": 0, "offsets.topic.num.partitions": 1, "ssl.key.password": SECRET}
+        )
         for node in cluster.add_voters():
             del node.environment["TAILWATER_LOG"]
             node.start()
@@ -29,7 +32,10 @@ def cluster(deploy):
 
 
 def logged(cluster, pattern):
-    return cluster.wait(f"a node logs {pattern!r}", lambda: re.search(pattern, "".join(node.log.read_text() for node in cluster.nodes.values())))
+    return cluster.wait(
+        f"a node logs {pattern!r}",
+        lambda: re.search(pattern, "".join(node.log.read_text() for node in cluster.nodes.values())),
+    )
 
 
 def alter_levels(node, *changes, name="1", validate_only=False):
@@ -42,7 +48,11 @@ def test_topic_changes_are_logged(cluster):
     cluster.create_topic("brief", 2)
     cluster.cli.run("configs", "set", "retention.ms=1234567", "--topic", "brief")
     cluster.delete_topic("brief")
-    for event in ('created topic="brief".* partitions=2 replicas=3', 'configuration changed topic="brief".*1234567', 'deleted topic="brief"'):
+    for event in (
+        'created topic="brief".* partitions=2 replicas=3',
+        'configuration changed topic="brief".*1234567',
+        'deleted topic="brief"',
+    ):
         cluster.nodes[2].wait_for_log(f"topic {event}")
     cluster.cli.run("produce", "implied", "x")
     logged(cluster, 'topic created topic="implied"')
@@ -50,7 +60,9 @@ def test_topic_changes_are_logged(cluster):
 
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 def test_rebalances_are_logged_with_their_reason(cluster, protocol):
-    with contextlib.closing(Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": protocol, "group.protocol": protocol})) as consumer:
+    with contextlib.closing(
+        Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": protocol, "group.protocol": protocol})
+    ) as consumer:
         consumer.subscribe([cluster.topic()])
         cluster.wait("the member has partitions", lambda: consumer.poll(0.1) or consumer.assignment())
     logged(cluster, f'new assignment group="{protocol}".* members=1')
@@ -67,8 +79,20 @@ def test_many_changes_are_summarized(deploy):
 
 
 def test_log_level_changes_at_run_time(cluster):
-    node, levels = cluster.nodes[2], lambda: [row["level"] for row in cluster.cli.rows("log-level", "--logger", "tailwater_admin")]
-    cluster.tool("ConfigCommand", "--entity-type", "broker-loggers", "--entity-name", 2, "--alter", "--add-config", "tailwater_admin=DEBUG")
+    node, levels = (
+        cluster.nodes[2],
+        lambda: [row["level"] for row in cluster.cli.rows("log-level", "--logger", "tailwater_admin")],
+    )
+    cluster.tool(
+        "ConfigCommand",
+        "--entity-type",
+        "broker-loggers",
+        "--entity-name",
+        2,
+        "--alter",
+        "--add-config",
+        "tailwater_admin=DEBUG",
+    )
     assert levels() == ["WARN", "DEBUG", "WARN"]
     for each in cluster.nodes.values():
         request("GET", f"http://{each.admin}/", headers={"Content-Length": "invalid"})
@@ -90,14 +114,24 @@ def test_rejected_log_level_changes_nothing(cluster):
 def test_log_levels_and_discovery_need_permissions(deploy):
     with deploy("permissions", Standalone) as broker:
         broker.enable_acls().start()
-        reader, nobody = (["-b", broker.sasl_bootstrap, "-F", broker.properties(broker.user(*it))] for it in (["reader", "cluster=describe-configs"], ["nobody"]))
+        reader, nobody = (
+            ["-b", broker.sasl_bootstrap, "-F", broker.properties(broker.user(*it))]
+            for it in (["reader", "cluster=describe-configs"], ["nobody"])
+        )
         assert broker.cli.rows("log-level", *reader) and broker.cli.rows("top", "--once", *reader)
-        for words, status in ((["log-level", "debug", *reader], 1), (["log-level", *nobody], 1), (["top", "--once", *nobody], 3), (["check", "cluster", *nobody], 3)):
+        for words, status in (
+            (["log-level", "debug", *reader], 1),
+            (["log-level", *nobody], 1),
+            (["top", "--once", *nobody], 3),
+            (["check", "cluster", *nobody], 3),
+        ):
             broker.cli.run(*words, status=status, says="CLUSTER_AUTHORIZATION_FAILED")
 
 
 def test_kafka_features_shows_the_metadata_version(cluster):
-    assert re.search(r"Feature: metadata.version\s.*FinalizedVersionLevel: 4.0-IV3", cluster.tool("FeatureCommand", "describe"))
+    assert re.search(
+        r"Feature: metadata.version\s.*FinalizedVersionLevel: 4.0-IV3", cluster.tool("FeatureCommand", "describe")
+    )
 
 
 def test_check_cluster_follows_failures(deploy):
@@ -106,7 +140,10 @@ def test_check_cluster_follows_failures(deploy):
         cluster.wait_until_replicated()
         cluster.cli.run("check", "cluster")
         survivor = cluster.controller()
-        stages = [(1, "1 under-replicated partition; 1 fenced broker"), (2, "no active controller; 1 under-min-isr partition")]
+        stages = [
+            (1, "1 under-replicated partition; 1 fenced broker"),
+            (2, "no active controller; 1 under-min-isr partition"),
+        ]
         for node, (status, finding) in zip(cluster.others(survivor), stages):
             node.kill()
 
@@ -131,7 +168,10 @@ def test_check_cluster_reports_what_metadata_does_not_show(deploy):
         broker.disk_reserve = "1000000GiB"
         broker.start()
         for finding in ("1 damaged partition", "full disk on broker 1"):
-            broker.wait(finding, lambda finding=finding: finding in broker.cli.start("check", "cluster").communicate()[0].decode())
+            broker.wait(
+                finding,
+                lambda finding=finding: finding in broker.cli.start("check", "cluster").communicate()[0].decode(),
+            )
 
 
 def test_commands_cover_all_nodes(cluster):
@@ -140,7 +180,9 @@ def test_commands_cover_all_nodes(cluster):
         cluster.create_topic(f"spread{factor}", 3, factor)
         for partition in range(3):
             assert cli.rows("produce", f"spread{factor}", "x", "-p", partition, "--explain")
-    topics = {row["topic"]: (row["partitions"], row["size_bytes"]) for row in cli.rows("top", "--once", "--by", "topic")}
+    topics = {
+        row["topic"]: (row["partitions"], row["size_bytes"]) for row in cli.rows("top", "--once", "--by", "topic")
+    }
     assert topics["spread1"] == topics["spread3"] and topics["spread1"][0] == 3, topics
     for words in (["top", "--once"], ["latency", "--slow", 1000]):
         assert {row["broker"] for row in cli.rows(*words, says=r"(?s)\A(?!.*partial)")} == {1, 2, 3}
@@ -159,7 +201,11 @@ def test_top_fetches_one_batch_for_the_lag_of_a_group(cluster, cleanup):
     admin = cluster.leader(topic, 0).admin
 
     def fetched():
-        return next(it["bytes_out"] for it in request("GET", f"http://{admin}/v1/partitions").json["partitions"] if it["partition"] == f"{topic}-0")
+        return next(
+            it["bytes_out"]
+            for it in request("GET", f"http://{admin}/v1/partitions").json["partitions"]
+            if it["partition"] == f"{topic}-0"
+        )
 
     before, top = fetched(), cleanup.enter_context(cluster.cli.start("top", "--by", "group", "--format", "jsonl"))
     cleanup.callback(top.kill)
@@ -172,7 +218,10 @@ def test_console_finds_all_nodes_or_labels_partial_data(cluster, cleanup):
     def shows(path, texts, *flags):
         services = ServicesProcess(cluster, ["console"], *flags).start()
         cleanup.callback(services.kill)
-        cluster.wait(f"the console shows {texts}", lambda: all(text.encode() in request("GET", services.urls["console"] + path).body for text in texts))
+        cluster.wait(
+            f"the console shows {texts}",
+            lambda: all(text.encode() in request("GET", services.urls["console"] + path).body for text in texts),
+        )
 
     shows("/brokers", [node.admin for node in cluster.nodes.values()])
     shows("/topics", ["Partial data: rates and latency cover 1 of 3"], "--console-admin", cluster.nodes[1].admin)

@@ -1,4 +1,5 @@
 """Producers get past a partition that has reached `max.partition.bytes`, once there is room again."""
+
 import os
 
 import pytest
@@ -16,7 +17,9 @@ def broker(unstarted_broker):
 def send(producer, topic):
     """Sends a tenth of the limit, and returns the name of the error, if any."""
     errors = []
-    producer.produce(topic, os.urandom(20_000), b"key", on_delivery=lambda error, _: errors.append(error and error.name()))
+    producer.produce(
+        topic, os.urandom(20_000), b"key", on_delivery=lambda error, _: errors.append(error and error.name())
+    )
     assert producer.flush(120) == 0
     return errors[0]
 

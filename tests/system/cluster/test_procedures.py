@@ -1,4 +1,5 @@
 """Scenarios that follow the recovery procedures of docs/cluster.md while producers run."""
+
 import shutil
 
 import pytest
@@ -19,9 +20,19 @@ def finish(cluster, workload):
 
 
 def read_every_partition(cluster, node):
-    consumer, seen = Consumer({"bootstrap.servers": node.address, "group.id": "unused", "enable.auto.commit": False, "log_level": 0}), set()
+    consumer, seen = (
+        Consumer(
+            {"bootstrap.servers": node.address, "group.id": "unused", "enable.auto.commit": False, "log_level": 0}
+        ),
+        set(),
+    )
     consumer.assign([TopicPartition(EVENTS, index, OFFSET_BEGINNING) for index in range(PARTITIONS)])
-    cluster.wait(f"{node} serves all partitions", lambda: seen.update(it.partition() for it in consumer.consume(100, 1) if not it.error()) or len(seen) == PARTITIONS)
+    cluster.wait(
+        f"{node} serves all partitions",
+        lambda: (
+            seen.update(it.partition() for it in consumer.consume(100, 1) if not it.error()) or len(seen) == PARTITIONS
+        ),
+    )
     consumer.close()
 
 
@@ -143,5 +154,8 @@ def test_copy_beside_the_original(cluster):
     faults.recover(cluster, workload)
     for copy in copies:
         copy.start()
-    cluster.wait("the copy has formed", lambda: {broker["host"] for broker in copies[0].metadata()["brokers"]} == {"h4", "h5", "h6"})
+    cluster.wait(
+        "the copy has formed",
+        lambda: {broker["host"] for broker in copies[0].metadata()["brokers"]} == {"h4", "h5", "h6"},
+    )
     finish(cluster, workload)

@@ -1,4 +1,5 @@
 """A secured cluster, set up as in docs/security.md. Users, ACLs, quotas and tokens must hold on every node."""
+
 import base64
 import os
 import re
@@ -6,11 +7,11 @@ import shutil
 import time
 
 import pytest
-from system.harness.batches import batch
 
 from system.cluster import faults, replicas
 from system.cluster.rpc import IDENTIFY, rpc_frame, send_to_cluster_listener
 from system.cluster.workload import Workload
+from system.harness.batches import batch
 from system.harness.cluster import VOTERS
 from system.harness.network import address
 from system.harness.node import AuthenticationFailed, Login, NamespaceNode
@@ -28,7 +29,9 @@ def produce(node, login, topic, value=b"x"):
     if not led:
         return None
     data = [{"index": led[0], "records": batch([value], int(time.time() * 1000))}]
-    response = node.call(0, 9, {"acks": -1, "timeout_ms": 10_000, "topic_data": [{"name": topic, "partition_data": data}]}, login)
+    response = node.call(
+        0, 9, {"acks": -1, "timeout_ms": 10_000, "topic_data": [{"name": topic, "partition_data": data}]}, login
+    )
     return response["responses"][0]["partition_responses"][0]["error_code"], response["throttle_time_ms"]
 
 
@@ -52,20 +55,31 @@ def check_permissions(cluster, token):
     for name, login in (("alice", ALICE), ("her token", token)):
         on_all_nodes(cluster, f"{name} authenticates", lambda node: can_authenticate(node, login))
         on_all_nodes(cluster, f"{name} may write orders", lambda node: error(node, login, "orders") == 0)
-        on_all_nodes(cluster, f"{name} may not write payroll", lambda node: error(node, login, "payroll") == TOPIC_AUTHORIZATION_FAILED)
-    on_all_nodes(cluster, "her quota applies", lambda node: (produce(node, ALICE, "orders", bytes(60_000)) or (0, 0))[1] > 0)
+        on_all_nodes(
+            cluster,
+            f"{name} may not write payroll",
+            lambda node: error(node, login, "payroll") == TOPIC_AUTHORIZATION_FAILED,
+        )
+    on_all_nodes(
+        cluster, "her quota applies", lambda node: (produce(node, ALICE, "orders", bytes(60_000)) or (0, 0))[1] > 0
+    )
     assert not any(can_authenticate(node, Login("alice", "wrong")) for node in cluster.running())
 
 
 def check_outsiders(cluster):
     """Checks that neither a plain connection nor a node with other credentials gets into the cluster."""
     for node in cluster.running():
-        assert b"Identity" not in send_to_cluster_listener(node, rpc_frame(IDENTIFY)), f"{node} responded without authentication"
+        assert b"Identity" not in send_to_cluster_listener(node, rpc_frame(IDENTIFY)), (
+            f"{node} responded without authentication"
+        )
     outsider = NamespaceNode(cluster, 4, ["--secure", "--voters", VOTERS, "--cluster-advertise", "h4:9093"])
     shutil.copytree(cluster.secure, outsider.data / "secure")
     (outsider.data / "secure" / "cluster.secret").write_text(os.urandom(24).hex())
     outsider.start()
-    cluster.wait("node 4 reports its rejection", lambda: re.search("waiting for a voter.*(secret|credentials)", outsider.log.read_text()))
+    cluster.wait(
+        "node 4 reports its rejection",
+        lambda: re.search("waiting for a voter.*(secret|credentials)", outsider.log.read_text()),
+    )
     cluster.wait_until_replicated()
     outsider.kill()
     cluster.say("a node with another secret cannot join")
@@ -105,7 +119,11 @@ def test_secure(cluster):
     assert expired["error_code"] == 0, expired
     on_all_nodes(cluster, "the expired token is rejected", lambda node: not can_authenticate(node, token))
     cluster.command("acls", "remove", ALICE.name, "-y", at=third)
-    on_all_nodes(cluster, "the removed ACL is gone", lambda node: (produce(node, ALICE, "orders") or [0])[0] == TOPIC_AUTHORIZATION_FAILED)
+    on_all_nodes(
+        cluster,
+        "the removed ACL is gone",
+        lambda node: (produce(node, ALICE, "orders") or [0])[0] == TOPIC_AUTHORIZATION_FAILED,
+    )
     cluster.command("users", "remove", ALICE.name, "-y", at=second)
     on_all_nodes(cluster, "the removed user is rejected", lambda node: not can_authenticate(node, ALICE))
 

@@ -3,6 +3,7 @@
 There is no earlier release yet, so both releases are the current build. The new one is a node with
 `NEW_RELEASE`, which supports one more level of the metadata format.
 """
+
 import hashlib
 
 import pytest
@@ -88,14 +89,18 @@ class Upgrade:
 def check_new_level_is_not_usable(cluster, node):
     topic = {"name": GATED_TOPIC, "num_partitions": 1, "replication_factor": -1}
     request = {"topics": [topic], "timeout_ms": 10_000}
-    cluster.wait("the gated topic is rejected", lambda: node.call(19, 5, request)["topics"][0]["error_code"] == INVALID_CONFIG)
+    cluster.wait(
+        "the gated topic is rejected", lambda: node.call(19, 5, request)["topics"][0]["error_code"] == INVALID_CONFIG
+    )
 
 
 def check_level_cannot_rise(cluster, upgraded):
     supported, before = upgraded.features()
     update = {"feature": FORMAT, "max_version_level": supported[FORMAT], "upgrade_type": 1}
     request = {"timeout_ms": 10_000, "feature_updates": [update]}
-    cluster.wait("the new level is rejected", lambda: upgraded.call(57, 2, request)["error_code"] == INVALID_UPDATE_VERSION)
+    cluster.wait(
+        "the new level is rejected", lambda: upgraded.call(57, 2, request)["error_code"] == INVALID_UPDATE_VERSION
+    )
     assert upgraded.features()[1] == before
 
 
@@ -135,7 +140,10 @@ def test_upgrade(cluster, deploy, cleanup):
     check_new_level_is_not_usable(cluster, first)
 
     cluster.tool("FeatureCommand", "upgrade", f"--feature={FORMAT}={new_level}")
-    cluster.wait("all nodes use the new level", lambda: all(node.features()[1][FORMAT] == new_level for node in cluster.running()))
+    cluster.wait(
+        "all nodes use the new level",
+        lambda: all(node.features()[1][FORMAT] == new_level for node in cluster.running()),
+    )
     check_downgrade_is_refused(cluster, second)
     faults.recover(cluster, upgrade.workload)
 

@@ -5,18 +5,18 @@ numbers, idempotently and with acks=all. Each prints `A PARTITION OFFSET VALUE` 
 for a failed one, and flushes and exits on SIGTERM. The topic is read by a classic group and a consumer group, each with
 a member of every client, by a transactional copy, and by a Kafka Streams word count with exactly_once_v2.
 """
+
 import subprocess
 import sys
 import threading
 from collections import Counter
 
-from system.harness.installation import JAVA, SCRATCH
-from system.harness.members import Client, clients
-from system.harness.group import PARTITIONS, Group
 from confluent_kafka import Consumer, TopicPartition
 
 from system import TESTS
-from system.harness.installation import CLASSPATH
+from system.harness.group import PARTITIONS, Group
+from system.harness.installation import CLASSPATH, JAVA, SCRATCH
+from system.harness.members import Client, clients
 from system.harness.process import TIMEOUT_S
 
 EVENTS, COPIED, COUNTS = "events", "copied", "counts"
@@ -54,7 +54,9 @@ class SequenceProducer:
 
     def check(self):
         assert not self.errors, f"the {self.name} producer failed: {self.errors[0]}"
-        assert self.process.poll() in (None, 0), f"the {self.name} producer exited with status {self.process.returncode}"
+        assert self.process.poll() in (None, 0), (
+            f"the {self.name} producer exited with status {self.process.returncode}"
+        )
 
 
 class TopicReader:
@@ -63,9 +65,16 @@ class TopicReader:
     def __init__(self, cluster, topic):
         self.topic, self.error = topic, None
         self.records = [[] for _ in range(PARTITIONS)]  # (offset, key, value) triples
-        config = {"bootstrap.servers": cluster.bootstrap, "group.id": "unused", "enable.auto.commit": False, "log_level": 0}
+        config = {
+            "bootstrap.servers": cluster.bootstrap,
+            "group.id": "unused",
+            "enable.auto.commit": False,
+            "log_level": 0,
+        }
         timeouts = {"reconnect.backoff.max.ms": 500, "socket.timeout.ms": 5000}
-        self.consumer = Consumer({**config, **timeouts, "isolation.level": "read_committed", "auto.offset.reset": "error"})
+        self.consumer = Consumer(
+            {**config, **timeouts, "isolation.level": "read_committed", "auto.offset.reset": "error"}
+        )
         self.consumer.assign([TopicPartition(topic, partition, 0) for partition in range(PARTITIONS)])
         self.positions = [0] * PARTITIONS
         self.is_reading = True
@@ -82,9 +91,13 @@ class TopicReader:
                 if message.error():
                     self.error = message.error()
                 else:
-                    self.records[message.partition()].append((message.offset(), (message.key() or b"").decode(), message.value().decode()))
+                    self.records[message.partition()].append(
+                        (message.offset(), (message.key() or b"").decode(), message.value().decode())
+                    )
             # Only this thread may use the consumer.
-            positions = self.consumer.position([TopicPartition(self.topic, partition) for partition in range(PARTITIONS)])
+            positions = self.consumer.position(
+                [TopicPartition(self.topic, partition) for partition in range(PARTITIONS)]
+            )
             self.positions = [max(position.offset, 0) for position in positions]
 
     def check(self):
@@ -175,15 +188,25 @@ class Workload:
     def wait_for_acknowledgements(self):
         """Waits until every producer has another acknowledgement from every partition."""
         self._wait_for_growth(
-            lambda: {f"the {each.name} producer on partition {p}": len(each.acknowledged[p]) for each in self.producers for p in range(PARTITIONS)}
+            lambda: {
+                f"the {each.name} producer on partition {p}": len(each.acknowledged[p])
+                for each in self.producers
+                for p in range(PARTITIONS)
+            }
         )
 
     def wait_for_progress(self):
         """Waits for new acknowledgements, committed offsets and committed transactions."""
 
         def counters():
-            offsets = {f"{group.group} on partition {p}": group.committed.get(p, 0) for group in self.groups for p in range(PARTITIONS)}
-            return offsets | {f"the reader of {topic}": sum(map(len, reader.records)) for topic, reader in self.readers.items()}
+            offsets = {
+                f"{group.group} on partition {p}": group.committed.get(p, 0)
+                for group in self.groups
+                for p in range(PARTITIONS)
+            }
+            return offsets | {
+                f"the reader of {topic}": sum(map(len, reader.records)) for topic, reader in self.readers.items()
+            }
 
         self.wait_for_acknowledgements()
         self._wait_for_growth(counters)
@@ -212,11 +235,20 @@ class Workload:
             reader.wait_for_end(self.cluster)
         events = [[(offset, value) for offset, _, value in records] for records in final.records]
         for partition, records in enumerate(events):
-            assert_equal(f"partition {partition} as read during the faults", early.records[partition], final.records[partition])
+            assert_equal(
+                f"partition {partition} as read during the faults", early.records[partition], final.records[partition]
+            )
             for producer in self.producers:
-                what, acknowledged = f"the records of {producer.name} in partition {partition}", producer.acknowledged[partition]
+                what, acknowledged = (
+                    f"the records of {producer.name} in partition {partition}",
+                    producer.acknowledged[partition],
+                )
                 own = [(offset, value) for offset, value in records if value.split()[0] == producer.name]
-                assert_equal(what, [value for _, value in own], [f"{producer.name} {number}" for number in range(len(acknowledged))])
+                assert_equal(
+                    what,
+                    [value for _, value in own],
+                    [f"{producer.name} {number}" for number in range(len(acknowledged))],
+                )
                 moved = {pair for pair in acknowledged if pair[0] is not None} - set(own)
                 assert not moved, f"{what} are not at their acknowledged offsets: {sorted(moved)[:5]}"
         self.cluster.say(f"{sum(map(len, events))} acknowledged records are there once and in order")
@@ -244,7 +276,9 @@ class Workload:
         for reader in (copied, counts):
             reader.wait_for_end(self.cluster)
         for partition, records in enumerate(copied.records):
-            assert_equal(f"{COPIED}-{partition}", [value for *_, value in records], [value for _, value in events[partition]])
+            assert_equal(
+                f"{COPIED}-{partition}", [value for *_, value in records], [value for _, value in events[partition]]
+            )
         assert last_counts() == words, f"Kafka Streams counted {last_counts()}, not {words}"
         self.cluster.say("the transactional copy and the Kafka Streams counts are exact")
 

@@ -1,4 +1,5 @@
 """Marks that run a test's `cli` against Apache Kafka, as well as or in place of Tailwater."""
+
 import pytest
 
 KAFKA = pytest.param("kafka", marks=pytest.mark.kafka)

@@ -1,4 +1,5 @@
 """Runs a command on a pseudo-terminal, and keeps track of what its screen shows."""
+
 import codecs
 import fcntl
 import os
@@ -24,7 +25,9 @@ class Terminal:
         self.decoder = codecs.getincrementaldecoder("utf-8")()
         streams = dict.fromkeys(("stdin", "stdout", "stderr"), self.slave)
         cli.environment["TERM"] = "xterm"
-        self.process = cli.start(*words, **streams, start_new_session=True, preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0))
+        self.process = cli.start(
+            *words, **streams, start_new_session=True, preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+        )
 
     def __enter__(self):
         return self
@@ -53,7 +56,10 @@ class Terminal:
         while token := TOKEN.match(self.output, self.parsed):
             self.parsed = token.end()
             self.apply(*token.groups())
-        return "\n".join("".join(line.get(column, " ") for column in range(max(line, default=0) + 1)) for _, line in sorted(self.cells.items()))
+        return "\n".join(
+            "".join(line.get(column, " ") for column in range(max(line, default=0) + 1))
+            for _, line in sorted(self.cells.items())
+        )
 
     def apply(self, parameters, command, character):
         if command == "H":

@@ -1,4 +1,5 @@
 """Kafka's and rpk's spellings, configs, ACLs, transactions and `apply`."""
+
 import contextlib
 import json
 import subprocess
@@ -46,11 +47,17 @@ def values(cli, *words):
 
 def test_spellings(cli):
     """Kafka's and rpk's invocations work, and each change is confirmed."""
-    run = lambda line, **options: cli.text(*line.split(), **options)  # noqa: E731
-    run(f"topics --bootstrap-server {cli.address} --create --topic s --partitions 1 --replication-factor 1", says="created topic s with 1 partition")
+    run = lambda line, **options: cli.text(*line.split(), **options)
+    run(
+        f"topics --bootstrap-server {cli.address} --create --topic s --partitions 1 --replication-factor 1",
+        says="created topic s with 1 partition",
+    )
     wait_for_topic(cli, "s")
     run("topic create s --if-not-exists", says="already exists")
-    run("topic alter-config s --set retention.ms=7200000 --dry-run", says="nothing was changed: would have changed topic s")
+    run(
+        "topic alter-config s --set retention.ms=7200000 --dry-run",
+        says="nothing was changed: would have changed topic s",
+    )
     run("topic alter-config s --set retention.ms=7200000", says="^changed topic s: set retention.ms=7200000")
     run("topic produce s", stdin=b"a\nb\nc\n")
     assert run("consume --topic s --from-beginning --follow --max-messages 2 --group spelled") == "a\nb\n"
@@ -59,13 +66,22 @@ def test_spellings(cli):
     assert json.loads(run("--format json cluster info"))
     run("-b 127.0.0.1:1 check lag", status=3)
     [row] = cli.rows("group", "--describe", "--group", "spelled")
-    assert (row["state"], row["committed_offset"], row["log_end_offset"], row["lag"], row["client"]) == ("Empty", 2, 3, 1, None), row
+    assert (row["state"], row["committed_offset"], row["log_end_offset"], row["lag"], row["client"]) == (
+        "Empty",
+        2,
+        3,
+        1,
+        None,
+    ), row
     assert row in cli.rows("groups", "describe", "--all-groups")
     assert [row] == cli.rows("groups", "--describe", "--group", "spelled", "--offsets")
     [state] = cli.rows("groups", "--describe", "--group", "spelled", "--state")
     assert (state["group"], state["state"], state["members"]) == ("spelled", "Empty", 0), state
     for flag, lag in (("--shift-by -1", 2), ("--to-latest", 0), ("--to-datetime 2020-01-01T00:00:00.000", 3)):
-        run(f"groups --reset-offsets --group spelled --all-topics {flag} --execute", says="reset the offsets of group spelled in 1 partition")
+        run(
+            f"groups --reset-offsets --group spelled --all-topics {flag} --execute",
+            says="reset the offsets of group spelled in 1 partition",
+        )
         assert [row["lag"] for row in cli.rows("groups", "lag") if row["group"] == "spelled"] == [lag], flag
     run("consume s --jq .value|nothing", status=2, says="column 8: undefined filter")
     run("topic trim-prefix s --offset 1 --no-confirm", says="deleted the records of s-0 before offset 1")
@@ -75,14 +91,21 @@ def test_spellings(cli):
     if cli.name == "Tailwater":
         run("latency PRODUCE", says="requests? since startup")
         idle = cli.start("produce", "connected", "-X", "client.id=connected", stdin=subprocess.PIPE)
-        principals = lambda: [row["principal"] for row in cli.rows("connections") if row["client"] == "connected"]  # noqa: E731
+        principals = lambda: [row["principal"] for row in cli.rows("connections") if row["client"] == "connected"]
         wait_until("the connection has a principal", lambda: "User:ANONYMOUS" in principals())
         idle.communicate(b"")
 
 
 def test_several_topics(cli):
     cli.run("topic", "create", "m1", "m2", says="created topic m1\ncreated topic m2")
-    rows = cli.rows("topic", "create", "m1", "m3", status=1, says=r"created topic m3\n.*failed to create 1 of 2 topics \(m1\).*ALREADY_EXISTS")
+    rows = cli.rows(
+        "topic",
+        "create",
+        "m1",
+        "m3",
+        status=1,
+        says=r"created topic m3\n.*failed to create 1 of 2 topics \(m1\).*ALREADY_EXISTS",
+    )
     assert rows == [{"name": "m3", "changed": True}], rows
     assert cli.text("topic", "create", "m1", "--format", "json", status=1) == ""
     wait_for_topic(cli, "m3")
@@ -91,16 +114,21 @@ def test_several_topics(cli):
 
 
 def test_console_properties(cli):
-    run = lambda line, **options: cli.text(*line.split(), **options)  # noqa: E731
+    run = lambda line, **options: cli.text(*line.split(), **options)
     run("topic create keyed -p 1 -c message.timestamp.type=LogAppendTime")
     wait_for_topic(cli, "keyed")
     run("produce --topic keyed --property parse.key=true --reader-property key.separator=: -H h=1", stdin=b"a:b:c\n")
     run("produce keyed --property parse.key=true", stdin=b"k\tv\nno key\n", status=1, says="line 2.*key.separator")
     run("produce keyed --null")
     assert run("consume --topic keyed --property print.key=true") == "a\tb:c\nk\tv\nnull\tnull\n"
-    fields = " ".join(f"--formatter-property print.{field}=true" for field in ("key", "headers", "offset", "partition", "timestamp"))
+    fields = " ".join(
+        f"--formatter-property print.{field}=true" for field in ("key", "headers", "offset", "partition", "timestamp")
+    )
     timestamp = run("consume keyed -n 1 -f %T")
-    assert run(f"consume keyed -n 1 {fields} --property key.separator=|") == f"LogAppendTime:{timestamp}|Partition:0|Offset:0|h:1|a|b:c\n"
+    assert (
+        run(f"consume keyed -n 1 {fields} --property key.separator=|")
+        == f"LogAppendTime:{timestamp}|Partition:0|Offset:0|h:1|a|b:c\n"
+    )
     run("consume keyed --property no=1", status=2, says="`no`.*print.key")
     run("produce keyed --property no=1", status=2, says="`no`.*parse.key")
     run("topic delete keyed -y")
@@ -108,13 +136,25 @@ def test_console_properties(cli):
 
 def test_broker_configs(cli):
     key, broker = "message.max.bytes", ["--broker", cli.rows("info")[0]["broker"]]
-    shows = lambda *expected: wait_until(f"{key} is {expected}", lambda: values(cli, key, *broker)[key][-len(expected) :] == expected)  # noqa: E731
+    shows = lambda *expected: wait_until(
+        f"{key} is {expected}", lambda: values(cli, key, *broker)[key][-len(expected) :] == expected
+    )
     cli.run("configs", "set", f"{key}=3000000", "--dry-run", says="nothing was changed")
     shows("default")
     cli.run("configs", "set", f"{key}=2000000", says=f"changed the cluster default: set {key}=2000000")
     shows("2000000", "cluster-default")
     assert values(cli)[key] == ("2000000", "cluster-default")
-    cli.run("configs", "--alter", "--entity-type", "brokers", "--entity-name", broker[1], "--add-config", f"{key}=1500000", says="changed broker")
+    cli.run(
+        "configs",
+        "--alter",
+        "--entity-type",
+        "brokers",
+        "--entity-name",
+        broker[1],
+        "--add-config",
+        f"{key}=1500000",
+        says="changed broker",
+    )
     shows("1500000", "broker")
     cli.run("configs", "unset", key, *broker, says=f"unset {key}")
     cli.run("cluster", "config", "unset", key)
@@ -137,23 +177,43 @@ def begin_transaction(cli, name, is_registered=True, age_ms=5000):
     """Writes one transactional record to txn-0. Without `is_registered`, the coordinator does not learn of it."""
     with contextlib.closing(Connection(cli.address, definitions())) as connection:
         call_until_accepted(connection, FIND_COORDINATOR, 1, {"key": name, "key_type": 1})
-        found = call_until_accepted(connection, INIT_PRODUCER_ID, 1, {"transactional_id": name, "transaction_timeout_ms": 600_000})
+        found = call_until_accepted(
+            connection, INIT_PRODUCER_ID, 1, {"transactional_id": name, "transaction_timeout_ms": 600_000}
+        )
         producer = {"producer_id": found["producer_id"], "producer_epoch": found["producer_epoch"]}
         if is_registered:
-            request = {f"v3_and_below_{key}": value for key, value in {"transactional_id": name, **producer, "topics": [{"name": "txn", "partitions": [0]}]}.items()}
-            error = lambda response: response["results_by_topic_v3_and_below"][0]["results_by_partition"][0]["partition_error_code"]  # noqa: E731
+            request = {
+                f"v3_and_below_{key}": value
+                for key, value in {
+                    "transactional_id": name,
+                    **producer,
+                    "topics": [{"name": "txn", "partitions": [0]}],
+                }.items()
+            }
+            error = lambda response: response["results_by_topic_v3_and_below"][0]["results_by_partition"][0][
+                "partition_error_code"
+            ]
             call_until_accepted(connection, ADD_PARTITIONS_TO_TXN, 1, request, error)
-        records = batch([name.encode()], int(time.time() * 1000) - age_ms, attributes=0x10, producer=(*producer.values(), 0))
-        request = {"transactional_id": name, "acks": -1, "timeout_ms": 30_000, "topic_data": [{"name": "txn", "partition_data": [{"index": 0, "records": records}]}]}
-        result = lambda response: response["responses"][0]["partition_responses"][0]  # noqa: E731
-        return result(call_until_accepted(connection, PRODUCE, 7, request, lambda response: result(response)["error_code"]))["base_offset"]
+        records = batch(
+            [name.encode()], int(time.time() * 1000) - age_ms, attributes=0x10, producer=(*producer.values(), 0)
+        )
+        request = {
+            "transactional_id": name,
+            "acks": -1,
+            "timeout_ms": 30_000,
+            "topic_data": [{"name": "txn", "partition_data": [{"index": 0, "records": records}]}],
+        }
+        result = lambda response: response["responses"][0]["partition_responses"][0]
+        return result(
+            call_until_accepted(connection, PRODUCE, 7, request, lambda response: result(response)["error_code"])
+        )["base_offset"]
 
 
 def test_transactions(cli):
     cli.run("topics", "create", "txn", "-p", 1)
     wait_for_topic(cli, "txn")
     find = ["transactions", "find-hanging", "--topic", "txn", "--older-than", "0s"]
-    at = lambda offset: ["transactions", "abort", "--topic", "txn", "--partition", 0, "--start-offset", offset]  # noqa: E731
+    at = lambda offset: ["transactions", "abort", "--topic", "txn", "--partition", 0, "--start-offset", offset]
 
     def unblocks(word, *abort, says):
         cli.run("produce", "txn", word)
@@ -192,12 +252,19 @@ def test_transactions(cli):
 
 def test_acls(acl_broker):
     cli = acl_broker.cli
+
     def lists(*expected):
-        found = lambda: {f"{row['operation']} {row['resource']}" for row in cli.rows("acl", "list", "--principal", "ann")}  # noqa: E731
+        found = lambda: {
+            f"{row['operation']} {row['resource']}" for row in cli.rows("acl", "list", "--principal", "ann")
+        }
         wait_until(f"ann has {expected}", lambda: found() == set(expected))
 
-    cli.run("acls", "allow", "ann", "read,write,DescribeConfigs", "topic:a", says="added ACL: allow User:ann read topic:a")
-    cli.run(*"acls --add --allow-principal User:ann --consumer --topic b --group g --resource-pattern-type prefixed".split())
+    cli.run(
+        "acls", "allow", "ann", "read,write,DescribeConfigs", "topic:a", says="added ACL: allow User:ann read topic:a"
+    )
+    cli.run(
+        *"acls --add --allow-principal User:ann --consumer --topic b --group g --resource-pattern-type prefixed".split()
+    )
     prefixed = ["read topic:b*", "describe topic:b*", "read group:g*"]
     lists("read topic:a", "write topic:a", "describe_configs topic:a", *prefixed)
     cli.run("acls", "remove", "ann", "write", "topic:a", "-y", says="^removed ACL: allow User:ann write topic:a\n$")
@@ -214,7 +281,9 @@ def test_apply_file(acl_broker):
     """This deletes all other topics of the broker."""
     cli = acl_broker.cli
     example = ["apply", "-f", EXAMPLE]
-    assert "+ topic shop.orders\n    partitions: 6\n" in cli.text(*example, "--diff", status=4, says="9 changes to apply")
+    assert "+ topic shop.orders\n    partitions: 6\n" in cli.text(
+        *example, "--diff", status=4, says="9 changes to apply"
+    )
     assert "shop.orders" not in cli.text("topics", "list")
     cli.run(*example, says="applied: create topic shop.orders(?s:.*)applied 9 changes")
     assert cli.rows(*example, "--diff", says="matches") == []
@@ -225,14 +294,22 @@ def test_apply_file(acl_broker):
         ("  a:\n    partition: 1\n", 2, "unknown field `partition`.*line 4"),
         ("  a:\n    configs:\n      segment.ms: 600000\n      no.such: 1\n", 1, "stdin:6: .*INVALID_CONFIG"),
         ("  a:\n    replication_factor: 3\n", 1, "stdin:3: .*INVALID_REPLICATION_FACTOR"),
-        ("  shop.orders:\n    partitions: 5\n    replication_factor: 2\n", 1, "stdin:4: .*cannot be removed.*\n.*stdin:5: .*rebalance"),
+        (
+            "  shop.orders:\n    partitions: 5\n    replication_factor: 2\n",
+            1,
+            "stdin:4: .*cannot be removed.*\n.*stdin:5: .*rebalance",
+        ),
         ("  shop.orders:\n    configs: {retention.ms: 1000}\n", 1, "stdin:4: .*lower retention.*--allow-destructive"),
         ("  shop.orders:\n    configs: {cleanup.policy: compact}\n", 1, "another cleanup policy"),
         ("  __consumer_offsets: {}\n", 2, "stdin:3: .*internal"),
         ("brokers:\n  default:\n    log.retention.ms: 1000\n", 1, "stdin:5: .*lower retention"),
         ("brokers:\n  default:\n    log.retension.ms: 1000\n", 1, "stdin:5: unknown broker configuration"),
         ("brokers:\n  99: {}\n", 1, "stdin:4: broker 99 is not running"),
-        ("brokers:\n  1:\n    listener.name.a.ssl.key.password: hunter2\n", 2, "^(?!(?s:.*)hunter2)(?s:.*)stdin:5: .*is a secret"),
+        (
+            "brokers:\n  1:\n    listener.name.a.ssl.key.password: hunter2\n",
+            2,
+            "^(?!(?s:.*)hunter2)(?s:.*)stdin:5: .*is a secret",
+        ),
         ("acls:\n- {principal: a, resource: cluster, allow: [fly]}\n", 2, "stdin:4: unknown operation"),
         ("acls:\n- {principal: a, resource: 'group:g', allow: [write]}\n", 1, "no such operation"),
         ("quotas:\n- {user: a, limits: {connections: 5}}\n", 1, "stdin:4: .*INVALID_REQUEST"),
@@ -255,11 +332,19 @@ quotas: [{user: =default, client_id: default, limits: {request: 12.5}}]
     secret = "listener.name.sasl_plaintext.ssl.key.password"
     # Tailwater has no dynamic secrets.
     has_secret = cli.name == "Kafka"
-    cli.run("configs", "set", "--broker", 1, f"{secret}=env:SECRET", status=0 if has_secret else 1, says="^(?!.*hunter2)")
+    cli.run(
+        "configs", "set", "--broker", 1, f"{secret}=env:SECRET", status=0 if has_secret else 1, says="^(?!.*hunter2)"
+    )
     cli.run("configs", "set", "leader.replication.throttled.rate=1000000000")
     wait_until("the throttle is set", lambda: "leader.replication.throttled.rate" in values(cli))
-    exported = cli.text("apply", "export", says="^warning: schemas are not exported.*\n" + (f"omitted the secret {secret}" if has_secret else "$"))
-    assert not any(word in exported for word in ("hunter2", "password", "throttled", "__consumer", "retention.hours")), exported
+    exported = cli.text(
+        "apply",
+        "export",
+        says="^warning: schemas are not exported.*\n" + (f"omitted the secret {secret}" if has_secret else "$"),
+    )
+    assert not any(
+        word in exported for word in ("hunter2", "password", "throttled", "__consumer", "retention.hours")
+    ), exported
     assert apply(cli, exported, "--prune", says="matches") == ""
     assert apply(cli, json.dumps(cli.rows("apply", "export")), "--prune", says="matches") == ""
 
@@ -271,7 +356,12 @@ quotas: [{user: =default, client_id: default, limits: {request: 12.5}}]
     apply(cli, smaller, "--prune", "--allow-destructive")
     left = {row["topic"] for row in cli.rows("topics", "list", "--internal")} - {"__transaction_state"}
     assert left == {"shop.orders", "_schemas", "__consumer_offsets"}, left
-    assert cli.rows("acls", "list") == cli.rows("quotas", "list") == cli.rows("topics", "describe", "shop.orders", "--configs") == []
+    assert (
+        cli.rows("acls", "list")
+        == cli.rows("quotas", "list")
+        == cli.rows("topics", "describe", "shop.orders", "--configs")
+        == []
+    )
     assert not has_secret or values(cli, "--broker", 1)[secret][0] == "(sensitive)"
     assert "leader.replication.throttled.rate" in values(cli)
 
@@ -280,7 +370,12 @@ def test_apply_as_user(acl_broker):
     """A user without super user rights cannot lock themselves out, and learns what a failed run has applied."""
     cli = acl_broker.cli
     cli.run("users", "add", "ci", stdin=b"secret\n", says="saved the credentials of user ci")
-    sasl = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=SCRAM-SHA-256", "sasl.username=ci", "sasl.password=env:SECRET"]
+    sasl = [
+        "security.protocol=SASL_PLAINTEXT",
+        "sasl.mechanism=SCRAM-SHA-256",
+        "sasl.username=ci",
+        "sasl.password=env:SECRET",
+    ]
     user = ["-b", acl_broker.sasl_bootstrap, *(word for setting in sasl for word in ("-X", setting))]
     cli.environment["SECRET"] = "secret"
     own = "acls:\n- {principal: ci, resource: 'topic:ci.*', allow: [create, describe, describe_configs]}\n"

@@ -1,4 +1,5 @@
 """The `cluster` commands, and other commands while the nodes of a cluster fail."""
+
 import contextlib
 import json
 import os
@@ -48,8 +49,15 @@ def test_single_broker(cli):
     """Runs against a standalone broker and against Kafka."""
     found = cli.rows("cluster", "status")[0]
     [broker] = found["brokers"]
-    assert (found["controller"], found["under_replicated"], broker["state"], broker["role"]) == (1, 0, "active", "controller"), found
-    assert "METADATA_LAG" in cli.text("cluster", "status") and "metadata_lag:" in cli.text("cluster", "status", "--format", "help")
+    assert (found["controller"], found["under_replicated"], broker["state"], broker["role"]) == (
+        1,
+        0,
+        "active",
+        "controller",
+    ), found
+    assert "METADATA_LAG" in cli.text("cluster", "status") and "metadata_lag:" in cli.text(
+        "cluster", "status", "--format", "help"
+    )
     assert cli.text("cluster", "rebalance", "-y", says="nothing to do") == "" and cli.rows("cluster", "rebalance") == []
     cli.run("cluster", "rebalance", "--replication-factor", 2, status=1 if found["partitions"] else 0)
     cli.run("cluster", "decommission", 1, "-y", status=1, says="too few brokers")
@@ -106,12 +114,19 @@ def clients_survive_a_failure(cli, nodes):
     nodes[1].kill()
     cli.run("produce", "orders", "--template", "{{i}}", "-n", 100)
     assert len(cli.text("consume", "orders").split()) == 200
-    assert sum(row["lag"] for row in cli.rows("groups", "lag", "readers")) <= 150 and "readers" in cli.text("groups", "list")
+    assert sum(row["lag"] for row in cli.rows("groups", "lag", "readers")) <= 150 and "readers" in cli.text(
+        "groups", "list"
+    )
     wait_until("broker 1 is fenced", lambda: status(cli)["brokers"][1]["state"] == "fenced")
     found = status(cli)
     assert found["under_replicated"] == found["partitions"] and found["unhealthy"][0]["lagging"] == [1], found
-    wait_until("the gauges agree", lambda: sum(nodes[node].metric("under_replicated_partitions") for node in (2, 3)) == found["partitions"])
-    wait_until("one node is the controller", lambda: sum(nodes[node].metric("active_controller") for node in (2, 3)) == 1)
+    wait_until(
+        "the gauges agree",
+        lambda: sum(nodes[node].metric("under_replicated_partitions") for node in (2, 3)) == found["partitions"],
+    )
+    wait_until(
+        "one node is the controller", lambda: sum(nodes[node].metric("active_controller") for node in (2, 3)) == 1
+    )
     cli.run("cluster", "rebalance", "-y", status=1, says="broker 1 has replicas but is not running")
     nodes[2].kill()
     wait_until("there is no quorum", lambda: status(cli)["controller"] is None)
@@ -127,7 +142,10 @@ def maintenance(cli):
     assert re.search(r"\[y/N\] nothing was changed", on_terminal(cli, "n", "cluster", "maintenance", 2))
     assert status(cli)["brokers"][2]["state"] == "active"
     assert "leads no partitions" in on_terminal(cli, "y", "cluster", "maintenance", 2)
-    wait_until("broker 2 is in maintenance", lambda: (status(cli)["brokers"][2]["state"], status(cli)["brokers"][2]["leaders"]) == ("maintenance", 0))
+    wait_until(
+        "broker 2 is in maintenance",
+        lambda: (status(cli)["brokers"][2]["state"], status(cli)["brokers"][2]["leaders"]) == ("maintenance", 0),
+    )
     cli.run("cluster", "maintenance", 2, "--end", "-y")
     wait_until("broker 2 leads again", lambda: status(cli)["brokers"][2]["leaders"] > 0)
 
@@ -144,7 +162,10 @@ def grow_and_shrink(cli, cluster):
     assert wait_until_healthy(cli, 4)["brokers"][4]["role"] == "observer"
     assert cli.rows("cluster", "rebalance", "--dry-run")
     slow = cli.start("cluster", "rebalance", "-y", "--throttle", "10kB")
-    wait_until("a throttled replica lags", lambda: any(row["topic"] == "large" and row["lag"] and row["lag"][0] for row in status(cli)["reassignments"]))
+    wait_until(
+        "a throttled replica lags",
+        lambda: any(row["topic"] == "large" and row["lag"] and row["lag"][0] for row in status(cli)["reassignments"]),
+    )
     assert is_throttled()
     slow.send_signal(signal.SIGINT)
     assert slow.wait(60) == -signal.SIGINT

@@ -1,4 +1,5 @@
 """The commands for topics, records, groups and operators, and what the client does on its own."""
+
 import base64
 import itertools
 import json
@@ -43,7 +44,14 @@ def create(cli, topic, *words):
 def test_info(cli):
     [broker] = cli.rows("info")
     assert broker["address"].endswith(cli.address.split(":")[1]) and broker["controller"], broker
-    assert cli.text("info").splitlines()[0].split() == ["BROKER", "ADDRESS", "RACK", "CONTROLLER", "LEADER_COUNT", "CLUSTER"]
+    assert cli.text("info").splitlines()[0].split() == [
+        "BROKER",
+        "ADDRESS",
+        "RACK",
+        "CONTROLLER",
+        "LEADER_COUNT",
+        "CLUSTER",
+    ]
 
 
 @also_on_kafka
@@ -59,12 +67,19 @@ def test_topics(cli):
     cli.run("topics", "alter", "plain", "-c", "max.message.bytes=2000000", "--reset", "retention.ms")
     own = lambda: {config["config"]: config["value"] for config in cli.rows("topics", "describe", "plain", "--configs")}
     wait_until("the config change is visible", lambda: own() == {"max.message.bytes": "2000000"})
-    assert cli.text("topics", "describe", "plain").split("\n\n")[1].split() == ["CONFIG", "VALUE", "max.message.bytes", "2000000"]
+    assert cli.text("topics", "describe", "plain").split("\n\n")[1].split() == [
+        "CONFIG",
+        "VALUE",
+        "max.message.bytes",
+        "2000000",
+    ]
     assert "CONFIG" not in cli.text("topics", "describe", "plain", "-p")
     cli.run("topics", "add-partitions", "plain", 2)
     wait_until("the new partitions are online", lambda: online_partitions(cli, "plain") == 5)
     parts = cli.rows("topics", "describe", "plain")
-    assert [part["partition"] for part in parts] == [0, 1, 2, 3, 4] and all(part["log_end_offset"] == 0 for part in parts), parts
+    assert [part["partition"] for part in parts] == [0, 1, 2, 3, 4] and all(
+        part["log_end_offset"] == 0 for part in parts
+    ), parts
     cli.run("topics", "add-partitions", "plain", 0, status=2)
     cli.run("check", "disk", "--crit", 101)
     wait_until("the cluster is healthy", lambda: cli.start("check", "cluster").wait() == 0)
@@ -86,7 +101,10 @@ def test_records(cli):
     cli.run("produce", "r", "-f", r"%k %v\n", stdin=b"b five\nc six six\n")
     cli.run("produce", "r", "-k", "a", "--null")
     cli.run("produce", "r", "x", "-n", 3, "-z", "zstd", "--acks", 1)
-    wait_until("the records are durable and therefore visible", lambda: cli.rows("topics", "describe", "r")[0]["log_end_offset"] == 10)
+    wait_until(
+        "the records are durable and therefore visible",
+        lambda: cli.rows("topics", "describe", "r")[0]["log_end_offset"] == 10,
+    )
     got = cli.run("consume", "r", "-f", r"%o|%k|%s|%S|%h\n").decode().splitlines()
     expected = ["0|a|first|5|h=1,h=2", "1||two|3|", "2|||0|", "3||four|4|", "4|b|five|4|", "5|c|six six|7|"]
     assert got[:6] == expected and got[6:] == ["6|a||-1|", "7||x|1|", "8||x|1|", "9||x|1|"], got
@@ -96,23 +114,57 @@ def test_records(cli):
     assert len(offsets("--last", "1h")) == 10 and offsets("--at", "2099-01-01") == []
     assert offsets("--grep", "SIX", "-i") == ["5"] and offsets("--grep-key", "^[ab]$") == ["0", "4", "6"]
     assert offsets("--tail", 3) == ["7", "8", "9"] and offsets("-p", 0, "-o", 9) == ["9"]
-    assert cli.text("consume", "r", "--jq", "select(.key == \"b\") | .value") == '"five"\n'
-    assert [row["offset"] for row in cli.rows("consume", "r", "-n", 2)] == [0, 1] and cli.rows("consume", "r", "-o", "end") == []
+    assert cli.text("consume", "r", "--jq", 'select(.key == "b") | .value') == '"five"\n'
+    assert [row["offset"] for row in cli.rows("consume", "r", "-n", 2)] == [0, 1] and cli.rows(
+        "consume", "r", "-o", "end"
+    ) == []
     assert "timestamp: Unix" in cli.text("consume", "r", "--format", "help", "-b", "127.0.0.1:1")
-    for wrong in (["-o", "x"], ["--grep", "("], ["--jq", "{"], ["--sample", "2"] * 2, ["-p", 7], ["-f", "%z"], ["-X", "no=1"], ["-o", "start:+5"], ["-o", "0:3", "--follow"]):
+    for wrong in (
+        ["-o", "x"],
+        ["--grep", "("],
+        ["--jq", "{"],
+        ["--sample", "2"] * 2,
+        ["-p", 7],
+        ["-f", "%z"],
+        ["-X", "no=1"],
+        ["-o", "start:+5"],
+        ["-o", "0:3", "--follow"],
+    ):
         cli.run("consume", "r", *wrong, status=2)
     cli.run("produce", "r", "x", "-p", 9, status=2, says="partition 9 does not exist")
     cli.run("produce", "r", "--format", "jsonl", status=2, says="--input")
     cli.run("produce", "r", "x", "-m", "y", status=2)
     # Records before an invalid input line are still produced, and their count is reported.
     create(cli, "odd", "-p", 1)
-    cli.run("produce", "odd", "-f", "%k %v", status=1, says="(?s)producing 1 record\\b.*line 2", stdin=b"b five\nnone\n")
-    cli.run("produce", "odd", "--input", "jsonl", status=1, says="(?s)producing 1 record\\b.*line 2", stdin=b'{"value":{"n":1.10}}\n{"id":5}\n')
+    cli.run(
+        "produce", "odd", "-f", "%k %v", status=1, says="(?s)producing 1 record\\b.*line 2", stdin=b"b five\nnone\n"
+    )
+    cli.run(
+        "produce",
+        "odd",
+        "--input",
+        "jsonl",
+        status=1,
+        says="(?s)producing 1 record\\b.*line 2",
+        stdin=b'{"value":{"n":1.10}}\n{"id":5}\n',
+    )
     assert cli.text("consume", "odd") == 'five\n{"n":1.10}\n'
     assert cli.text("consume", "odd", "--jq", ".value.n", status=1, says="offset 0(?s:.*)1 record\\b") == "1.10\n"
     # A group stops at the record on which the expression fails, and commits only the records before it.
     cli.run("produce", "odd", "last")
-    assert cli.text("consume", "odd", "-G", "jq", "--jq", ".value | ascii_upcase", status=1, says="offset 1(?s:.*)without committing") == '"FIVE"\n'
+    assert (
+        cli.text(
+            "consume",
+            "odd",
+            "-G",
+            "jq",
+            "--jq",
+            ".value | ascii_upcase",
+            status=1,
+            says="offset 1(?s:.*)without committing",
+        )
+        == '"FIVE"\n'
+    )
     assert cli.text("consume", "odd", "-G", "jq", "-n", 2, "--follow") == '{"n":1.10}\nlast\n'
     cli.run("consume", "none", status=1, says="UNKNOWN_TOPIC_OR_PARTITION")
     cli.run("topics", "trim", "r", "--before", 4, says="--execute")
@@ -166,7 +218,9 @@ def test_follow(cli):
     lazy = cli.start("produce", "f", stdin=subprocess.PIPE)
     lazy.stdin.write(b"at once\nand the rest of this la")
     lazy.stdin.flush()
-    wait_until("a complete line is produced without waiting for the next one", lambda: "at once" in cli.text("consume", "f"))
+    wait_until(
+        "a complete line is produced without waiting for the next one", lambda: "at once" in cli.text("consume", "f")
+    )
     lazy.stdin.close()
     assert lazy.wait(60) == 0
     # The command exits silently when its output pipe is closed, and also exits on SIGINT.
@@ -228,7 +282,9 @@ for end, value in ((p.commit_transaction, "kept"), (p.abort_transaction, "given 
 """
     subprocess.run([sys.executable, "-c", script, cli.address], check=True)
     wait_until("the markers are written", lambda: cli.text("consume", "tx").splitlines() == ["kept", "kept too"])
-    assert cli.text("consume", "tx", "-o", "-2").splitlines() == ["kept", "kept too"], "a negative offset counts records, not offsets"
+    assert cli.text("consume", "tx", "-o", "-2").splitlines() == ["kept", "kept too"], (
+        "a negative offset counts records, not offsets"
+    )
     both = cli.text("consume", "tx", "-X", "isolation.level=read_uncommitted").splitlines()
     assert both == ["kept", "given up", "kept too"], both
 
@@ -265,7 +321,13 @@ def test_export_import(cli, pytestconfig):
         with lines.open("w") as file:
             for number in range(count):
                 header = [{"key": of_bytes() or "", "value": of_bytes()}] * (number % 3)
-                record = {"partition": number % 4, "timestamp": now + number % 1000, "key": of_bytes(), "value": of_bytes(), "headers": header}
+                record = {
+                    "partition": number % 4,
+                    "timestamp": now + number % 1000,
+                    "key": of_bytes(),
+                    "value": of_bytes(),
+                    "headers": header,
+                }
                 file.write(json.dumps(record) + "\n")
         cli.run("produce", "from", "--input", "jsonl", "--file", lines)
         first, second = Path(work) / "first", Path(work) / "second"
@@ -274,7 +336,11 @@ def test_export_import(cli, pytestconfig):
         assert "to" not in [row["topic"] for row in cli.rows("topics", "list")]
         cli.run("topics", "import", first, "--topic", "to", "--execute")
         cli.run("topics", "export", "to", "-o", second)
-        same = subprocess.run(f"cmp <(sed 's/\"topic\":\"from\"//' {first} | sort) <(sed 's/\"topic\":\"to\"//' {second} | sort)", shell=True, executable="/bin/bash")
+        same = subprocess.run(
+            f'cmp <(sed \'s/"topic":"from"//\' {first} | sort) <(sed \'s/"topic":"to"//\' {second} | sort)',
+            shell=True,
+            executable="/bin/bash",
+        )
         assert same.returncode == 0, "the imported records differ from the exported ones"
         with first.open() as exported:
             assert sum(1 for _ in exported) == count + 2, "the export has a header line and a trailer line"
@@ -300,15 +366,22 @@ def test_export_import(cli, pytestconfig):
 
 def trickle(address, client, topic, partition, seconds):
     """Sends one Produce v3 request byte by byte, spread over `seconds`."""
-    text = lambda name: struct.pack(">h", len(name)) + name.encode()  # noqa: E731
+    text = lambda name: struct.pack(">h", len(name)) + name.encode()
     records = batch([b"y"], int(time.time() * 1000))
-    body = struct.pack(">hhii", -1, -1, 30_000, 1) + text(topic) + struct.pack(">iii", 1, partition, len(records)) + records
+    body = (
+        struct.pack(">hhii", -1, -1, 30_000, 1)
+        + text(topic)
+        + struct.pack(">iii", 1, partition, len(records))
+        + records
+    )
     frame = struct.pack(">hhi", 0, 3, 1) + text(client) + body
     with socket.create_connection(tuple(address.split(":")), 60) as peer:
         peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         peer.sendall(struct.pack(">i", len(frame)))
         for byte in frame:
-            assert not select.select([peer], [], [], seconds / len(frame))[0], "the broker responded to an incomplete request"
+            assert not select.select([peer], [], [], seconds / len(frame))[0], (
+                "the broker responded to an incomplete request"
+            )
             peer.sendall(bytes([byte]))
         assert peer.recv(4)
 
@@ -338,9 +411,15 @@ def test_operators(cli):
     wait_until("the idle producer is connected", lambda: "the idle one" in cli.text("connections"))
     idle.communicate(b"")
     steady = cli.start("produce", "light", "w" * 100, "-n", 100_000, "--rate", 500)
-    of_light = lambda: next(row for row in cli.rows("partitions") if row["partition"] == "light-0")  # noqa: E731
-    wait_until("the partition's rate is reported", lambda: of_light()["records_per_s"] > 100 and of_light()["bytes_in_per_s"] > 10_000)
-    wait_until("the client's rate is reported", lambda: any(row["requests_per_s"] for row in cli.rows("top", "--by", "client", "--once")))
+    of_light = lambda: next(row for row in cli.rows("partitions") if row["partition"] == "light-0")
+    wait_until(
+        "the partition's rate is reported",
+        lambda: of_light()["records_per_s"] > 100 and of_light()["bytes_in_per_s"] > 10_000,
+    )
+    wait_until(
+        "the client's rate is reported",
+        lambda: any(row["requests_per_s"] for row in cli.rows("top", "--by", "client", "--once")),
+    )
     steady.kill()
     steady.wait()
     with tempfile.TemporaryDirectory() as work:
@@ -412,7 +491,9 @@ def test_unknown_build(cli):
 
 def test_connection_errors(cli):
     """Errors name every bootstrap server. A listener that never responds looks like a node that has not joined."""
-    cli.run("info", "-b", "127.0.0.1:1,127.0.0.1:2", status=3, says=r"127.0.0.1:1: .*127.0.0.1:2: .*\n.*tailwater serve")
+    cli.run(
+        "info", "-b", "127.0.0.1:1,127.0.0.1:2", status=3, says=r"127.0.0.1:1: .*127.0.0.1:2: .*\n.*tailwater serve"
+    )
     with socket.create_server(("127.0.0.1", 0)) as listener:
         silent = f"127.0.0.1:{listener.getsockname()[1]}"
         short = ["-X", "request.timeout.ms=200", "-X", "socket.connection.setup.timeout.ms=200"]
@@ -454,7 +535,13 @@ def test_client_side(cli):
     assert cli.text("consume", "ahead") == "typed\n"
     assert "tailwater" in cli.text("completions", "bash")
     create(cli, "completed")
-    environment = {**cli.environment, "COMPLETE": "bash", "_CLAP_COMPLETE_INDEX": "2", "_CLAP_IFS": "\n", "_CLAP_COMPLETE_COMP_TYPE": "9"}
+    environment = {
+        **cli.environment,
+        "COMPLETE": "bash",
+        "_CLAP_COMPLETE_INDEX": "2",
+        "_CLAP_IFS": "\n",
+        "_CLAP_COMPLETE_COMP_TYPE": "9",
+    }
     words = [BINARY, "--", "tailwater", "consume", "compl"]
     assert subprocess.run(words, env=environment, capture_output=True, text=True).stdout.split() == ["completed"]
 
@@ -468,7 +555,9 @@ def test_untrusted_text(cli):
     for group in ("x$(touch${IFS}y)", "x\x0bz", "x*", "x\x1b[2J\x9b", "x.plain"):
         cli.run("consume", "untrusted", "-G", group)
     environment = {**cli.environment, "COMPLETE": "bash", "_CLAP_COMPLETE_INDEX": "3", "_CLAP_IFS": "\n"}
-    offered = subprocess.run([BINARY, "--", "tailwater", "groups", "describe", "x"], env=environment, capture_output=True, text=True).stdout
+    offered = subprocess.run(
+        [BINARY, "--", "tailwater", "groups", "describe", "x"], env=environment, capture_output=True, text=True
+    ).stdout
     assert offered == "x.plain", offered
     consume = ["consume", "untrusted"]
     commands = [consume, [*consume, "-f", "%s"], [*consume, "--format", "jsonl"], ["topics", "export", "untrusted"]]

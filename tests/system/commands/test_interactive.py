@@ -1,4 +1,5 @@
 """`top` and `shell` on a terminal, colours, progress bars, `bench` and `quickstart`."""
+
 import contextlib
 import json
 import os
@@ -65,12 +66,24 @@ def test_shell_history(cli):
 
 def test_no_color(cli):
     cli.environment.pop("NO_COLOR", None)
-    serve = ["serve", "--in-memory", "--listen", "127.0.0.1:0", "--log-level", "warn", "--set", "log.message.format.version=3.0"]
+    serve = [
+        "serve",
+        "--in-memory",
+        "--listen",
+        "127.0.0.1:0",
+        "--log-level",
+        "warn",
+        "--set",
+        "log.message.format.version=3.0",
+    ]
     for words, ready in [(["topics", "--wrong"], "Usage"), (["top"], "q quit"), (serve, "recovered")]:
         for flags in ([], ["--no-color"]):
             with Terminal(cli, *flags, *words) as terminal:
                 terminal.wait_for(ready)
-                assert bool(re.search(r"\x1b\[(\d+;)?3[0-8](;[\d;]*)?m", terminal.output)) != bool(flags), (flags, words)
+                assert bool(re.search(r"\x1b\[(\d+;)?3[0-8](;[\d;]*)?m", terminal.output)) != bool(flags), (
+                    flags,
+                    words,
+                )
                 terminal.process.terminate()
                 terminal.wait()
 
@@ -94,7 +107,21 @@ def test_top_ui(cli, own_broker):
     with Terminal(cli, *words, "--api", "Nothing") as top:
         assert top.wait() == 2 and "\x1b" not in top.output, top.output
     with running(cli.start(*words, "--by", "topic", "--format", "jsonl")) as piped, Terminal(cli, *words) as top:
-        with running(cli.start("produce", "watched", "x" * 1000, "-n", 10**6, "--rate", 200, "-b", address, "-X", "client.id=a\x1b]0;b\x07")):
+        with running(
+            cli.start(
+                "produce",
+                "watched",
+                "x" * 1000,
+                "-n",
+                10**6,
+                "--rate",
+                200,
+                "-b",
+                address,
+                "-X",
+                "client.id=a\x1b]0;b\x07",
+            )
+        ):
             top.wait_for(r"(?s)records [1-9]\d*/s.*Throughput.*Produce latency.*[\u2801-\u28ff].*wal_")
             top.type("4")
             top.wait_for(r"watched +1 +[1-9]")
@@ -136,7 +163,9 @@ def test_progress(cli):
             with fifo.open("w") as pipe:
                 print(*['{"topic": "slow", "value": "x"}'] * 2, sep="\n", file=pipe, flush=True)
                 importing.wait_for(r"importing [1-9]\d* B")
-            assert importing.wait() == 0 and importing.screen().endswith("imported 2 records into slow"), importing.screen()
+            assert importing.wait() == 0 and importing.screen().endswith("imported 2 records into slow"), (
+                importing.screen()
+            )
 
 
 def bench_topics(cli, *words):
@@ -148,7 +177,9 @@ def test_bench(cli):
     """Every profile completes all its records, and no outcome leaves the topic behind."""
     for profile in cli.rows("bench", "--list"):
         rows = cli.rows("bench", profile["profile"], *BRIEF, "--rate", 1000, "--producers", 3, "--partitions", 2)
-        assert [row["measure"] for row in rows] == ["produce", "end-to-end"][: 1 + (profile["profile"] == "end-to-end")], rows
+        assert [row["measure"] for row in rows] == ["produce", "end-to-end"][
+            : 1 + (profile["profile"] == "end-to-end")
+        ], rows
         for row in rows:
             assert (row["records"], row["errors"], row["unfinished"], row["size"]) == (300, 0, 0, profile["size"]), row
             assert 0 < row["p50_us"] <= row["p99_us"] <= row["p999_us"] <= row["max_us"], row
@@ -170,10 +201,23 @@ def test_bench(cli):
 def bench_with_faults(cli, node, seconds):
     """Runs a benchmark whose broker stalls and then rejects its records. Returns the exit status, stderr and result."""
     address = node.address
-    words = ["bench", "latency", "-b", address, "--warm-up", "0s", "--duration", f"{seconds}s", "--rate", 20, "--format", "json"]
+    words = [
+        "bench",
+        "latency",
+        "-b",
+        address,
+        "--warm-up",
+        "0s",
+        "--duration",
+        f"{seconds}s",
+        "--rate",
+        20,
+        "--format",
+        "json",
+    ]
     with running(cli.start(*words)) as load:
         topic = re.search(r"tailwater-bench-\w+", load.stderr.readline().decode())[0]
-        has_records = lambda: cli.start("consume", topic, "-n", 2, "-f", "%o", "-b", address).communicate()[0] == b"01"  # noqa: E731
+        has_records = lambda: cli.start("consume", topic, "-n", 2, "-f", "%o", "-b", address).communicate()[0] == b"01"
         wait_until("the load has started", lambda: has_records() or load.poll() is not None)
         # The sleep is the injected fault.
         with node.paused():
@@ -225,10 +269,17 @@ def try_commands(cli, commands):
 def test_quickstart(cli):
     """The printed commands work, for answers on a terminal and for a secured node."""
     with tempfile.TemporaryDirectory() as work, contextlib.ExitStack() as stack:
-        serve = lambda commands: stack.enter_context(running(cli.start(*commands["serve"], *SMALL)))  # noqa: E731
+        serve = lambda commands: stack.enter_context(running(cli.start(*commands["serve"], *SMALL)))
         file = Path(work) / "trial.toml"
         with Terminal(cli, "quickstart", "-o", file, "--admin", free_address()) as terminal:
-            dialogue = [(r"Setup \[try\]", "maybe"), ("expected one of", ""), ("Data directory", f"{work}/my \"data\""), ("Address", "0.0.0.0:1"), ("wildcard", free_address()), (r"Security \[none\]", "")]
+            dialogue = [
+                (r"Setup \[try\]", "maybe"),
+                ("expected one of", ""),
+                ("Data directory", f'{work}/my "data"'),
+                ("Address", "0.0.0.0:1"),
+                ("wildcard", free_address()),
+                (r"Security \[none\]", ""),
+            ]
             for question, answer in dialogue:
                 terminal.wait_for(question)
                 terminal.type(answer + "\n")
@@ -239,7 +290,12 @@ def test_quickstart(cli):
         written = file.read_text()
         cli.run("quickstart", "-o", file, status=1, says="already exists")
         assert file.read_text() == written
-        for wrong in (["--setup", "cluster"], ["--voters", "1@a:1"], ["--data-dir", file], ["--setup", "cluster", "--voters", "1@a:1", "--node-id", 2]):
+        for wrong in (
+            ["--setup", "cluster"],
+            ["--voters", "1@a:1"],
+            ["--data-dir", file],
+            ["--setup", "cluster", "--voters", "1@a:1", "--node-id", 2],
+        ):
             cli.run("quickstart", "-o", f"{work}/none", *wrong, status=2)
         assert not Path(f"{work}/none").exists()
 
@@ -253,14 +309,20 @@ def test_quickstart(cli):
 def test_quickstart_cluster(cli):
     """The printed commands form a secured cluster."""
     with tempfile.TemporaryDirectory() as work, contextlib.ExitStack() as stack:
-        serve = lambda commands: stack.enter_context(running(cli.start(*commands["serve"], *SMALL)))  # noqa: E731
+        serve = lambda commands: stack.enter_context(running(cli.start(*commands["serve"], *SMALL)))
         voters = ",".join(f"{node}@{free_address()}" for node in (1, 2, 3))
-        nodes = [quickstart_commands(cli, "--setup", "cluster", "--voters", voters, "--node-id", node, *answers(work, node)) for node in (1, 2, 3)]
+        nodes = [
+            quickstart_commands(cli, "--setup", "cluster", "--voters", voters, "--node-id", node, *answers(work, node))
+            for node in (1, 2, 3)
+        ]
         serve(nodes[0])
         wait_until("node 1 has written its secrets", Path(f"{work}/1/secure/client.json").exists)
         for node in (2, 3):
             shutil.copytree(f"{work}/1/secure", f"{work}/{node}/secure")
             serve(nodes[node - 1])
-        wait_until("the cluster has formed", lambda: cli.start("info", *nodes[0]["cluster"][2:], "--format", "jsonl").communicate()[0].count(b"\n") == 3)
+        wait_until(
+            "the cluster has formed",
+            lambda: cli.start("info", *nodes[0]["cluster"][2:], "--format", "jsonl").communicate()[0].count(b"\n") == 3,
+        )
         try_commands(cli, nodes[0])
         cli.run("bench", "end-to-end", *nodes[0]["bench"][2:], *BRIEF)

@@ -1,4 +1,5 @@
 """Tests /metrics of a standalone broker, a mirror and a cluster, and compares them with docs/metrics.md."""
+
 import contextlib
 import json
 import re
@@ -86,13 +87,21 @@ def check_traffic_lag_and_errors(node):
     for api in ("Produce", "Fetch"):
         assert scrape.values("request_errors_total", api=api, error="UNKNOWN_TOPIC_OR_PARTITION") == [2], api
     size = sum(scrape.values("partition_log_size_bytes", topic="orders"))
-    expected = {"records_in_total": 40, "records_out_total": 40, "bytes_in_total": size, "bytes_out_total": size, "log_size_bytes": size}
+    expected = {
+        "records_in_total": 40,
+        "records_out_total": 40,
+        "bytes_in_total": size,
+        "bytes_out_total": size,
+        "log_size_bytes": size,
+    }
     assert size > 0 and {name: scrape.values(f"topic_{name}", topic="orders")[0] for name in expected} == expected
     assert scrape.values("partition_high_watermark", topic="orders") == [10] * 4
     assert (scrape.values("topics"), scrape.values("partitions")) == ([2], [7])
     assert 0 < scrape.values("disk_free_bytes")[0] <= scrape.values("disk_size_bytes")[0]
     scrape = scrape_when(node, "consumer_lag_records", [0, 20, 40], topic="orders")
-    half_hours = {group: scrape.values("consumer_lag_seconds", group=group)[0] // (HOUR / 2) for group in ("slow", "half", "done")}
+    half_hours = {
+        group: scrape.values("consumer_lag_seconds", group=group)[0] // (HOUR / 2) for group in ("slow", "half", "done")
+    }
     assert half_hours == {"slow": 4, "half": 1, "done": 0}, half_hours
     with socket.create_connection(("127.0.0.1", int(node.address.split(":")[1]))):
         return scrape_when(node, "connections", [1])
@@ -118,7 +127,9 @@ def standalone_and_mirror(new):
     optional = ["--latency-target", "1s", "--otlp-endpoint", f"http://127.0.0.1:{free_port()}"]
     node = start(new("limited"), *optional, *limits)
     scrape = check_traffic_lag_and_errors(node)
-    node.cluster.cli.run("topics", "alter", "orders", "-c", "remote.storage.enable=true", status=1, says="--remote-storage URL")
+    node.cluster.cli.run(
+        "topics", "alter", "orders", "-c", "remote.storage.enable=true", status=1, says="--remote-storage URL"
+    )
     mirror = start(new("mirror"))
     check_limits(node)
     mirror.cluster.cli.run("links", "create", "old", "--from", node.address, "--topics", "orders")
@@ -190,9 +201,13 @@ def check_documented(scrapes):
     documented = {name: (kind, sorted(re.findall(r"\w+", labels))) for name, kind, labels in rows}
     exported = {}
     for scrape in scrapes:
-        exported |= {name: shape for name, shape in scrape.metrics.items() if shape[1] is not None or name not in exported}
+        exported |= {
+            name: shape for name, shape in scrape.metrics.items() if shape[1] is not None or name not in exported
+        }
     names = documented.keys() | exported.keys()
-    differences = {name: (exported.get(name), documented.get(name)) for name in names if exported.get(name) != documented.get(name)}
+    differences = {
+        name: (exported.get(name), documented.get(name)) for name in names if exported.get(name) != documented.get(name)
+    }
     assert not differences, f"/metrics and {PAGE.name} differ (exported, documented): {differences}"
 
 

@@ -1,4 +1,5 @@
 """The flags of `serve`, and the commands that work on its files."""
+
 import os
 from pathlib import Path
 
@@ -14,7 +15,9 @@ SERVE = ["serve", "--in-memory", "--listen", "127.0.0.1:0"]
 def shard_cpus(broker):
     broker.address()
     threads = Path(f"/proc/{broker.process.pid}/task").iterdir()
-    return [os.sched_getaffinity(int(it.name)) for it in threads if (it / "comm").read_text() in ("shard-0\n", "shard-1\n")]
+    return [
+        os.sched_getaffinity(int(it.name)) for it in threads if (it / "comm").read_text() in ("shard-0\n", "shard-1\n")
+    ]
 
 
 def test_cpu_pinning(started):
@@ -25,7 +28,9 @@ def test_cpu_pinning(started):
         with started(*SERVE, "--engine", engine, "--no-cpu-pinning", "--shard-count", 2, "--enable-polling") as broker:
             found = shard_cpus(broker)
             assert len(found) >= 2 and all(cpus == usable for cpus in found), (engine, found)
-            assert broker.shown(r"shards +(.*)\n") == "2 without CPU pinning" and broker.shown(r"poll (\w+)") == "adaptive"
+            assert (
+                broker.shown(r"shards +(.*)\n") == "2 without CPU pinning" and broker.shown(r"poll (\w+)") == "adaptive"
+            )
     refused([*SERVE, "--no-cpu-pinning", "--cpus", min(usable)], "conflicts")
 
 

@@ -1,4 +1,5 @@
 """Most tests share one broker, which enforces ACLs on its SASL listener."""
+
 import base64
 import contextlib
 import html
@@ -39,7 +40,13 @@ class Site:
         self.open = Visitor(self.start_console(broker.bootstrap))
         self.secured = self.start_console(broker.sasl_bootstrap, "-X", "security.protocol=SASL_PLAINTEXT")
         self.create("orders", 3)
-        self.cli.run("produce", "orders", "-f", "%k %v", stdin="".join(f'k{n} {{"n":{n},"odd":{n % 2}}}\n' for n in range(300)).encode())
+        self.cli.run(
+            "produce",
+            "orders",
+            "-f",
+            "%k %v",
+            stdin="".join(f'k{n} {{"n":{n},"odd":{n % 2}}}\n' for n in range(300)).encode(),
+        )
         self.cli.run("consume", "orders", "-G", "billing")
 
     def start_console(self, bootstrap, *flags):
@@ -48,7 +55,19 @@ class Site:
         admin = ["--console-admin", self.admin] if self.admin else []
         console = Process(self.log)
         self.broker.processes.append(console)
-        console.spawn(BINARY, "services", "--services", "console", "--console", address, "--console-messages", "-b", bootstrap, *admin, *flags)
+        console.spawn(
+            BINARY,
+            "services",
+            "--services",
+            "console",
+            "--console",
+            address,
+            "--console-messages",
+            "-b",
+            bootstrap,
+            *admin,
+            *flags,
+        )
         wait_for_port(console.process, address)
         return address
 
@@ -104,7 +123,9 @@ def own_console(work, started, cleanup):
 def audited_topics(log):
     """Returns the user who created each topic, according to the broker's audit log."""
     entries = [json.loads(line) for line in log.read_text().split("\n")[:-1]]
-    created = [entry for entry in entries if entry["message"] == "change" and entry["api"]["operation"] == "CreateTopics"]
+    created = [
+        entry for entry in entries if entry["message"] == "change" and entry["api"]["operation"] == "CreateTopics"
+    ]
     return {entry["resources"][0]["name"]: entry["actor"]["user"]["name"] for entry in created}
 
 
@@ -142,9 +163,13 @@ def test_every_page_renders(site):
 def test_topic_is_created_searched_and_deleted_after_confirmation(site):
     browser = site.browser
     site.visit("/topic?name=orders&tab=configs")
-    browser.evaluate("{ const q = document.querySelector('[type=search]'); q.value = 'cleanup'; q.dispatchEvent(new Event('input', {bubbles: true})) }")
+    browser.evaluate(
+        "{ const q = document.querySelector('[type=search]'); q.value = 'cleanup'; q.dispatchEvent(new Event('input', {bubbles: true})) }"
+    )
     wait_until("the search is applied", lambda: "retention.ms" not in browser.text("[data-rows]"))
-    assert "cleanup.policy" in browser.text("[data-rows]") and "configs.q=cleanup" in browser.evaluate("location.search")
+    assert "cleanup.policy" in browser.text("[data-rows]") and "configs.q=cleanup" in browser.evaluate(
+        "location.search"
+    )
     site.visit("/topics")
     browser.click("[data-open=create-topic]")
     browser.submit("#create-topic form", topic="fresh", configs="no.such=1")
@@ -170,9 +195,13 @@ def test_records_are_text_and_tailed_live(site):
     site.open.change("produce", topic="untrusted", key=MARKUP, value=f'{{"{MARKUP}":1}}', headers=f"h={MARKUP}")
     site.browser.wait_for(MARKUP, "#tail")
     assert site.browser.evaluate("document.querySelector('#injected') === null")
-    assert MARKUP in site.visit("/messages?topic=untrusted") and site.browser.evaluate("document.querySelector('#injected') === null")
+    assert MARKUP in site.visit("/messages?topic=untrusted") and site.browser.evaluate(
+        "document.querySelector('#injected') === null"
+    )
     with contextlib.ExitStack() as streams:
-        first_lines = [streams.enter_context(site.open.send("/messages/tail?topic=untrusted")).readline() for _ in range(9)]
+        first_lines = [
+            streams.enter_context(site.open.send("/messages/tail?topic=untrusted")).readline() for _ in range(9)
+        ]
     assert first_lines[-1] == b"event: problem\n" and first_lines[0].startswith(b"id:"), first_lines
 
 
@@ -265,7 +294,9 @@ def test_download_is_limited_in_size(site):
     site.create("huge", 1)
     site.cli.run("produce", "huge", stdin=(b"x" * 900_000 + b"\n") * 20)
     assert len(json.loads(site.open.get("/messages/download?topic=huge&records=0-7"))["value"]) == 900_000
-    assert "16 MiB" in site.open.get("/messages/download?topic=huge&records=" + ".".join(f"0-{n}" for n in range(20)), 400)
+    assert "16 MiB" in site.open.get(
+        "/messages/download?topic=huge&records=" + ".".join(f"0-{n}" for n in range(20)), 400
+    )
 
 
 @pytest.mark.slow
@@ -315,7 +346,9 @@ def test_schema_is_edited_and_used_to_produce(site, own_console):
     visitor.change("delete-schema", subject="typed-value", version=2)
     page = visitor.get("/schema?subject=typed-value")
     assert "<dd>FULL</dd>" in page and "Version</dt><dd>1</dd>" in page
-    visitor.change("register-schema", subject="list", format="AVRO", schema='["null","Order"]', references="Order=typed-value:1")
+    visitor.change(
+        "register-schema", subject="list", format="AVRO", schema='["null","Order"]', references="Order=typed-value:1"
+    )
     visitor.change("delete-schema", 400, subject="typed-value")
     visitor.change("delete-schema", subject="list")
     visitor.get("/schema?subject=list", 404)
@@ -338,7 +371,9 @@ def test_overview_shows_maintenance_and_a_failed_node(site, deploy):
         site.screenshot("degraded")
         [internal] = re.findall(r"Internal partitions\s+(\d+)", text)
         assert re.search(r"Partitions\s+7\s", text) and f"{internal} under-replicated internal partitions" in text, text
-        assert re.findall("Running|Maintenance|Fenced|Not responding", text) == ["Running", "Maintenance", "Fenced"], text
+        assert re.findall("Running|Maintenance|Fenced|Not responding", text) == ["Running", "Maintenance", "Fenced"], (
+            text
+        )
         site.visit("/topics")
 
 
@@ -369,12 +404,29 @@ def test_broker_authorizes_each_user(site):
     assert browser.evaluate("document.cookie") == ""
 
     alice = Visitor(site.secured).sign_in("alice")
-    for path in ("/topic?name=orders", "/group?name=billing", "/latency", "/messages/download?topic=orders&records=0-0", "/message?topic=orders&partition=0&offset=0"):
+    for path in (
+        "/topic?name=orders",
+        "/group?name=billing",
+        "/latency",
+        "/messages/download?topic=orders&records=0-0",
+        "/message?topic=orders&partition=0&offset=0",
+    ):
         alice.get(path, 403)
-    assert all(name not in alice.get(path) for path in ("/", "/groups", "/brokers") for name in ("orders", "billing", "Stalls", "p99"))
+    assert all(
+        name not in alice.get(path)
+        for path in ("/", "/groups", "/brokers")
+        for name in ("orders", "billing", "Stalls", "p99")
+    )
     assert "Not authorized" in alice.get("/security")
     assert "Not authorized" in alice.change("set-password", 403, user="alice", password="other")
-    acl = {"principal": "alice", "permission": "ALLOW", "operation": "WRITE", "resource": "TOPIC", "pattern": "LITERAL", "name": "inbox"}
+    acl = {
+        "principal": "alice",
+        "permission": "ALLOW",
+        "operation": "WRITE",
+        "resource": "TOPIC",
+        "pattern": "LITERAL",
+        "name": "inbox",
+    }
     site.create("inbox", 1)
     site.open.change("create-acl", **acl)
     alice.shows("/topics", "inbox")
@@ -404,22 +456,42 @@ def test_plain_and_bearer_users_are_audited(work, own_console):
 
     audit, password = work / "audit", work / "password"
     password.write_text("secret")
-    handler = "org.apache.kafka.common.security.oauthbearer.internals.unsecured.OAuthBearerUnsecuredValidatorCallbackHandler"
+    handler = (
+        "org.apache.kafka.common.security.oauthbearer.internals.unsecured.OAuthBearerUnsecuredValidatorCallbackHandler"
+    )
     settings = ["sasl.enabled.mechanisms=PLAIN,OAUTHBEARER"]
     settings.append(f"listener.name.sasl_plaintext.oauthbearer.sasl.server.callback.handler.class={handler}")
-    flags = ["--listen", f"SASL_PLAINTEXT://{free_address()}", "--audit-log", audit, "--first-user", f"carol={password}", *(word for line in settings for word in ("--set", line))]
+    flags = [
+        "--listen",
+        f"SASL_PLAINTEXT://{free_address()}",
+        "--audit-log",
+        audit,
+        "--first-user",
+        f"carol={password}",
+        *(word for line in settings for word in ("--set", line)),
+    ]
     console, _ = own_console(*flags)
     Visitor(console).sign_in("carol", 401, "wrong", "PLAIN")
     Visitor(console).sign_in("carol", mechanism="PLAIN").change("create-topic", topic="by-plain")
     Visitor(console).sign_in("", 401, mechanism="OAUTHBEARER", token=token("dave", -3600))
-    Visitor(console).sign_in("", mechanism="OAUTHBEARER", token=token("dave", 3600)).change("create-topic", topic="by-bearer")
+    Visitor(console).sign_in("", mechanism="OAUTHBEARER", token=token("dave", 3600)).change(
+        "create-topic", topic="by-bearer"
+    )
     wait_until("both changes are audited", lambda: len(audited_topics(audit)) == 2)
     assert audited_topics(audit) == {"by-plain": "carol", "by-bearer": "dave"}, audited_topics(audit)
 
 
 def test_secure_broker_serves_the_console_over_https(work, own_console):
     audit, secure = work / "audit", work / "data/secure"
-    flags = ["--secure", "--audit-log", audit, "--console-tls-cert", secure / "server.pem", "--console-tls-key", secure / "server-key.pem"]
+    flags = [
+        "--secure",
+        "--audit-log",
+        audit,
+        "--console-tls-cert",
+        secure / "server.pem",
+        "--console-tls-key",
+        secure / "server-key.pem",
+    ]
     console, _ = own_console(*flags)
     admin = Visitor(console, secure / "ca.pem")
     admin.get("/topics", 303)
@@ -487,7 +559,9 @@ def test_ten_thousand_topics_are_searched_and_sorted(site, work, own_console):
     assert names("topics.sort=-Messages")[0] == "t7777"
     assert names("topics.q=t432") == topics[4320:4330]
     assert "of 10,000" in site.browser.open(f"{visitor.origin}/topics")
-    site.browser.evaluate("{ const q = document.querySelector('[type=search]'); q.value = 't9876'; q.dispatchEvent(new Event('input', {bubbles: true})) }")
+    site.browser.evaluate(
+        "{ const q = document.querySelector('[type=search]'); q.value = 't9876'; q.dispatchEvent(new Event('input', {bubbles: true})) }"
+    )
     site.browser.wait_for("t9876", "[data-rows]")
     site.visit("/topics")
 

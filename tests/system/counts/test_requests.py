@@ -172,13 +172,27 @@ LOADS = {
 def quiet_broker(work, engine, prefix=()):
     """Yields a broker that has finished its startup, and a `Load` that is connected to it."""
     port = free_port()
-    words = ["serve", "--listen", f"127.0.0.1:{port}", "--data-dir", work / "data", "--shards", 1, "--poll", "park", "--engine", engine]
+    words = [
+        "serve",
+        "--listen",
+        f"127.0.0.1:{port}",
+        "--data-dir",
+        work / "data",
+        "--shards",
+        1,
+        "--poll",
+        "park",
+        "--engine",
+        engine,
+    ]
     # Under valgrind many tasks count as stalls. Their warnings would add counts in proportion to the elapsed time.
     with Foreground(work / "broker.log", words, prefix, {"TAILWATER_LOG": "error"}) as broker:
         wait_for_port(broker.process, f"127.0.0.1:{port}")
         # Wait for the background work after startup: preallocating new WAL files.
         io = Path(f"/proc/{broker.process.pid}/io")
-        wait_until_stable("the number of written bytes", lambda: re.search(r"write_bytes: (\d+)", io.read_text())[1], seconds=0.5)
+        wait_until_stable(
+            "the number of written bytes", lambda: re.search(r"write_bytes: (\d+)", io.read_text())[1], seconds=0.5
+        )
         yield broker, Load(port)
         broker.kill()
 
@@ -211,7 +225,9 @@ def by_strace(work, engine):
         for name, workload in LOADS.items():
             workload(load)
             out = work / "calls"
-            tracing = subprocess.Popen(["strace", "-f", "-c", "-o", out, "-p", str(broker.process.pid)], stderr=subprocess.PIPE)
+            tracing = subprocess.Popen(
+                ["strace", "-f", "-c", "-o", out, "-p", str(broker.process.pid)], stderr=subprocess.PIPE
+            )
             # strace prints a line once it has attached to all threads.
             tracing.stderr.readline()
             requests = workload(load)

@@ -1,4 +1,5 @@
 """Prints the size and the time of a scrape of /metrics with 10,000 partitions."""
+
 import re
 import time
 
@@ -22,6 +23,8 @@ def test_scrape_of_ten_thousand_partitions(deploy):
             assert "tailwater_partitions 10003\n" in text
 
             unknown = re.search(r"(?m)^tailwater_consumer_lag_unknown (.*)", text)
-            print(f"{len(text.splitlines())} lines, {len(text)} bytes, {took_s * 1000:.0f} ms, unknown lags: {unknown and unknown[1]}")
+            print(
+                f"{len(text.splitlines())} lines, {len(text)} bytes, {took_s * 1000:.0f} ms, unknown lags: {unknown and unknown[1]}"
+            )
             # Outlast the caches of the page and of the lag.
             time.sleep(min(10, 1 + 10 * took_s))

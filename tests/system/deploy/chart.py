@@ -1,4 +1,5 @@
 """Renders the Helm chart and the compose file."""
+
 import json
 
 import yaml
@@ -23,7 +24,9 @@ def render(values, *options):
 
 
 def compose_services():
-    return json.loads(run(tool("docker-compose"), "-f", ROOT / "packaging/compose.yaml", "config", "--format", "json"))["services"]
+    return json.loads(run(tool("docker-compose"), "-f", ROOT / "packaging/compose.yaml", "config", "--format", "json"))[
+        "services"
+    ]
 
 
 def rules_of(rule_file):

@@ -1,4 +1,5 @@
 """The clients of the scenarios: kcat as the producer and for metadata, and the command line for the rest."""
+
 import itertools
 import json
 import subprocess

@@ -2,6 +2,7 @@
 
 Each has its own network, mount and PID namespaces, so it sends no traffic outside them and leaves no process behind.
 """
+
 import pytest
 
 from system.harness.tools import tool

@@ -3,6 +3,7 @@
 A container has its own network namespace and a read-only root with the files of packaging/image, and runs as that
 image's user. There are no cgroups, so its CPU and memory limits are passed as the settings that the broker would derive.
 """
+
 import contextlib
 import os
 import re
@@ -87,12 +88,16 @@ class Container:
             run("mount", "-o", "remount,bind,ro", self.root)
         self.host, self.environment = host, {**IMAGE_ENVIRONMENT, **self.limits, **environment}
         with self.log.open("a") as log:
-            self.process = subprocess.Popen(self.command(["tailwater", *arguments]), env=self.environment, stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                self.command(["tailwater", *arguments]), env=self.environment, stdout=log, stderr=log
+            )
 
     def execute(self, arguments):
         """Runs a command like `docker exec`."""
         self.check_running()
-        return subprocess.run(self.command(arguments), env=self.environment, capture_output=True, text=True, timeout=120, check=False)
+        return subprocess.run(
+            self.command(arguments), env=self.environment, capture_output=True, text=True, timeout=120, check=False
+        )
 
     def check_running(self):
         assert self.process.poll() is None, f"{self.name} exited with {self.process.returncode}"
@@ -114,7 +119,11 @@ def forward(listen, container, port):
             destination.shutdown(socket.SHUT_RDWR)
 
     def serve(client):
-        with contextlib.suppress(OSError), client, socket.create_connection((network.address(container.host), port)) as server:
+        with (
+            contextlib.suppress(OSError),
+            client,
+            socket.create_connection((network.address(container.host), port)) as server,
+        ):
             threading.Thread(target=copy, args=(server, client), daemon=True).start()
             copy(client, server)
 

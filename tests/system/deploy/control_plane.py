@@ -1,4 +1,5 @@
 """A real Kubernetes control plane: etcd, the API server and the controllers. kubelet.py runs its pods."""
+
 import base64
 import contextlib
 import http.client
@@ -27,7 +28,9 @@ class ControlPlane:
         self.tls = ssl.create_default_context(cafile=self.directory / "ca.crt")
         (self.directory / "tokens.csv").write_text(f"{TOKEN},admin,1,system:masters\n")
         config = {
-            "clusters": [{"name": "test", "cluster": {"server": "https://localhost:6443", "certificate-authority": "ca.crt"}}],
+            "clusters": [
+                {"name": "test", "cluster": {"server": "https://localhost:6443", "certificate-authority": "ca.crt"}}
+            ],
             "users": [{"name": "test", "user": {"token": TOKEN}}],
             "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
             "current-context": "test",
@@ -49,8 +52,17 @@ class ControlPlane:
         )
         wait_until("the API server is ready", self.is_ready, 240, 1)
         controllers = "statefulset,job,serviceaccount,garbagecollector"
-        self.spawn("kube-controller-manager", self.kubeconfig, f"--controllers={controllers}", "--leader-elect=false", "--secure-port=0")
-        self.create("/api/v1/namespaces", {"metadata": {"name": NAMESPACE, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}})
+        self.spawn(
+            "kube-controller-manager",
+            self.kubeconfig,
+            f"--controllers={controllers}",
+            "--leader-elect=false",
+            "--secure-port=0",
+        )
+        self.create(
+            "/api/v1/namespaces",
+            {"metadata": {"name": NAMESPACE, "labels": {"pod-security.kubernetes.io/enforce": "restricted"}}},
+        )
 
     def spawn(self, name, *flags):
         with (self.work / f"{name}.log").open("w") as log:
@@ -60,7 +72,9 @@ class ControlPlane:
         """Returns the status and the body."""
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
         with contextlib.closing(http.client.HTTPSConnection("localhost", 6443, context=self.tls)) as connection:
-            connection.request(method, path, body and json.dumps(body), {"Authorization": f"Bearer {TOKEN}", "Content-Type": kind})
+            connection.request(
+                method, path, body and json.dumps(body), {"Authorization": f"Bearer {TOKEN}", "Content-Type": kind}
+            )
             response = connection.getresponse()
             return response.status, response.read().decode()
 
@@ -81,7 +95,10 @@ class ControlPlane:
         return {key: base64.b64decode(value) for key, value in self.get(f"{CORE}/secrets/{name}")["data"].items()}
 
     def create_secret(self, name, files):
-        self.create(f"{CORE}/secrets", {"metadata": {"name": name}, "stringData": {key: value.decode() for key, value in files.items()}})
+        self.create(
+            f"{CORE}/secrets",
+            {"metadata": {"name": name}, "stringData": {key: value.decode() for key, value in files.items()}},
+        )
 
     def helm(self, command, *arguments):
         return run(tool("helm"), command, "tailwater", *arguments, self.kubeconfig, "--namespace", NAMESPACE)

@@ -1,4 +1,5 @@
 """A model of the kubelet and cluster DNS. It runs the pods of a real API server, and reports their status."""
+
 import datetime
 import os
 import threading
@@ -93,10 +94,15 @@ class Kubelet:
         if is_ready and host == 1:
             publish(f"tailwater.{DOMAIN}", host)
         now = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
-        self.report(pod, {"phase": "Running", "conditions": [{"type": "Ready", "status": str(is_ready), "lastTransitionTime": now}]})
+        self.report(
+            pod,
+            {"phase": "Running", "conditions": [{"type": "Ready", "status": str(is_ready), "lastTransitionTime": now}]},
+        )
 
     def report(self, pod, status):
         name, uid = pod["metadata"]["name"], pod["metadata"]["uid"]
-        code, body = self.api.request("PATCH", f"{CORE}/pods/{name}/status", {"metadata": {"uid": uid}, "status": status})
+        code, body = self.api.request(
+            "PATCH", f"{CORE}/pods/{name}/status", {"metadata": {"uid": uid}, "status": status}
+        )
         # The pod may have been deleted or replaced.
         assert code in (200, 404) or "metadata.uid" in body, body

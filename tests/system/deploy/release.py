@@ -1,4 +1,5 @@
 """Runs the rendered chart: a model of what the kubelet, the StatefulSet controller and cluster DNS do with it."""
+
 import base64
 import re
 import ssl
@@ -13,7 +14,11 @@ from system.harness.waiting import wait_until
 
 DOMAIN = f"{NAMESPACE}.svc.cluster.local"
 # Keeps a busy test machine from causing failovers and ISR changes.
-PATIENT = {"broker.session.timeout.ms": 5000, "controller.quorum.election.timeout.ms": 1000, "replica.stall.time.max.ms": 0}
+PATIENT = {
+    "broker.session.timeout.ms": 5000,
+    "controller.quorum.election.timeout.ms": 1000,
+    "replica.stall.time.max.ms": 0,
+}
 
 
 def http_get(url):
@@ -50,7 +55,9 @@ class Pod:
             "apps.kubernetes.io/pod-index": str(ordinal),
         }
         limits = self.spec["resources"]["limits"]
-        self.container = Container(work, self.name, cpus=limits["cpu"], memory_bytes=int(limits["memory"].removesuffix("Gi")) << 30)
+        self.container = Container(
+            work, self.name, cpus=limits["cpu"], memory_bytes=int(limits["memory"].removesuffix("Gi")) << 30
+        )
         volumes = {each["name"]: each for each in template["spec"]["volumes"]}
         claims = [each["metadata"]["name"] for each in release.stateful_set["volumeClaimTemplates"]]
         for mount in self.spec["volumeMounts"]:
@@ -120,7 +127,9 @@ class Release:
         for (kind, _), service in self.resources.items():
             if kind == "Service" and service["spec"].get("type") == "NodePort":
                 (port,), (pod,) = service["spec"]["ports"], [pod for pod in self.pods if pod.is_selected_by(service)]
-                forward((network.address(network.BRIDGE), port["nodePort"]), pod.container, pod.port(port["targetPort"]))
+                forward(
+                    (network.address(network.BRIDGE), port["nodePort"]), pod.container, pod.port(port["targetPort"])
+                )
 
     def run_command_from_notes(self):
         """Runs the `kubectl exec` command that Helm prints after the installation, and returns its output."""
@@ -140,8 +149,38 @@ def install(work, values, secrets=None):
 
 def certificate(work, names):
     """Returns the files of a TLS Secret."""
-    request = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "1"]
+    request = [
+        "openssl",
+        "req",
+        "-x509",
+        "-newkey",
+        "ec",
+        "-pkeyopt",
+        "ec_paramgen_curve:P-256",
+        "-nodes",
+        "-days",
+        "1",
+    ]
     run(*request, "-subj", "/CN=CA", "-keyout", "ca.key", "-out", "ca.crt", cwd=work)
-    extensions = ["-addext", "basicConstraints=CA:FALSE", "-addext", "subjectAltName=" + ",".join(f"DNS:{name}" for name in names)]
-    run(*request, "-subj", "/CN=broker", "-keyout", "tls.key", "-out", "tls.crt", "-CA", "ca.crt", "-CAkey", "ca.key", *extensions, cwd=work)
+    extensions = [
+        "-addext",
+        "basicConstraints=CA:FALSE",
+        "-addext",
+        "subjectAltName=" + ",".join(f"DNS:{name}" for name in names),
+    ]
+    run(
+        *request,
+        "-subj",
+        "/CN=broker",
+        "-keyout",
+        "tls.key",
+        "-out",
+        "tls.crt",
+        "-CA",
+        "ca.crt",
+        "-CAkey",
+        "ca.key",
+        *extensions,
+        cwd=work,
+    )
     return {name: (work / name).read_bytes() for name in ("tls.crt", "tls.key", "ca.crt")}

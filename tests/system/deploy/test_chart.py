@@ -1,4 +1,5 @@
 """Renders the Helm chart, and checks it, the compose file, the workflows and the alert rules without starting a broker."""
+
 import json
 import re
 import tomllib
@@ -38,9 +39,16 @@ EVERY_OPTION = {
     "edge": {"secretName": "site"},
     "apply": {"file": {"topics": {"orders": {}}}, "secretName": "passwords", "flags": ["--prune"]},
     "rebalance": {"flags": ["--by-load"]},
-    "monitoring": {each: {"enabled": True, "labels": {"release": "prometheus"}} for each in ("serviceMonitor", "prometheusRule", "dashboard")},
+    "monitoring": {
+        each: {"enabled": True, "labels": {"release": "prometheus"}}
+        for each in ("serviceMonitor", "prometheusRule", "dashboard")
+    },
     "antiAffinity": "preferred",
-    "nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [{"matchExpressions": [{"key": "a", "operator": "Exists"}]}]}},
+    "nodeAffinity": {
+        "requiredDuringSchedulingIgnoredDuringExecution": {
+            "nodeSelectorTerms": [{"matchExpressions": [{"key": "a", "operator": "Exists"}]}]
+        }
+    },
     "nodeSelector": {"disk": "nvme"},
     "tolerations": [{"key": "dedicated", "operator": "Exists"}],
     "priorityClassName": "high",
@@ -51,7 +59,14 @@ EVERY_OPTION = {
     "extraVolumes": [{"name": "audit", "emptyDir": {}}],
     "extraVolumeMounts": [{"name": "audit", "mountPath": "/audit"}],
 }
-NODE_PORTS = {"external": {"enabled": True, "type": "NodePort", "addresses": ["[2001:db8::1]:31000"], "allowUnauthenticated": True}}
+NODE_PORTS = {
+    "external": {
+        "enabled": True,
+        "type": "NodePort",
+        "addresses": ["[2001:db8::1]:31000"],
+        "allowUnauthenticated": True,
+    }
+}
 
 
 def test_chart_matches_kubernetes_schema():
@@ -63,7 +78,9 @@ def test_chart_matches_kubernetes_schema():
                 kubernetes_validate.validate(resource, KUBERNETES_VERSION, strict=True)
 
 
-@pytest.mark.parametrize(("values", "expected"), [
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
         ({"replicas": 2}, "at least 3"),
         ({"replicaCount": 3}, "replicaCount"),
         ({"tls": {"admin": True}}, "set tls.secretName"),
@@ -74,7 +91,8 @@ def test_chart_matches_kubernetes_schema():
         ({"services": {"enabled": ["http"]}, "sasl": {"enabled": True}}, "unencrypted"),
         (NODE_PORTS, "each of the 3 replicas"),
         ({"replicas": 1, "external": {"enabled": True, "addresses": ["a:1"]}}, "set sasl.enabled"),
-])
+    ],
+)
 def test_chart_rejects_bad_values(values, expected):
     with pytest.raises(RuntimeError, match=re.escape(expected)):
         render(values)
@@ -103,21 +121,33 @@ def test_workflows_pass_actionlint():
 def test_options_reach_their_resources(tmp_path):
     resources = render(EVERY_OPTION)
     settings = tomllib.loads(resources["ConfigMap", "tailwater"]["data"]["tailwater.toml"])
-    assert repr([settings[each] for each in EVERY_OPTION["config"]]) == "[604800000, 'User:admin;User:ops', False]", settings
+    assert repr([settings[each] for each in EVERY_OPTION["config"]]) == "[604800000, 'User:admin;User:ops', False]", (
+        settings
+    )
     assert ("Secret", "tailwater") not in resources
     assert list(resources["Service", "tailwater-external-4"]["metadata"]["annotations"].values()) == ["kafka-4.example"]
-    assert json.loads(resources["ConfigMap", "tailwater-dashboard"]["data"]["tailwater.json"]) == json.loads(DASHBOARD.read_text())
+    assert json.loads(resources["ConfigMap", "tailwater-dashboard"]["data"]["tailwater.json"]) == json.loads(
+        DASHBOARD.read_text()
+    )
 
     (container,) = resources["StatefulSet", "tailwater"]["spec"]["template"]["spec"]["containers"]
     variables = {each["name"]: each.get("value") for each in container["env"]}
     (keys,) = [each["mountPath"] for each in container["volumeMounts"] if each["name"] == "encryption"]
     names = ("REMOTE_STORAGE", "ENCRYPTION_KEY", "ENCRYPTION_PREVIOUS_KEY")
-    assert [variables[f"TAILWATER_{each}"] for each in names] == ["s3://bucket/prefix", f"file:{keys}/new", f"file:{keys}/old"], variables
+    assert [variables[f"TAILWATER_{each}"] for each in names] == [
+        "s3://bucket/prefix",
+        f"file:{keys}/new",
+        f"file:{keys}/old",
+    ], variables
     assert container["envFrom"] == [{"secretRef": {"name": "bucket"}}]
 
     monitor = resources["ServiceMonitor", "tailwater"]["spec"]
     selected = monitor["selector"]["matchLabels"].items()
-    (service,) = [each for (kind, _), each in resources.items() if kind == "Service" and selected <= each["metadata"]["labels"].items()]
+    (service,) = [
+        each
+        for (kind, _), each in resources.items()
+        if kind == "Service" and selected <= each["metadata"]["labels"].items()
+    ]
     (endpoint,) = monitor["endpoints"]
     assert endpoint["port"] in [port["name"] for port in service["spec"]["ports"]]
 
@@ -138,5 +168,9 @@ def test_versions_match_the_crate():
 def test_alerts_pass_unit_tests():
     tests = Path(__file__).with_name("alerts.yaml")
     run(tool("promtool"), "test", "rules", tests)
-    untested = [rule["alert"] for rule in rules_of(yaml.safe_load(ALERTS.read_text())) if f'"{rule["alert"]}"' not in tests.read_text()]
+    untested = [
+        rule["alert"]
+        for rule in rules_of(yaml.safe_load(ALERTS.read_text()))
+        if f'"{rule["alert"]}"' not in tests.read_text()
+    ]
     assert not untested, f"no test makes these fire: {untested}"

@@ -100,7 +100,9 @@ def test_secure_external(work):
 def test_compose(work):
     services, containers = compose_services(), {}
     for host, (name, service) in enumerate(services.items(), 1):
-        container = containers[name] = Container(work, name, cpus=service["cpus"], memory_bytes=int(service["mem_limit"]))
+        container = containers[name] = Container(
+            work, name, cpus=service["cpus"], memory_bytes=int(service["mem_limit"])
+        )
         container.add_disk(service["volumes"][0]["target"])
         publish(name, host)
         container.start(host, ["serve"], service["environment"])
@@ -114,7 +116,9 @@ def test_compose(work):
     for name in services:
         wait_healthy(name)
     clients, inside = Clients("localhost:9092,localhost:9192"), Clients("tailwater-1:19092")
-    wait_until("all brokers are listed", lambda: clients.brokers() == ["localhost:9092", "localhost:9192", "localhost:9292"])
+    wait_until(
+        "all brokers are listed", lambda: clients.brokers() == ["localhost:9092", "localhost:9192", "localhost:9292"]
+    )
     assert inside.brokers() == [f"{name}:19092" for name in services]
     clients.create_topic("orders")
     producer = Producer(clients, "orders", work / "producer.log")

@@ -1,4 +1,5 @@
 """Tests the dashboard and the alert rules with a real Prometheus, which scrapes a cluster from the chart."""
+
 import contextlib
 import json
 import re
@@ -26,14 +27,27 @@ VARIABLES = {"$job": "tailwater", "$instance": ".*", "$topic": ".*", "$group": "
 def start_tiered_broker(work):
     """Starts a broker with a tiered topic, because the pods share no bucket. Returns a job for the series of that topic and of links."""
     address, admin = TIERED_BROKER, "127.0.0.1:9744"
-    flags = ["--listen", address, "--admin", admin, "--shards", "1", "--wal-size", "64MiB", "--remote-storage", f"file://{work}/bucket"]
+    flags = [
+        "--listen",
+        address,
+        "--admin",
+        admin,
+        "--shards",
+        "1",
+        "--wal-size",
+        "64MiB",
+        "--remote-storage",
+        f"file://{work}/bucket",
+    ]
     Foreground(work / "tiered.log", ["serve", "--data-dir", work / "tiered", *flags])
     wait_until("the tiered broker is ready", lambda: http_get(f"http://{admin}/readyz")[0] == 200)
     run(BINARY, "topics", "create", "archive", "-c", "remote.storage.enable=true", "-b", address)
     return {
         "job_name": "tiered",
         "static_configs": [{"targets": [admin], "labels": {"job": "tailwater"}}],
-        "metric_relabel_configs": [{"source_labels": ["__name__"], "regex": "tailwater_(topic_remote|topic_upload|link)_.*", "action": "keep"}],
+        "metric_relabel_configs": [
+            {"source_labels": ["__name__"], "regex": "tailwater_(topic_remote|topic_upload|link)_.*", "action": "keep"}
+        ],
     }
 
 
@@ -46,12 +60,24 @@ def start_prometheus(work, release):
     job = {
         "job_name": "tailwater",
         "authorization": {"credentials": release.secrets["tailwater"]["admin-token"].decode()},
-        "static_configs": [{"targets": [f"{pod.name}.tailwater-pods.{DOMAIN}:9644"], "labels": {"instance": pod.name}} for pod in release.pods],
+        "static_configs": [
+            {"targets": [f"{pod.name}.tailwater-pods.{DOMAIN}:9644"], "labels": {"instance": pod.name}}
+            for pod in release.pods
+        ],
     }
     jobs = [job, start_tiered_broker(work)]
-    config = {"global": {"scrape_interval": "2s", "evaluation_interval": "2s"}, "rule_files": ["rules.yaml"], "scrape_configs": jobs}
+    config = {
+        "global": {"scrape_interval": "2s", "evaluation_interval": "2s"},
+        "rule_files": ["rules.yaml"],
+        "scrape_configs": jobs,
+    }
     (work / "prometheus.yaml").write_text(yaml.safe_dump(config))
-    command = [tool("prometheus"), "--config.file=prometheus.yaml", "--storage.tsdb.path=tsdb", f"--web.listen-address={ADDRESS}"]
+    command = [
+        tool("prometheus"),
+        "--config.file=prometheus.yaml",
+        "--storage.tsdb.path=tsdb",
+        f"--web.listen-address={ADDRESS}",
+    ]
     subprocess.Popen(command, cwd=work, stderr=(work / "prometheus.log").open("w"))
     wait_until("Prometheus is ready", lambda: http_get(f"http://{ADDRESS}/-/ready")[0] == 200)
 
@@ -84,7 +110,9 @@ def check_queries():
     pending = required_data()
 
     def have_data():
-        pending[:] = [(text, labels) for text, labels in pending if not any(set(labels) <= set(each) for each in query(text))]
+        pending[:] = [
+            (text, labels) for text, labels in pending if not any(set(labels) <= set(each) for each in query(text))
+        ]
         return not pending
 
     with contextlib.suppress(TimeoutError):
@@ -117,9 +145,22 @@ def test_prometheus(work):
     for group in ("--group=billing", "--share-group=workers"):
         subprocess.Popen([BINARY, "consume", "orders", group, "--follow", *clients.options], stdout=subprocess.DEVNULL)
     # A client that keeps causing errors, by asking for a topic that does not exist.
-    missing = "while :; do kcat -L -t missing -X allow.auto.create.topics=false \"$@\"; sleep 1; done"
-    subprocess.Popen(["sh", "-c", missing, "sh", *clients.options], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    run(BINARY, "links", "create", "pods", "--from", f"{release.pods[0].name}.tailwater-pods.{DOMAIN}:9092", "--topics", "orders", "-b", TIERED_BROKER)
+    missing = 'while :; do kcat -L -t missing -X allow.auto.create.topics=false "$@"; sleep 1; done'
+    subprocess.Popen(
+        ["sh", "-c", missing, "sh", *clients.options], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+    )
+    run(
+        BINARY,
+        "links",
+        "create",
+        "pods",
+        "--from",
+        f"{release.pods[0].name}.tailwater-pods.{DOMAIN}:9092",
+        "--topics",
+        "orders",
+        "-b",
+        TIERED_BROKER,
+    )
     check_queries()
     wait_for_alerts()
 

@@ -1,4 +1,5 @@
 """Scenarios that install and upgrade the chart with Helm, on a real API server."""
+
 import re
 
 import pytest
@@ -35,7 +36,10 @@ def start_kubernetes(work):
 
 def test_helm_scaling(work):
     api, kubelet = start_kubernetes(work)
-    values = {**VALUES, "apply": {"file": {"topics": {"orders": {"partitions": 4, "configs": {"retention.ms": 2_592_000_000}}}}}}
+    values = {
+        **VALUES,
+        "apply": {"file": {"topics": {"orders": {"partitions": 4, "configs": {"retention.ms": 2_592_000_000}}}}},
+    }
     api.upgrade(values, "--wait")
     clients = Clients(BROKERS)
     assert len(clients.isrs("orders")) == 4
@@ -89,13 +93,27 @@ def test_helm_rotation(work):
 
 def enroll_site(work):
     """Starts an upstream broker. Returns a function that runs commands on it, and the site's credentials."""
-    flags = ["--secure", "--shards=1", "--memory=128MiB", f"--data-dir={work}/hub", f"--listen={network.address(network.BRIDGE)}:9092"]
+    flags = [
+        "--secure",
+        "--shards=1",
+        "--memory=128MiB",
+        f"--data-dir={work}/hub",
+        f"--listen={network.address(network.BRIDGE)}:9092",
+    ]
     Foreground(work / "hub.log", ["serve", *flags], environment=SMALL_DISK).shown(r"(client\.properties)")
 
     def hub(*words, **options):
         return run(BINARY, *words, "-F", work / "hub/secure/client.properties", **options)
 
-    hub("fleet", "enroll", "site", "--file", "-", cwd=work, input="{topics: {messages: {}}, edge: {forward: {messages: {}}}}")
+    hub(
+        "fleet",
+        "enroll",
+        "site",
+        "--file",
+        "-",
+        cwd=work,
+        input="{topics: {messages: {}}, edge: {forward: {messages: {}}}}",
+    )
     return hub, (work / "site.properties").read_bytes()
 
 
@@ -103,7 +121,11 @@ def test_helm_services(work):
     api, _ = start_kubernetes(work)
     hub, upstream = enroll_site(work)
     login = ["security.protocol=SASL_SSL", "sasl.mechanism=SCRAM-SHA-256", "sasl.username=admin"]
-    local = [*login, "sasl.password=file:/etc/tailwater/secrets/admin-password", "ssl.ca.location=/etc/tailwater/tls/ca.crt"]
+    local = [
+        *login,
+        "sasl.password=file:/etc/tailwater/secrets/admin-password",
+        "ssl.ca.location=/etc/tailwater/tls/ca.crt",
+    ]
     api.create_secret("site", {"upstream.properties": upstream, "client.properties": "\n".join(local).encode()})
     api.create_secret("certificate", certificate(work, [BOOTSTRAP_HOST, f"*.tailwater-pods.{DOMAIN}"]))
     api.create_secret("jobs", {"url": b"http://127.0.0.1:9644/healthz"})

@@ -4,6 +4,7 @@ packaging/check runs this as a program, with the command line in $BROKER_BIN:
 
   python -m system.deploy.use_services HOST DIRECTORY
 """
+
 import json
 import ssl
 import sys
@@ -49,7 +50,12 @@ class Deployment:
             return False
 
     def tailwater(self, *words):
-        properties = ["security.protocol=SASL_SSL", f"ssl.ca.location={self.ca}", "sasl.username=admin", f"sasl.password={self.password}"]
+        properties = [
+            "security.protocol=SASL_SSL",
+            f"ssl.ca.location={self.ca}",
+            "sasl.username=admin",
+            f"sasl.password={self.password}",
+        ]
         return run(BINARY, *words, "-b", f"{self.host}:9092", *(f"-X{each}" for each in properties if self.ca))
 
     def analytics(self, *words):
@@ -69,17 +75,27 @@ class Deployment:
         login = {"username": self.user, "password": self.password}
         tls = self.ca and ssl.create_default_context(cafile=self.ca)
         paho.mqtt.publish.single("a", record("mqtt"), qos=2, hostname=self.host, auth=self.user and login, tls=tls)
-        redis.Redis(self.host, ssl=bool(self.ca), ssl_ca_certs=self.ca, socket_timeout=TIMEOUT_S, **login).publish("a", record("redis"))
+        redis.Redis(self.host, ssl=bool(self.ca), ssl_ca_certs=self.ca, socket_timeout=TIMEOUT_S, **login).publish(
+            "a", record("redis")
+        )
 
         address = f"{self.host}:50051"
-        channel = grpc.secure_channel(address, grpc.ssl_channel_credentials(self.ca.read_bytes())) if self.ca else grpc.insecure_channel(address)
+        channel = (
+            grpc.secure_channel(address, grpc.ssl_channel_credentials(self.ca.read_bytes()))
+            if self.ca
+            else grpc.insecure_channel(address)
+        )
         produce = pb.ProduceRequest(topic=TOPIC, records=[{"value": record("grpc").encode()}])
         stubs.RecordsStub(channel).Produce(produce, metadata=self.login and [("authorization", basic(self.login))])
         channel.close()
 
         options = {}
         if self.ca:
-            options = {"ssl_domain": proton.SSLDomain(proton.SSLDomain.MODE_CLIENT), "user": self.user, "password": self.password}
+            options = {
+                "ssl_domain": proton.SSLDomain(proton.SSLDomain.MODE_CLIENT),
+                "user": self.user,
+                "password": self.password,
+            }
             options["ssl_domain"].set_trusted_ca_db(str(self.ca))
         amqp = BlockingConnection(self.url(5672, "amqp"), timeout=TIMEOUT_S, **options)
         amqp.create_sender(f"/topics/{TOPIC}").send(proton.Message(record("amqp").encode(), inferred=True))
@@ -97,12 +113,25 @@ class Deployment:
 
     def run_jobs(self, directory):
         self.analytics("transforms", "create", "copy", "--jq", ".", "--input", TOPIC, "--output", "copied")
-        self.analytics("pipelines", "create", "pipe", "--source", f"{{topics: [{TOPIC}]}}", "--output", "{topic: piped}")
+        self.analytics(
+            "pipelines", "create", "pipe", "--source", f"{{topics: [{TOPIC}]}}", "--output", "{topic: piped}"
+        )
         self.analytics("query", f"CREATE MATERIALIZED VIEW counts AS SELECT writer, count(*) FROM {TOPIC} GROUP BY 1")
         self.analytics("indexes", "create", "words", "--topic", TOPIC, "--wait")
         assert "mqtt" in self.analytics("search", TOPIC, "writer:mqtt")
         for kind in ("delta", "parquet"):
-            self.analytics("sinks", "create", kind, "--topic", TOPIC, f"--{kind}", directory / kind, "--commit-interval", "1s", "--wait")
+            self.analytics(
+                "sinks",
+                "create",
+                kind,
+                "--topic",
+                TOPIC,
+                f"--{kind}",
+                directory / kind,
+                "--commit-interval",
+                "1s",
+                "--wait",
+            )
         for table in ("copied", "piped", "counts"):
             self.wait_for_writers(table)
 

@@ -1,4 +1,5 @@
 """The users of test_authorization.py, and the ACLs that each API requires."""
+
 import base64
 import contextlib
 import hashlib
@@ -139,7 +140,10 @@ def tokens(superuser, address):
         for version in range(1, superuser.advertised()[key][1] + 1):
             for name, user in users.items():
                 response = user.call(key, version, request)
-                responses[f"{superuser.apis[key]['name']} v{version}, {name}"] = response["error_code"], len(response.get("tokens", []))
+                responses[f"{superuser.apis[key]['name']} v{version}, {name}"] = (
+                    response["error_code"],
+                    len(response.get("tokens", [])),
+                )
     return responses
 
 
@@ -151,5 +155,9 @@ def throttled(superuser, address):
     user = User(superuser, address, "nobody")
     # Kafka's controller responds before its broker has applied the quota.
     with contextlib.suppress(TimeoutError):
-        return wait_until("the user is throttled", lambda: any(user.call(3, 12, {"topics": None})["throttle_time_ms"] for _ in range(100)), 30)
+        return wait_until(
+            "the user is throttled",
+            lambda: any(user.call(3, 12, {"topics": None})["throttle_time_ms"] for _ in range(100)),
+            30,
+        )
     return False

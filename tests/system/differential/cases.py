@@ -3,6 +3,7 @@
 A case is (name, value, corrupt): `value(v, ctx)` builds the request dictionary for version `v`, and `corrupt`
 modifies its encoded body. `ctx.id(topic)` returns the topic's ID on the broker under test.
 """
+
 import struct
 import time
 import uuid
@@ -43,7 +44,11 @@ def produce(topic, data, partition=0, acks=-1, transactional=None, known=None):
     def value(v, ctx):
         name = topic(v) if callable(topic) else topic
         records = data(v) if callable(data) else data
-        entry = {"name": name, "topic_id": known or ctx.id(name), "partition_data": [{"index": partition, "records": records}]}
+        entry = {
+            "name": name,
+            "topic_id": known or ctx.id(name),
+            "partition_data": [{"index": partition, "records": records}],
+        }
         return {"transactional_id": transactional, "acks": acks, "timeout_ms": 5000, "topic_data": [entry]}
 
     return value
@@ -82,7 +87,11 @@ PRODUCE = [
     Case("an old epoch", produce(produce_topic, lambda v: batch([b"a"], T0, producer=(9000 + v, 0, 1)))),
     Case("unknown topic", produce("d-nowhere", batch([b"a"], T0), known=UNKNOWN_TOPIC_ID)),
     Case("unknown partition", produce(produce_topic, batch([b"a"], T0), partition=7)),
-    Case("stale ID of a re-created topic", lambda v, ctx: produce(RECREATED, batch([b"a"], T0), known=ctx.stale)(v, ctx), versions=(13, 99)),
+    Case(
+        "stale ID of a re-created topic",
+        lambda v, ctx: produce(RECREATED, batch([b"a"], T0), known=ctx.stale)(v, ctx),
+        versions=(13, 99),
+    ),
     Case("negative partition", produce(produce_topic, batch([b"a"], T0), partition=-1)),
     Case("wrong CRC", produce(produce_topic, batch([b"a"], T0, crc_xor=1))),
     Case("magic 1", produce(produce_topic, batch([b"a"], T0, magic=1))),
@@ -98,7 +107,10 @@ PRODUCE = [
     good("zstd", produce(produce_topic, batch([b"a"], T0, attributes=4, records=NONE_ZSTD))),
     good("to a zstd topic", produce(ZSTD, batch([b"a"], T0))),
     good("to a compacted topic", produce(COMPACTED, batch([b"a", b"b"], T0))),
-    good("a tombstone to a compacted topic", produce(COMPACTED, batch([], T0, records=record(0, 0, b"k0", None), count=1, last_delta=0))),
+    good(
+        "a tombstone to a compacted topic",
+        produce(COMPACTED, batch([], T0, records=record(0, 0, b"k0", None), count=1, last_delta=0)),
+    ),
     Case("no key to a compacted topic", produce(COMPACTED, batch([], T0, records=KEYLESS, count=2, last_delta=1))),
     Case("acks of 5", produce(produce_topic, batch([b"a"], T0), acks=5)),
     Case("acks of 5, unknown topic", produce("d-nowhere", batch([b"a"], T0), acks=5, known=UNKNOWN_TOPIC_ID)),
@@ -120,7 +132,9 @@ PRODUCE = [
 ]
 
 
-def fetch(topic, offset, *, partition=0, max_bytes=1 << 20, part_bytes=1 << 20, epoch=-1, last_epoch=-1, known=None, **more):
+def fetch(
+    topic, offset, *, partition=0, max_bytes=1 << 20, part_bytes=1 << 20, epoch=-1, last_epoch=-1, known=None, **more
+):
     def value(v, ctx):
         part = {
             "partition": partition, "current_leader_epoch": epoch, "fetch_offset": offset,
@@ -180,7 +194,13 @@ def stale_session(before, after, *, own=True, wanted=(), forgotten=(), session=T
         if not session:
             return {**begin, "topics": everything, "session_epoch": -1}
         changed = topics([{**part, "partition": i} for i in wanted])
-        return {**begin, "topics": changed, "session_id": number, "session_epoch": 1, "forgotten_topics_data": topics(forgotten)}
+        return {
+            **begin,
+            "topics": changed,
+            "session_id": number,
+            "session_epoch": 1,
+            "forgotten_topics_data": topics(forgotten),
+        }
 
     return value
 
@@ -242,10 +262,15 @@ LIST_OFFSETS = [
     Case("unknown topic", list_offsets("d-nowhere", -1)),
     Case("unknown partition", list_offsets(LOG, -1, partition=5)),
     Case("an unknown epoch", list_offsets(LOG, -1, epoch=50)),
-    Case("a duplicate partition", lambda v, ctx: {
-        "replica_id": -1,
-        "topics": [{"name": LOG, "partitions": [{"partition_index": 0, "current_leader_epoch": -1, "timestamp": -1}] * 2}],
-    }),
+    Case(
+        "a duplicate partition",
+        lambda v, ctx: {
+            "replica_id": -1,
+            "topics": [
+                {"name": LOG, "partitions": [{"partition_index": 0, "current_leader_epoch": -1, "timestamp": -1}] * 2}
+            ],
+        },
+    ),
 ]
 
 
@@ -270,7 +295,10 @@ METADATA = [
     good("by id", metadata(LOG, ids="known"), versions=(12, 99)),
     good("no topic", metadata(), versions=(1, 99)),
     good("all", metadata(everything=True)),
-    good("authorised operations", metadata(LOG, include_topic_authorized_operations=True, include_cluster_authorized_operations=True)),
+    good(
+        "authorised operations",
+        metadata(LOG, include_topic_authorized_operations=True, include_cluster_authorized_operations=True),
+    ),
     Case("unknown topic, no auto-creation", metadata("d-nowhere"), versions=(4, 99)),
     Case("unknown id", metadata(ids="unknown"), versions=(12, 99)),
     Case("stale ID of a re-created topic", metadata(ids="stale"), versions=(12, 99)),
@@ -291,7 +319,12 @@ NO_EFFECT_CONFIGS = [
     ("remote.log.delete.on.disable", "true"),
 ]  # fmt: skip
 # The broker configs without effect are also compared, except those that these tests set when starting Kafka.
-STARTED_WITH = ("offsets.topic.replication", "transaction.state.log", "share.coordinator.state", "controller.quorum.voters")
+STARTED_WITH = (
+    "offsets.topic.replication",
+    "transaction.state.log",
+    "share.coordinator.state",
+    "controller.quorum.voters",
+)
 TABLE = ROOT / "src/metadata/src/config/without_effect.txt"
 ROWS = [line.split() for line in TABLE.read_text(encoding="utf-8").splitlines() if line and line[0] not in "#="]
 BROKER_KEYS = [row[0] for row in ROWS if not row[0].startswith(STARTED_WITH)]
@@ -313,22 +346,44 @@ def create(name, partitions=1, factor=1, configs=(), assignments=(), validate=Fa
 
 CREATE = [
     good("a new topic", create(lambda v: f"d-made-{v}", 3)),
-    good("with configurations", create(lambda v: f"d-set-{v}", configs=[("retention.ms", "1000"), ("segment.bytes", "2097152")])),
+    good(
+        "with configurations",
+        create(lambda v: f"d-set-{v}", configs=[("retention.ms", "1000"), ("segment.bytes", "2097152")]),
+    ),
     good("validate only", create(lambda v: f"d-checked-{v}", validate=True)),
-    good("compacted", create(lambda v: f"d-compact-{v}", configs=[("cleanup.policy", "compact,delete"), ("min.cleanable.dirty.ratio", "0.25"), ("delete.retention.ms", "1000")])),
+    good(
+        "compacted",
+        create(
+            lambda v: f"d-compact-{v}",
+            configs=[
+                ("cleanup.policy", "compact,delete"),
+                ("min.cleanable.dirty.ratio", "0.25"),
+                ("delete.retention.ms", "1000"),
+            ],
+        ),
+    ),
     good("no policy", create(lambda v: f"d-kept-{v}", configs=[("cleanup.policy", "")])),
     good("with settings without effect", create(lambda v: f"d-hints-{v}", configs=NO_EFFECT_CONFIGS)),
     Case("an index too small", create("d-bad", configs=[("segment.index.bytes", "3")])),
     Case("an invalid lz4 level", create("d-bad", configs=[("compression.lz4.level", "18")])),
     Case("min.insync.replicas of 0", create("d-bad", configs=[("min.insync.replicas", "0")])),
-    Case("an invalid throttled replica list", create("d-bad", configs=[("leader.replication.throttled.replicas", "some")])),
+    Case(
+        "an invalid throttled replica list",
+        create("d-bad", configs=[("leader.replication.throttled.replicas", "some")]),
+    ),
     Case("tiered storage", create("d-bad", configs=[("remote.storage.enable", "true")])),
-    Case("a value too long", create("d-bad", configs=[("leader.replication.throttled.replicas", "0:1," * 9000 + "0:1")]), versions=(5, 99)),
+    Case(
+        "a value too long",
+        create("d-bad", configs=[("leader.replication.throttled.replicas", "0:1," * 9000 + "0:1")]),
+        versions=(5, 99),
+    ),
     Case("an unknown policy", create("d-bad", configs=[("cleanup.policy", "shrink")])),
     Case("a policy twice", create("d-bad", configs=[("cleanup.policy", "compact,compact")])),
     Case("a ratio above one", create("d-bad", configs=[("min.cleanable.dirty.ratio", "1.5")])),
     Case("an empty ratio", create("d-bad", configs=[("min.cleanable.dirty.ratio", "")])),
-    Case("lags that conflict", create("d-bad", configs=[("min.compaction.lag.ms", "9"), ("max.compaction.lag.ms", "8")])),
+    Case(
+        "lags that conflict", create("d-bad", configs=[("min.compaction.lag.ms", "9"), ("max.compaction.lag.ms", "8")])
+    ),
     Case("a lag of zero", create("d-bad", configs=[("max.compaction.lag.ms", "0")])),
     good("broker's defaults", create(lambda v: f"d-default-{v}", -1, -1), versions=(4, 99)),
     good("assigned", create(lambda v: f"d-assigned-{v}", -1, -1, assignments=[(0, [1]), (1, [1])])),
@@ -424,7 +479,13 @@ def describe(kind, name, keys=None, **more):
     return lambda v, ctx: {"resources": [resource], **more}
 
 
-COMPACTION = ["cleanup.policy", "min.cleanable.dirty.ratio", "min.compaction.lag.ms", "max.compaction.lag.ms", "delete.retention.ms"]
+COMPACTION = [
+    "cleanup.policy",
+    "min.cleanable.dirty.ratio",
+    "min.compaction.lag.ms",
+    "max.compaction.lag.ms",
+    "delete.retention.ms",
+]
 CLEANER_KEYS = [
     "log.cleanup.policy", "log.cleaner.min.cleanable.ratio", "log.cleaner.min.compaction.lag.ms",
     "log.cleaner.max.compaction.lag.ms", "log.cleaner.delete.retention.ms", "log.cleaner.enable",
@@ -432,13 +493,26 @@ CLEANER_KEYS = [
 DESCRIBE_CONFIGS = [
     good("a topic", describe(2, "d-configured")),
     good("one key", describe(2, "d-configured", ["retention.ms"])),
-    good("with synonyms and documentation", describe(2, "d-configured", ["retention.ms", "max.message.bytes"], include_synonyms=True, include_documentation=True)),
+    good(
+        "with synonyms and documentation",
+        describe(
+            2, "d-configured", ["retention.ms", "max.message.bytes"], include_synonyms=True, include_documentation=True
+        ),
+    ),
     good("no keys", describe(2, "d-configured", [])),
     good("a compacted topic", describe(2, COMPACTED)),
-    good("topic compaction configs", describe(2, COMPACTED, COMPACTION, include_synonyms=True, include_documentation=True)),
-    good("broker compaction configs", describe(4, "1", CLEANER_KEYS, include_synonyms=True, include_documentation=True)),
+    good(
+        "topic compaction configs",
+        describe(2, COMPACTED, COMPACTION, include_synonyms=True, include_documentation=True),
+    ),
+    good(
+        "broker compaction configs", describe(4, "1", CLEANER_KEYS, include_synonyms=True, include_documentation=True)
+    ),
     good("broker configs", describe(4, "1", ["message.max.bytes", "num.partitions", "auto.create.topics.enable"])),
-    good("settings without effect", describe(2, "d-hints", [name for name, _ in NO_EFFECT_CONFIGS], include_synonyms=True)),
+    good(
+        "settings without effect",
+        describe(2, "d-hints", [name for name, _ in NO_EFFECT_CONFIGS], include_synonyms=True),
+    ),
     good("broker configs without effect", describe(4, "1", BROKER_KEYS, include_synonyms=True)),
     Case("unknown topic", describe(2, "d-nowhere")),
     Case("an invalid name", describe(2, "no/slash")),
@@ -485,21 +559,38 @@ INCREMENTAL = [
     good("policy deleted", incremental(2, "d-altered", ("cleanup.policy", 1, None))),
     good("the broker's ratio", incremental(4, "1", ("log.cleaner.min.cleanable.ratio", 0, "0.4"))),
     good("the broker's ratio deleted", incremental(4, "1", ("log.cleaner.min.cleanable.ratio", 1, None))),
-    good("settings without effect", incremental(2, "d-altered", *((name, 0, value) for name, value in NO_EFFECT_CONFIGS))),
+    good(
+        "settings without effect", incremental(2, "d-altered", *((name, 0, value) for name, value in NO_EFFECT_CONFIGS))
+    ),
     good("without effect, deleted", incremental(2, "d-altered", *((name, 1, None) for name, _ in NO_EFFECT_CONFIGS))),
     good("a throttle appended", incremental(2, "d-altered", ("leader.replication.throttled.replicas", 2, "0:1"))),
     good("a throttle subtracted", incremental(2, "d-altered", ("leader.replication.throttled.replicas", 3, "0:1"))),
-    good("the broker's throttle", incremental(4, "1", ("leader.replication.throttled.rate", 0, "1000"), ("follower.replication.throttled.rate", 0, "1000"))),
-    good("the broker's throttle deleted", incremental(4, "1", ("leader.replication.throttled.rate", 1, None), ("follower.replication.throttled.rate", 1, None))),
+    good(
+        "the broker's throttle",
+        incremental(
+            4, "1", ("leader.replication.throttled.rate", 0, "1000"), ("follower.replication.throttled.rate", 0, "1000")
+        ),
+    ),
+    good(
+        "the broker's throttle deleted",
+        incremental(
+            4, "1", ("leader.replication.throttled.rate", 1, None), ("follower.replication.throttled.rate", 1, None)
+        ),
+    ),
     good("the broker's threads", incremental(4, "1", ("num.io.threads", 0, "9"), ("log.preallocate", 0, "true"))),
-    good("the broker's threads deleted", incremental(4, "1", ("num.io.threads", 1, None), ("log.preallocate", 1, None))),
+    good(
+        "the broker's threads deleted", incremental(4, "1", ("num.io.threads", 1, None), ("log.preallocate", 1, None))
+    ),
     Case("zero broker threads", incremental(4, "1", ("num.io.threads", 0, "0"))),
     Case("a negative broker throttle", incremental(4, "1", ("leader.replication.throttled.rate", 0, "-1"))),
     Case("the broker's num.partitions", incremental(4, "1", ("num.partitions", 0, "3"))),
     Case("tiered storage", incremental(2, "d-altered", ("remote.storage.enable", 0, "true"))),
     Case("an unknown policy appended", incremental(2, "d-altered", ("cleanup.policy", 2, "shrink"))),
     Case("a ratio below zero", incremental(2, "d-altered", ("min.cleanable.dirty.ratio", 0, "-0.1"))),
-    Case("lags that conflict", incremental(2, "d-altered", ("min.compaction.lag.ms", 0, "9"), ("max.compaction.lag.ms", 0, "8"))),
+    Case(
+        "lags that conflict",
+        incremental(2, "d-altered", ("min.compaction.lag.ms", 0, "9"), ("max.compaction.lag.ms", 0, "8")),
+    ),
     Case("appended to a number", incremental(2, "d-altered", ("retention.ms", 2, "1"))),
     Case("an unknown operation", incremental(2, "d-altered", ("retention.ms", 9, "1"))),
     Case("a duplicate key", incremental(2, "d-altered", ("retention.ms", 0, "1"), ("retention.ms", 0, "2"))),
@@ -524,7 +615,13 @@ LOG_DIRS = [
 
 
 def producer_id(transactional=None, timeout=60000, **more):
-    return lambda v, ctx: {"transactional_id": transactional, "transaction_timeout_ms": timeout, "producer_id": -1, "producer_epoch": -1, **more}
+    return lambda v, ctx: {
+        "transactional_id": transactional,
+        "transaction_timeout_ms": timeout,
+        "producer_id": -1,
+        "producer_epoch": -1,
+        **more,
+    }
 
 
 PRODUCER_ID = [
@@ -565,7 +662,9 @@ TOPIC_PARTITIONS = [
 
 VERSIONS = [
     good("a valid software name", lambda v, ctx: {"client_software_name": "diff", "client_software_version": "1.0"}),
-    Case("a bad name", lambda v, ctx: {"client_software_name": "a b", "client_software_version": "1"}, versions=(3, 99)),
+    Case(
+        "a bad name", lambda v, ctx: {"client_software_name": "a b", "client_software_version": "1"}, versions=(3, 99)
+    ),
     Case("an empty name", lambda v, ctx: {"client_software_name": "", "client_software_version": ""}, versions=(3, 99)),
 ]
 
@@ -578,11 +677,23 @@ CASES = {
 
 def set_up(ctx):
     """Creates the same fixture topics on both brokers."""
-    topics = [(LOG, 1), (TRUNCATED, 1), ("d-two", 2), ("d-grow", 1), ("d-altered", 1), ("d-made-1", 1), (CODEC_VARIANTS, 1), (UNREADABLE, 1), (NO_TIMESTAMPS, 1)]
+    topics = [
+        (LOG, 1),
+        (TRUNCATED, 1),
+        ("d-two", 2),
+        ("d-grow", 1),
+        ("d-altered", 1),
+        ("d-made-1", 1),
+        (CODEC_VARIANTS, 1),
+        (UNREADABLE, 1),
+        (NO_TIMESTAMPS, 1),
+    ]
     topics += [(produce_topic(v), 1) for v in range(3, 14)]
     for name, count in topics:
         ctx.call(19, 5, create(name, count)(5, ctx))
-    ctx.call(19, 5, create("d-configured", configs=[("retention.ms", "86400000"), ("max.message.bytes", "500000")])(5, ctx))
+    ctx.call(
+        19, 5, create("d-configured", configs=[("retention.ms", "86400000"), ("max.message.bytes", "500000")])(5, ctx)
+    )
     ctx.call(19, 5, create(ZSTD, configs=[("compression.type", "zstd")])(5, ctx))
     ctx.call(19, 5, create(COMPACTED, configs=[("cleanup.policy", "compact"), ("min.compaction.lag.ms", "5")])(5, ctx))
     ctx.call(19, 5, create(RECREATED)(5, ctx))
@@ -594,7 +705,11 @@ def set_up(ctx):
     ctx.call(19, 5, create(RECREATED)(5, ctx))
     ctx.wait_for_leaders([RECREATED])
     ctx.call(0, 9, produce(ZSTD, batch([b"a"], T0, attributes=4, records=NONE_ZSTD))(9, ctx))
-    for name, data in ((NO_TIMESTAMPS, batch([b"a", b"b"], -1, step=0)), (NO_TIMESTAMPS, batch([b"c"], T0)), ("d-two", batch([b"a"], -1))):
+    for name, data in (
+        (NO_TIMESTAMPS, batch([b"a", b"b"], -1, step=0)),
+        (NO_TIMESTAMPS, batch([b"c"], T0)),
+        ("d-two", batch([b"a"], -1)),
+    ):
         ctx.call(0, 9, produce(name, data)(9, ctx))
     for name in (LOG, TRUNCATED):
         for i, n in enumerate((4, 3, 3)):

@@ -5,6 +5,7 @@ one of them is the controller, so node 1 forwards admin requests. Where a reques
 Tailwater is asked for three. Where a response then names all three nodes, they are reduced to node 1 again; a missing
 replica, ISR member, broker or voter therefore shows up as a difference.
 """
+
 from system.differential import compare
 from system.harness.deployment import ACL_SETTINGS
 

@@ -1,4 +1,5 @@
 """Sends the same requests to two brokers and compares the responses, allowing for masks and intended differences."""
+
 import re
 import uuid
 from pathlib import Path
@@ -59,7 +60,9 @@ class Broker:
 
         def have_leaders():
             response = self.call(3, 12, {"topics": wanted, "allow_auto_topic_creation": False})
-            return all(t["error_code"] == 0 and all(p["error_code"] == 0 for p in t["partitions"]) for t in response["topics"])
+            return all(
+                t["error_code"] == 0 and all(p["error_code"] == 0 for p in t["partitions"]) for t in response["topics"]
+            )
 
         wait_until(f"{self.name}: {topics} have leaders", have_leaders, 30)
 
@@ -76,7 +79,9 @@ class Broker:
         try:
             self.helper.requester = self
             value = case.value(version, self.helper)
-            response = wait_until(f"{self.name}: {case.name} is not blocked by a concurrent transaction", lambda: attempt(value))
+            response = wait_until(
+                f"{self.name}: {case.name} is not blocked by a concurrent transaction", lambda: attempt(value)
+            )
             if case.after:
                 response = {**response, "after": case.after(version, self.helper)}
         except Closed:

@@ -2,6 +2,7 @@
 
 Member IDs are random, so a case that needs one first joins the group on the broker under test.
 """
+
 import struct
 import uuid
 
@@ -54,8 +55,15 @@ def sync_request(group, generation, member, kind="consumer", name="range"):
     }  # fmt: skip
 
 
-def commit_request(ctx, group, generation=-1, member="", topic=TOPIC, partition=0, offset=3, metadata="note", known=None):
-    part = {"partition_index": partition, "committed_offset": offset, "committed_leader_epoch": 0, "committed_metadata": metadata}
+def commit_request(
+    ctx, group, generation=-1, member="", topic=TOPIC, partition=0, offset=3, metadata="note", known=None
+):
+    part = {
+        "partition_index": partition,
+        "committed_offset": offset,
+        "committed_leader_epoch": 0,
+        "committed_metadata": metadata,
+    }
     return {
         "group_id": group, "generation_id_or_member_epoch": generation, "member_id": member, "retention_time_ms": -1,
         "topics": [{"name": topic, "topic_id": known or ctx.id(topic), "partitions": [part]}],
@@ -90,7 +98,11 @@ FIND = [
     good("a group", lambda v, ctx: {"key": "d-any", "key_type": 0, "coordinator_keys": ["d-any"]}),
     good("two groups", lambda v, ctx: {"key_type": 0, "coordinator_keys": ["d-any", "d-other"]}, versions=(4, 99)),
     bad("an empty name", lambda v, ctx: {"key": "", "key_type": 0, "coordinator_keys": [""]}),
-    bad("an unknown key type", lambda v, ctx: {"key": "d-any", "key_type": 9, "coordinator_keys": ["d-any"]}, versions=(1, 99)),
+    bad(
+        "an unknown key type",
+        lambda v, ctx: {"key": "d-any", "key_type": 9, "coordinator_keys": ["d-any"]},
+        versions=(1, 99),
+    ),
 ]
 
 
@@ -104,7 +116,11 @@ JOIN = [
     good("the first join", lambda v, ctx: join_request(f"d-join-{v}")),
     good("rejoin with the assigned member ID", rejoin, versions=(4, 99)),
     good("static", lambda v, ctx: join_request(f"d-static-{v}", instance="i"), versions=(5, 99)),
-    good("a Connect worker", lambda v, ctx: join_request(f"d-connect-{v}", kind="connect", protocols=("default",)), versions=(0, 3)),
+    good(
+        "a Connect worker",
+        lambda v, ctx: join_request(f"d-connect-{v}", kind="connect", protocols=("default",)),
+        versions=(0, 3),
+    ),
     bad("an unknown member", lambda v, ctx: join_request(STABLE_GROUP, "nobody")),
     bad("an unknown member and group", lambda v, ctx: join_request(f"d-nobody-{v}", "nobody")),
     bad("another protocol type", lambda v, ctx: join_request(STABLE_GROUP, kind="connect")),
@@ -122,9 +138,21 @@ SYNC = [
     bad("an unknown member", lambda v, ctx: sync_request(STABLE_GROUP, 1, "nobody")),
     bad("an unknown group", lambda v, ctx: sync_request("d-nowhere", 1, "nobody")),
     bad("a wrong generation", lambda v, ctx: sync_request(STABLE_GROUP, 9, joined(ctx, STABLE_GROUP)[1])),
-    bad("a wrong protocol type", lambda v, ctx: sync_request(STABLE_GROUP, *joined(ctx, STABLE_GROUP), kind="connect"), versions=(5, 99)),
-    bad("a wrong assignor", lambda v, ctx: sync_request(STABLE_GROUP, *joined(ctx, STABLE_GROUP), name="sticky"), versions=(5, 99)),
-    bad("no assignor", lambda v, ctx: sync_request(STABLE_GROUP, *joined(ctx, STABLE_GROUP), name=None), versions=(5, 99)),
+    bad(
+        "a wrong protocol type",
+        lambda v, ctx: sync_request(STABLE_GROUP, *joined(ctx, STABLE_GROUP), kind="connect"),
+        versions=(5, 99),
+    ),
+    bad(
+        "a wrong assignor",
+        lambda v, ctx: sync_request(STABLE_GROUP, *joined(ctx, STABLE_GROUP), name="sticky"),
+        versions=(5, 99),
+    ),
+    bad(
+        "no assignor",
+        lambda v, ctx: sync_request(STABLE_GROUP, *joined(ctx, STABLE_GROUP), name=None),
+        versions=(5, 99),
+    ),
     bad("an empty group ID", lambda v, ctx: sync_request("", 1, "nobody")),
 ]
 
@@ -175,8 +203,14 @@ COMMIT = [
     bad("a non-member in an active group", lambda v, ctx: commit_request(ctx, STABLE_GROUP)),
     bad("a wrong generation", lambda v, ctx: commit_request(ctx, STABLE_GROUP, 9, joined(ctx, STABLE_GROUP)[1])),
     bad("an unknown member and group", lambda v, ctx: commit_request(ctx, "d-nowhere", 1, "nobody")),
-    bad("stale ID of a re-created topic", lambda v, ctx: commit_request(ctx, "d-simple", topic="d-again", known=ctx.stale), versions=(10, 99)),
-    bad("to an unknown topic", lambda v, ctx: commit_request(ctx, "d-simple", topic="d-nowhere", known=UNKNOWN_TOPIC_ID)),
+    bad(
+        "stale ID of a re-created topic",
+        lambda v, ctx: commit_request(ctx, "d-simple", topic="d-again", known=ctx.stale),
+        versions=(10, 99),
+    ),
+    bad(
+        "to an unknown topic", lambda v, ctx: commit_request(ctx, "d-simple", topic="d-nowhere", known=UNKNOWN_TOPIC_ID)
+    ),
     bad("to an unknown partition", lambda v, ctx: commit_request(ctx, "d-simple", partition=7)),
     bad("metadata too long", lambda v, ctx: commit_request(ctx, "d-simple", metadata="x" * 4097)),
     good("an empty group ID", lambda v, ctx: commit_request(ctx, "")),
@@ -189,10 +223,21 @@ FETCH = [
     good("none committed", lambda v, ctx: fetch_request(ctx, STABLE_GROUP, [("d-two", (0, 1))])),
     good("an unknown group", lambda v, ctx: fetch_request(ctx, "d-nowhere")),
     good("all offsets of an unknown group", lambda v, ctx: fetch_request(ctx, "d-nowhere", None), versions=(2, 99)),
-    bad("stale ID of a re-created topic", lambda v, ctx: fetch_request(ctx, STABLE_GROUP, [("d-again", (0,))], known=ctx.stale), versions=(10, 99)),
-    bad("an unknown topic", lambda v, ctx: fetch_request(ctx, STABLE_GROUP, [("d-nowhere", (0,))], known=UNKNOWN_TOPIC_ID)),
+    bad(
+        "stale ID of a re-created topic",
+        lambda v, ctx: fetch_request(ctx, STABLE_GROUP, [("d-again", (0,))], known=ctx.stale),
+        versions=(10, 99),
+    ),
+    bad(
+        "an unknown topic",
+        lambda v, ctx: fetch_request(ctx, STABLE_GROUP, [("d-nowhere", (0,))], known=UNKNOWN_TOPIC_ID),
+    ),
     bad("an unknown partition", lambda v, ctx: fetch_request(ctx, STABLE_GROUP, [(TOPIC, (7,))])),
-    bad("as an unknown member", lambda v, ctx: fetch_request(ctx, STABLE_GROUP, member="nobody", epoch=3), versions=(9, 99)),
+    bad(
+        "as an unknown member",
+        lambda v, ctx: fetch_request(ctx, STABLE_GROUP, member="nobody", epoch=3),
+        versions=(9, 99),
+    ),
     good("an empty group ID", lambda v, ctx: fetch_request(ctx, "")),
 ]
 
@@ -201,10 +246,13 @@ DESCRIBE = [
     good("two groups", lambda v, ctx: {"groups": [STABLE_GROUP, "d-simple"]}),
     good("authorised operations", lambda v, ctx: {"groups": [STABLE_GROUP], "include_authorized_operations": True}),
     bad("an unknown group", lambda v, ctx: {"groups": ["d-nowhere"]}),
-    bad("an unknown group's operations", lambda v, ctx: {"groups": ["d-nowhere"], "include_authorized_operations": True}),
+    bad(
+        "an unknown group's operations", lambda v, ctx: {"groups": ["d-nowhere"], "include_authorized_operations": True}
+    ),
     bad("an empty name", lambda v, ctx: {"groups": [""]}),
     bad("none", lambda v, ctx: {"groups": []}),
 ]
+
 
 def list_all(v, ctx):
     """Lists all groups, after deleting those that a rejected JoinGroup leaves behind in Kafka but not in Tailwater."""
@@ -253,6 +301,7 @@ OFFSET_DELETE = [
     bad("an empty group ID", delete_offsets("")),
 ]
 
+
 def new_member(group, epoch=0, **more):
     def value(v, ctx):
         name = group(v) if callable(group) else group
@@ -266,16 +315,27 @@ def new_member(group, epoch=0, **more):
 
 NEW_HEARTBEAT = [
     good("joins", new_member(lambda v: f"d-new-{v}")),
-    good("joins with a regex subscription", new_member(lambda v: f"d-regex-{v}", subscribed_topic_names=None, subscribed_topic_regex="d-l.g"), versions=(1, 99)),
+    good(
+        "joins with a regex subscription",
+        new_member(lambda v: f"d-regex-{v}", subscribed_topic_names=None, subscribed_topic_regex="d-l.g"),
+        versions=(1, 99),
+    ),
     bad("an unknown member", new_member(lambda v: f"d-new-{v}", epoch=5, member_id="nobody")),
     bad("an unknown group", new_member("d-nowhere", epoch=5, member_id="nobody")),
     bad("leaves an unknown group", new_member("d-nowhere", epoch=-1, member_id="nobody")),
     bad("an invalid member epoch", new_member("d-new-x", epoch=-3)),
     bad("no rebalance timeout", new_member("d-new-x", rebalance_timeout_ms=-1)),
     bad("no subscription", new_member("d-new-x", subscribed_topic_names=None)),
-    bad("partitions at a first join", new_member("d-new-x", topic_partitions=[{"topic_id": UNKNOWN_TOPIC_ID, "partitions": [0]}])),
+    bad(
+        "partitions at a first join",
+        new_member("d-new-x", topic_partitions=[{"topic_id": UNKNOWN_TOPIC_ID, "partitions": [0]}]),
+    ),
     bad("an unknown assignor", new_member("d-new-x", server_assignor="odd")),
-    bad("an invalid regex", new_member("d-new-x", subscribed_topic_names=None, subscribed_topic_regex="a("), versions=(1, 99)),
+    bad(
+        "an invalid regex",
+        new_member("d-new-x", subscribed_topic_names=None, subscribed_topic_regex="a("),
+        versions=(1, 99),
+    ),
     bad("no member id", new_member("d-new-x", member_id=""), versions=(1, 99)),
     bad("an empty group ID", new_member("")),
     bad("a classic group with members", new_member("d-connect-0")),

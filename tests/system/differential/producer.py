@@ -4,6 +4,7 @@ Old clients add a partition to the transaction before writing to it, and keep th
 New clients (KIP-890: Produce v12+, EndTxn and TxnOffsetCommit v5+) add partitions implicitly on the first write, and
 get a new epoch after every transaction.
 """
+
 import time
 
 from system.differential.case import Case as bad
@@ -20,7 +21,12 @@ CONCURRENT = 51  # CONCURRENT_TRANSACTIONS: the previous transaction is still co
 
 
 def init_request(name, timeout=LONG, pair=(-1, -1)):
-    return {"transactional_id": name, "transaction_timeout_ms": timeout, "producer_id": pair[0], "producer_epoch": pair[1]}
+    return {
+        "transactional_id": name,
+        "transaction_timeout_ms": timeout,
+        "producer_id": pair[0],
+        "producer_epoch": pair[1],
+    }
 
 
 def add_request(v, identity, topics=((TOPIC, (1,)),), verify=False, more=()):
@@ -64,7 +70,11 @@ class Producer:
 
     def add(self, *partitions, topic=TOPIC):
         response = self.ctx.call(24, 3, add_request(3, self.identity(), [(topic, partitions)]))
-        codes = [p["partition_error_code"] for t in response["results_by_topic_v3_and_below"] for p in t["results_by_partition"]]
+        codes = [
+            p["partition_error_code"]
+            for t in response["results_by_topic_v3_and_below"]
+            for p in t["results_by_partition"]
+        ]
         assert not any(codes), (self.name, response)
         return self
 
@@ -122,7 +132,12 @@ def aborted(ctx, name, new):
     return opened(ctx, name, new).end(False)
 
 
-STATES = {"no transaction": begun, "an open transaction": opened, "a committed transaction": committed, "an aborted transaction": aborted}
+STATES = {
+    "no transaction": begun,
+    "an open transaction": opened,
+    "a committed transaction": committed,
+    "an aborted transaction": aborted,
+}
 WRONG = {
     "an older epoch": {"epoch": -1}, "a newer epoch": {"epoch": 1}, "another producer's id": {"other": UNKNOWN_PRODUCER_ID},
     "an unknown transactional id": {"name": UNKNOWN_TXN_ID}, "an empty transactional id": {"name": ""},

@@ -1,4 +1,5 @@
 """Differential test cases for the APIs that manage replicas, the metadata quorum and features, on a single broker."""
+
 from system.differential import cases
 from system.differential.case import Case, good
 
@@ -79,7 +80,9 @@ REASSIGNMENTS = [
 
 
 def quorum(topic, *partitions):
-    return lambda v, ctx: {"topics": [{"topic_name": topic, "partitions": [{"partition_index": index} for index in partitions]}]}
+    return lambda v, ctx: {
+        "topics": [{"topic_name": topic, "partitions": [{"partition_index": index} for index in partitions]}]
+    }
 
 
 QUORUM = [
@@ -117,7 +120,13 @@ UNREGISTER = [
 
 def voter(node, cluster_id=None):
     listeners = [{"name": "CONTROLLER", "host": "127.0.0.1", "port": 1}]
-    return lambda v, ctx: {"cluster_id": cluster_id, "voter_id": node, "voter_directory_id": cases.UNKNOWN_TOPIC_ID, "listeners": listeners, **TIMEOUT}
+    return lambda v, ctx: {
+        "cluster_id": cluster_id,
+        "voter_id": node,
+        "voter_directory_id": cases.UNKNOWN_TOPIC_ID,
+        "listeners": listeners,
+        **TIMEOUT,
+    }
 
 
 # These change no voters: Kafka's are configured statically, and Tailwater is standalone or has no node 7.
@@ -126,7 +135,17 @@ VOTERS = [
     Case("another cluster", voter(7, "AAAAAAAAAAAAAAAAAAAAAQ")),
 ]
 
-CASES = {34: LOG_DIRS, 43: ELECT, 45: REASSIGN, 46: REASSIGNMENTS, 55: QUORUM, 57: FEATURES, 64: UNREGISTER, 80: VOTERS, 81: VOTERS}
+CASES = {
+    34: LOG_DIRS,
+    43: ELECT,
+    45: REASSIGN,
+    46: REASSIGNMENTS,
+    55: QUORUM,
+    57: FEATURES,
+    64: UNREGISTER,
+    80: VOTERS,
+    81: VOTERS,
+}
 
 
 def set_up(ctx):

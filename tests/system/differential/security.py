@@ -1,4 +1,5 @@
 """Differential test cases for ACLs, SCRAM credentials, quotas, delegation tokens and SASL."""
+
 import hashlib
 
 from system.differential.case import Case, good
@@ -9,7 +10,9 @@ READ, WRITE, ALLOW, DENY = 3, 4, 3, 2
 SALT = bytes(range(24))
 
 
-def entry(name="s-topic", principal="User:alice", kind=TOPIC, pattern=LITERAL, operation=READ, permission=ALLOW, host="*"):
+def entry(
+    name="s-topic", principal="User:alice", kind=TOPIC, pattern=LITERAL, operation=READ, permission=ALLOW, host="*"
+):
     return {
         "resource_type": kind, "resource_name": name, "resource_pattern_type": pattern, "principal": principal,
         "host": host, "operation": operation, "permission_type": permission,
@@ -41,7 +44,10 @@ DESCRIBE_ACLS = [
 ]
 CREATE_ACLS = [
     good("one", creations(entry())),
-    good("a duplicate, a prefix and a wildcard", creations(entry(), entry("s-", pattern=PREFIXED), entry("*", permission=DENY))),
+    good(
+        "a duplicate, a prefix and a wildcard",
+        creations(entry(), entry("s-", pattern=PREFIXED), entry("*", permission=DENY)),
+    ),
     good("the cluster resource", creations(entry("kafka-cluster", kind=CLUSTER, operation=7))),
     Case("an invalid cluster resource name", creations(entry("other", kind=CLUSTER, operation=7))),
     Case("without a name", creations(entry(""))),
@@ -53,7 +59,10 @@ CREATE_ACLS = [
 ]
 DELETE_ACLS = [
     good("by principal", filters(acl_filter(principal="User:alice"))),
-    good("an unknown principal and an unknown resource", filters(acl_filter(principal="User:nobody"), acl_filter("other"))),
+    good(
+        "an unknown principal and an unknown resource",
+        filters(acl_filter(principal="User:nobody"), acl_filter("other")),
+    ),
     Case("resource type UNKNOWN", filters(acl_filter(kind=0))),
     Case("none", filters()),
 ]
@@ -142,7 +151,10 @@ DESCRIBE_QUOTAS = [
 ]
 # Delegation token requests are not allowed on an unauthenticated connection.
 RENEWERS = {"renewers": [], "max_lifetime_ms": -1, "owner_principal_type": None, "owner_principal_name": None}
-CREATE_TOKEN = [good("one", lambda v, ctx: RENEWERS), Case("too long", lambda v, ctx: {**RENEWERS, "max_lifetime_ms": 1 << 60})]
+CREATE_TOKEN = [
+    good("one", lambda v, ctx: RENEWERS),
+    Case("too long", lambda v, ctx: {**RENEWERS, "max_lifetime_ms": 1 << 60}),
+]
 HMAC = hashlib.sha512(b"nothing").digest()
 RENEW_TOKEN = [good("none", lambda v, ctx: {"hmac": HMAC, "renew_period_ms": -1})]
 EXPIRE_TOKEN = [good("none", lambda v, ctx: {"hmac": HMAC, "expiry_time_period_ms": -1})]

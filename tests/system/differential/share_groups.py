@@ -1,4 +1,5 @@
 """Differential test cases for share groups (KIP-932). A case that changes a group has its own."""
+
 import base64
 import itertools
 import uuid
@@ -24,7 +25,10 @@ def new_name(ctx):
 
 
 def alter_request(group, topic=TOPIC, partition=0, offset=0):
-    return {"group_id": group, "topics": [{"topic_name": topic, "partitions": [{"partition_index": partition, "start_offset": offset}]}]}
+    return {
+        "group_id": group,
+        "topics": [{"topic_name": topic, "partitions": [{"partition_index": partition, "start_offset": offset}]}],
+    }
 
 
 def offsets_request(group, topic=TOPIC, partition=0):
@@ -37,7 +41,10 @@ def new_group(ctx, offset=0, topic=TOPIC):
 
     def has_offset():
         ctx.call(91, 0, alter_request(group, topic, offset=offset))
-        return any(it["partitions"][0]["start_offset"] == offset for it in ctx.call(90, 0, offsets_request(group, topic))["groups"][0]["topics"])
+        return any(
+            it["partitions"][0]["start_offset"] == offset
+            for it in ctx.call(90, 0, offsets_request(group, topic))["groups"][0]["topics"]
+        )
 
     wait_until(f"{ctx.name} has {group}", has_offset)
     return group
@@ -92,7 +99,9 @@ DESCRIBE = [
 
 def session_request(ctx, group, epoch=0, acknowledged=(), partition=0, topic_id=None, **more):
     """Returns a ShareFetch or ShareAcknowledge. `acknowledged` has tuples of a first offset, a last offset and types."""
-    batches = [{"first_offset": first, "last_offset": last, "acknowledge_types": types} for first, last, *types in acknowledged]
+    batches = [
+        {"first_offset": first, "last_offset": last, "acknowledge_types": types} for first, last, *types in acknowledged
+    ]
     return {
         "group_id": group, "member_id": MEMBER, "share_session_epoch": epoch, "max_wait_ms": 5000, "min_bytes": 1,
         "max_bytes": 1 << 20, "max_records": 500, "batch_size": 500,
@@ -120,7 +129,11 @@ def remaining(v, ctx):
     """Returns each offset that the session's next fetch acquires, with its delivery count."""
     response = ctx.requester.call(78, v, session_request(ctx, ctx.last_group, 2))
     ranges = [it for topic in response["responses"] for it in topic["partitions"][0]["acquired_records"]]
-    return {str(offset): it["delivery_count"] for it in ranges for offset in range(it["first_offset"], it["last_offset"] + 1)}
+    return {
+        str(offset): it["delivery_count"]
+        for it in ranges
+        for offset in range(it["first_offset"], it["last_offset"] + 1)
+    }
 
 
 def at_lock_limit(v, ctx):
@@ -140,7 +153,9 @@ def empty_session(number, epoch=0):
 
 
 def at_session_limit(v, ctx):
-    ctx.sessions = next(number for number in range(2001) if ctx.requester.call(78, v, empty_session(number))["error_code"])
+    ctx.sessions = next(
+        number for number in range(2001) if ctx.requester.call(78, v, empty_session(number))["error_code"]
+    )
     return empty_session(ctx.sessions)
 
 

@@ -1,4 +1,5 @@
 """Differential test cases for streams groups (KIP-1071) and for group and telemetry configurations."""
+
 from system.differential.case import Case as bad
 from system.differential.case import good
 from system.differential.groups import STABLE_GROUP, TOPIC
@@ -11,7 +12,10 @@ CHANGELOG = {"name": f"{APPLICATION}-store-changelog", "topic_configs": [{"key":
 
 
 def set_config(kind, name, key, value, validate_only=True):
-    return {"resources": [{"resource_type": kind, "resource_name": name, "configs": [{"name": key, "value": value}]}], "validate_only": validate_only}
+    return {
+        "resources": [{"resource_type": kind, "resource_name": name, "configs": [{"name": key, "value": value}]}],
+        "validate_only": validate_only,
+    }
 
 
 def describe_config(kind, name, *keys):
@@ -20,7 +24,10 @@ def describe_config(kind, name, *keys):
 
 def configure(ctx, kind, name, key, value):
     ctx.call(44, 1, set_config(kind, name, key, value, validate_only=False))
-    wait_until(f"{ctx.name} has set {key}", lambda: ctx.call(32, 4, describe_config(kind, name, key))["results"][0]["configs"][0]["value"] == value)
+    wait_until(
+        f"{ctx.name} has set {key}",
+        lambda: ctx.call(32, 4, describe_config(kind, name, key))["results"][0]["configs"][0]["value"] == value,
+    )
 
 
 def topology(epoch=0, **more):
@@ -45,7 +52,13 @@ def joined(ctx):
 
 
 def heartbeat(**more):
-    return lambda v, ctx: {"group_id": APPLICATION, "member_id": MEMBER, "member_epoch": joined(ctx), "rebalance_timeout_ms": -1, **more}
+    return lambda v, ctx: {
+        "group_id": APPLICATION,
+        "member_id": MEMBER,
+        "member_epoch": joined(ctx),
+        "rebalance_timeout_ms": -1,
+        **more,
+    }
 
 
 def join(**more):
@@ -67,13 +80,19 @@ HEARTBEAT = [
     good("joins", join()),
     good("no change", heartbeat()),
     good("a missing source topic", join(topology=topology(source_topics=["d-nowhere"]))),
-    good("topics that are not copartitioned", join(topology=topology(source_topics=["d-two", TOPIC], copartition_groups=[{"source_topics": [0, 1]}]))),
+    good(
+        "topics that are not copartitioned",
+        join(topology=topology(source_topics=["d-two", TOPIC], copartition_groups=[{"source_topics": [0, 1]}])),
+    ),
     bad("a later epoch", heartbeat(member_epoch=99)),
     bad("an unknown member", heartbeat(member_id=OTHER_MEMBER)),
     bad("an unknown group", heartbeat(group_id="d-nowhere")),
     bad("a topology after joining", heartbeat(topology=topology())),
     bad("only active tasks", heartbeat(active_tasks=TASKS)),
-    bad("an unknown task", heartbeat(active_tasks=[{"subtopology_id": "9", "partitions": [0]}], standby_tasks=[], warmup_tasks=[])),
+    bad(
+        "an unknown task",
+        heartbeat(active_tasks=[{"subtopology_id": "9", "partitions": [0]}], standby_tasks=[], warmup_tasks=[]),
+    ),
     bad("another topology", lambda v, ctx: joined(ctx) and join_request(APPLICATION, member_id=OTHER_MEMBER)),
     bad("a classic group", join(group_id=STABLE_GROUP)),
     bad("no member ID", join(member_id="")),
@@ -85,13 +104,22 @@ HEARTBEAT = [
     bad("a huge topology", join(topology=topology(source_topics=[f"d-source-{number}" for number in range(3000)]))),
     bad("an invalid topic name", join(topology=topology(source_topics=["not a name"]))),
     bad("a broker's internal topic", join(topology=topology(source_topics=["__consumer_offsets"]))),
-    bad("a changelog with a partition count", join(topology=topology(state_changelog_topics=[{**CHANGELOG, "partitions": 3}]))),
-    bad("a repartition topic that nothing writes", join(topology=topology(repartition_source_topics=[{"name": "d-unwritten"}]))),
+    bad(
+        "a changelog with a partition count",
+        join(topology=topology(state_changelog_topics=[{**CHANGELOG, "partitions": 3}])),
+    ),
+    bad(
+        "a repartition topic that nothing writes",
+        join(topology=topology(repartition_source_topics=[{"name": "d-unwritten"}])),
+    ),
     good("leaves", heartbeat(member_epoch=-1)),
 ]
 
 DESCRIBE = [
-    good("a stable group", lambda v, ctx: joined(ctx) and {"group_ids": [APPLICATION], "include_authorized_operations": True}),
+    good(
+        "a stable group",
+        lambda v, ctx: joined(ctx) and {"group_ids": [APPLICATION], "include_authorized_operations": True},
+    ),
     bad("an unknown group", lambda v, ctx: {"group_ids": ["d-nowhere"]}),
     bad("a classic group", lambda v, ctx: {"group_ids": [STABLE_GROUP]}),
 ]
@@ -102,7 +130,9 @@ share.renew.acknowledge.enable share.session.timeout.ms streams.heartbeat.interv
 streams.num.standby.replicas streams.session.timeout.ms""".split()
 DESCRIBE_CONFIGS = [
     good("a group", lambda v, ctx: describe_config(GROUP, APPLICATION, *GROUP_KEYS)),
-    good("a subscription", lambda v, ctx: describe_config(CLIENT_METRICS, "d-metrics", "interval.ms", "match", "metrics")),
+    good(
+        "a subscription", lambda v, ctx: describe_config(CLIENT_METRICS, "d-metrics", "interval.ms", "match", "metrics")
+    ),
     bad("a group without a name", lambda v, ctx: describe_config(GROUP, "")),
 ]
 

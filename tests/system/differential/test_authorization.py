@@ -1,6 +1,7 @@
 """Sends every API and version to Apache Kafka and to Tailwater, as a user without ACLs and as a user with the
 minimum ACLs. The responses must be the same, apart from the intended differences in differences.txt.
 """
+
 from typing import NamedTuple
 
 import pytest
@@ -14,7 +15,12 @@ from system.harness.kafka import DefaultKafka
 pytestmark = pytest.mark.kafka
 
 USERS = ["nobody", "somebody"]
-SECTION_APIS = [pytest.param(title, key, id=f"{title}-{APIS[key]['name']}") for title, section in SECTIONS.items() for key in section.CASES if key not in SKIPPED_APIS]
+SECTION_APIS = [
+    pytest.param(title, key, id=f"{title}-{APIS[key]['name']}")
+    for title, section in SECTIONS.items()
+    for key in section.CASES
+    if key not in SKIPPED_APIS
+]
 
 
 class Side(NamedTuple):
@@ -54,7 +60,9 @@ def test_responses_match(sides, user, title, key):
     pair = [User(*side, user) for side in sides.values()]
     differences = []
     for version in compare.common_versions(*superusers, key):
-        case = next(case for case in SECTIONS[title].CASES[key] if case.good and case.versions[0] <= version <= case.versions[1])
+        case = next(
+            case for case in SECTIONS[title].CASES[key] if case.good and case.versions[0] <= version <= case.versions[1]
+        )
         unexplained, explained = compare.check_case(comparator, pair, key, version, case)
         differences += [f"v{version}, {case.name}: {line}" for line in unexplained]
         print(f"v{version}, {case.name}: explained differences: {explained}")

@@ -5,6 +5,7 @@ reasons in differences.txt. The slow variant tests a cluster of three nodes, as 
 
 Both brokers enforce ACLs, and the requests come from a super user; test_authorization.py covers other users.
 """
+
 import collections
 import contextlib
 
@@ -19,7 +20,11 @@ from system.harness.kafka import DefaultKafka
 pytestmark = pytest.mark.kafka
 
 LIST_OFFSETS = 2
-SECTION_APIS = [pytest.param(title, key, id=f"{title}-{APIS[key]['name']}") for title, section in SECTIONS.items() for key in section.CASES]
+SECTION_APIS = [
+    pytest.param(title, key, id=f"{title}-{APIS[key]['name']}")
+    for title, section in SECTIONS.items()
+    for key in section.CASES
+]
 
 
 class Pair:
@@ -93,7 +98,9 @@ def test_responses_match(pair, title, key):
             differences += [f"{name} v{version}, {case.name}: {line}" for line in unexplained]
             for line in explained:
                 print(f"  explained: {name} v{version}, {case.name}: {line}")
-        print(f"{name:26} v{version:<3} {counts['same']:3} same, {counts['explained']:2} explained, {counts['different']:2} different")
+        print(
+            f"{name:26} v{version:<3} {counts['same']:3} same, {counts['explained']:2} explained, {counts['different']:2} different"
+        )
     assert not differences, "\n".join(differences)
 
 

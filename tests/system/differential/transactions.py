@@ -2,6 +2,7 @@
 
 Each case has its own transactional ID, which is put into a given state before the request and described afterwards.
 """
+
 from system.differential import cases, groups
 from system.differential.case import Case as bad
 from system.differential.case import good
@@ -151,7 +152,12 @@ GROUP = "d-txn-offsets-{}"
 
 def commit_request(identity, group, topics=(("d-log", 0),), generation=-1, member="", metadata="note"):
     def part(partition):
-        return {"partition_index": partition, "committed_offset": 7, "committed_leader_epoch": 0, "committed_metadata": metadata}
+        return {
+            "partition_index": partition,
+            "committed_offset": 7,
+            "committed_leader_epoch": 0,
+            "committed_metadata": metadata,
+        }
 
     topics = [{"name": name, "partitions": [part(partition)]} for name, partition in topics]
     return {**identity, "group_id": group, "generation_id": generation, "member_id": member, "topics": topics}
@@ -179,7 +185,10 @@ def member_commit(generation=None, member=None):
 
     def value(v, p):
         known = groups.synced(p.ctx, groups.STABLE_GROUP)
-        own = {"generation": known[0] if generation is None else generation, "member": known[1] if member is None else member}
+        own = {
+            "generation": known[0] if generation is None else generation,
+            "member": known[1] if member is None else member,
+        }
         return commit_request(p.identity(), groups.STABLE_GROUP, **own)
 
     return value
@@ -224,7 +233,9 @@ def produce(*values, name=None, ready=True, partition=0, acks=-1, **wrong):
         if ready:
             p.add(partition, topic=produce_topic(v))
         named = name(p) if name else p.name
-        return produce_request(p.ctx, named, produce_topic(v), p.records(*(values or (b"a", b"b")), **wrong), partition, acks)
+        return produce_request(
+            p.ctx, named, produce_topic(v), p.records(*(values or (b"a", b"b")), **wrong), partition, acks
+        )
 
     return value
 
@@ -320,7 +331,12 @@ FETCH = [
 
 def list_offsets(topic, timestamp, isolation):
     part = {"partition_index": 0, "current_leader_epoch": -1, "timestamp": timestamp}
-    return lambda v, ctx: {"replica_id": -1, "isolation_level": isolation, "timeout_ms": 5000, "topics": [{"name": topic, "partitions": [part]}]}
+    return lambda v, ctx: {
+        "replica_id": -1,
+        "isolation_level": isolation,
+        "timeout_ms": 5000,
+        "topics": [{"name": topic, "partitions": [part]}],
+    }
 
 
 TIMES = {
@@ -363,7 +379,9 @@ def recreating(ends):
     def value(ctx, name, new):
         cases.create_topic(ctx, RECREATED, 1)
         producer = with_group(begun)(ctx, name, new)
-        response = ctx.call(28, 5 if new else 3, commit_request(producer.identity(), GROUP.format(name), [(RECREATED, 0)]))
+        response = ctx.call(
+            28, 5 if new else 3, commit_request(producer.identity(), GROUP.format(name), [(RECREATED, 0)])
+        )
         assert response["topics"][0]["partitions"][0]["error_code"] == 0, response
         cases.delete_topic(ctx, RECREATED)
         cases.create_topic(ctx, RECREATED, 1)
@@ -373,13 +391,25 @@ def recreating(ends):
 
 
 FETCH_OFFSETS = [
-    Api(f"fetch by {kind}", new_from).case(f"{name}, {how}, {kind} client", committing(ends), fetch_offsets(stable), good)
+    Api(f"fetch by {kind}", new_from).case(
+        f"{name}, {how}, {kind} client", committing(ends), fetch_offsets(stable), good
+    )
     for kind, new_from in (("an old", 99), ("a new", 0))
-    for name, ends in (("an open transaction", None), ("a committed transaction", True), ("an aborted transaction", False))
+    for name, ends in (
+        ("an open transaction", None),
+        ("a committed transaction", True),
+        ("an aborted transaction", False),
+    )
     for how, stable in (("stable", True), ("any", False))
-] + [Api("fetch all").case("all offsets, an open transaction, stable", committing(None), fetch_offsets(True, None), good, versions=(2, 99))]
+] + [
+    Api("fetch all").case(
+        "all offsets, an open transaction, stable", committing(None), fetch_offsets(True, None), good, versions=(2, 99)
+    )
+]
 FETCH_OFFSETS += [
-    Api("fetch recreated").case(f"{name}, topic re-created", recreating(ends), fetch_offsets(True, [(RECREATED, (0,))]), good, versions=(9, 9))
+    Api("fetch recreated").case(
+        f"{name}, topic re-created", recreating(ends), fetch_offsets(True, [(RECREATED, (0,))]), good, versions=(9, 9)
+    )
     for name, ends in (("an open transaction", None), ("a committed transaction", True))
 ]
 
@@ -411,7 +441,9 @@ def duplicated(request, **changed):
 
 
 def producers_of(v, ctx):
-    return {"producers": ctx.call(61, 0, {"topics": [{"name": produce_topic(v), "partition_indexes": [0]}]})["topics"][0]}
+    return {
+        "producers": ctx.call(61, 0, {"topics": [{"name": produce_topic(v), "partition_indexes": [0]}]})["topics"][0]
+    }
 
 
 MARKER_API = Api("marker")
@@ -437,7 +469,9 @@ MARKERS = [
 
 
 def describe_producers(*topics):
-    return lambda v, ctx: {"topics": [{"name": name, "partition_indexes": list(partitions)} for name, partitions in topics]}
+    return lambda v, ctx: {
+        "topics": [{"name": name, "partition_indexes": list(partitions)} for name, partitions in topics]
+    }
 
 
 DESCRIBE_PRODUCERS = [
@@ -465,12 +499,24 @@ def listing(states=(), producers=(), **more):
     def value(v, ctx):
         ids = {name: number for number, name in ctx.producers.items()}
         wanted = [ids[f"that of {producer}"] if isinstance(producer, str) else producer for producer in producers]
-        return {"state_filters": list(states), "producer_id_filters": wanted, "duration_filter": -1, "transactional_id_pattern": None, **more}
+        return {
+            "state_filters": list(states),
+            "producer_id_filters": wanted,
+            "duration_filter": -1,
+            "transactional_id_pattern": None,
+            **more,
+        }
 
     return value
 
 
-PATTERNS = {"a substring": "txn-read", "the full ID": "d-txn-read.*", "a character class": r"d-txn-(read|ended) \d", "empty": "", "no match": "x"}
+PATTERNS = {
+    "a substring": "txn-read",
+    "the full ID": "d-txn-read.*",
+    "a character class": r"d-txn-(read|ended) \d",
+    "empty": "",
+    "no match": "x",
+}
 LIST = [
     good("all", listing()),
     *[good(f"in {state}", listing([state])) for state in ("Empty", "Ongoing", "CompleteCommit", "CompleteAbort", "Dead", "PrepareEpochFence")],
@@ -507,7 +553,10 @@ def set_up(ctx):
     wait_until(f"{ctx.name} has loaded all transaction coordinators", lambda: not codes() & {14, 15, 16})
     Producer(ctx, "d-txn-reader")
     topics = {TOPIC: 3, READ: 1, ENDED: 1, **{produce_topic(v): 1 for v in range(1, 14)}}
-    made = [{"name": name, "num_partitions": count, "replication_factor": 1, "assignments": [], "configs": []} for name, count in topics.items()]
+    made = [
+        {"name": name, "num_partitions": count, "replication_factor": 1, "assignments": [], "configs": []}
+        for name, count in topics.items()
+    ]
     ctx.call(19, 5, {"topics": made, "timeout_ms": 10000, "validate_only": False})
 
     def is_served(topic):

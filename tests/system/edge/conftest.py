@@ -9,7 +9,14 @@ def hub(unstarted_broker):
     """An upstream broker with ACLs, whose services at `urls` require a password."""
     hub = unstarted_broker.enable_acls().start()
     hub.urls = {name: local_url() for name in ("console", "http", "registry")}
-    flags = ["--services", ",".join(hub.urls), "--services-listener", "SASL_PLAINTEXT", "--registry-client-config", hub.properties(hub.root)]
+    flags = [
+        "--services",
+        ",".join(hub.urls),
+        "--services-listener",
+        "SASL_PLAINTEXT",
+        "--registry-client-config",
+        hub.properties(hub.root),
+    ]
     hub.node.stop()
     return hub.start(*flags, *(word for name, url in hub.urls.items() for word in (f"--{name}", authority(url))))
 

@@ -1,11 +1,11 @@
 """An upstream cluster with edge sites."""
-import json
 
-from system.harness.ports import free_port
-from system.harness.metrics import Scrape
+import json
 
 from system.harness.cluster import Standalone
 from system.harness.deployment import unique
+from system.harness.metrics import Scrape
+from system.harness.ports import free_port
 
 
 def site_file(edge=(), **sections):
@@ -35,13 +35,25 @@ class Site(Standalone):
 
     def enroll(self, *options, stdin=""):
         upstream = self.hub.sasl_bootstrap or self.hub.bootstrap
-        self.hub.command("fleet", "enroll", self.name, "--credentials", self.credentials, "--upstream", upstream, *options, stdin=stdin)
+        self.hub.command(
+            "fleet",
+            "enroll",
+            self.name,
+            "--credentials",
+            self.credentials,
+            "--upstream",
+            upstream,
+            *options,
+            stdin=stdin,
+        )
 
     def assign(self, file):
         self.hub.command("fleet", "configure", self.name, "-f", "-", stdin=file)
 
     def status(self):
-        return next(row for row in json.loads(self.hub.command("fleet", "list", "--format", "json")) if row["site"] == self.name)
+        return next(
+            row for row in json.loads(self.hub.command("fleet", "list", "--format", "json")) if row["site"] == self.name
+        )
 
     def expect(self, state="online", says="", **columns):
         """Waits until `fleet list` has these values and a message with `says`."""

@@ -1,4 +1,5 @@
 """The administration of sites, and their isolation."""
+
 import html
 import json
 import os
@@ -7,17 +8,17 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from system.harness.browser import Browser
 from confluent_kafka import KafkaException, Producer
 from confluent_kafka.admin import ConfigResource
-from system.harness.visitor import MARKUP, Visitor, field
 
-from system.harness.cli import BINARY
 from system import ROOT
 from system.edge.sites import site_file
 from system.harness import network
+from system.harness.browser import Browser
+from system.harness.cli import BINARY
 from system.harness.cluster import AUTHORIZER, Standalone
 from system.harness.kafka import Kafka
+from system.harness.visitor import MARKUP, Visitor, field
 from system.harness.web import authority, request
 
 slow = pytest.mark.slow
@@ -31,10 +32,15 @@ def test_site_can_neither_read_nor_forge_others(hub, new_site):
     own, other = new_site(hub), new_site(hub)
 
     def denied(*words, file=own.credentials):
-        hub.cli.run(*words, "-F", file, "-b", hub.sasl_bootstrap, status=1, says="AUTHORIZATION_FAILED", stdin=b"forged\n")
+        hub.cli.run(
+            *words, "-F", file, "-b", hub.sasl_bootstrap, status=1, says="AUTHORIZATION_FAILED", stdin=b"forged\n"
+        )
 
     hub.cli.run("produce", own.upstream(), "-F", own.credentials, stdin=b"own\n")
-    for topic in [other.upstream(), *(f"_tailwater_fleet.{other.name}.{it}" for it in ("config", "status", "positions"))]:
+    for topic in [
+        other.upstream(),
+        *(f"_tailwater_fleet.{other.name}.{it}" for it in ("config", "status", "positions")),
+    ]:
         denied("produce", topic)
         denied("consume", topic, "-o", "start:end")
     denied("topics", "create", own.upstream("more"))
@@ -42,7 +48,9 @@ def test_site_can_neither_read_nor_forge_others(hub, new_site):
     denied("fleet", "configure", own.name, "--labels", "a=b", file=hub.properties(hub.user("writer", "topic:*=all")))
     denied("fleet", "revoke", other.name, "-y")
     with pytest.raises(KafkaException, match="TRANSACTIONAL_ID_AUTHORIZATION_FAILED"):
-        Producer({**settings_of(own.credentials.read_text()), "transactional.id": f"_tailwater_fleet.{other.name}"}).init_transactions(60)
+        Producer(
+            {**settings_of(own.credentials.read_text()), "transactional.id": f"_tailwater_fleet.{other.name}"}
+        ).init_transactions(60)
     assert [row["site"] for row in hub.cli.rows("fleet", "list", "-F", own.credentials)] == [own.name]
 
     report = ["produce", f"_tailwater_fleet.{own.name}.status", "--key", "status", "-F", own.credentials]
@@ -54,7 +62,11 @@ def test_site_can_neither_read_nor_forge_others(hub, new_site):
 @pytest.mark.parametrize("says", ["needs an authorizer", "allow.everyone", "allows User"])
 def test_refuses_a_cluster_that_would_not_isolate_sites(deploy, says):
     with deploy("open", Standalone) as hub:
-        hub.configure({} if "authorizer" in says else {**AUTHORIZER, "allow.everyone.if.no.acl.found": json.dumps("everyone" in says)}).start()
+        hub.configure(
+            {}
+            if "authorizer" in says
+            else {**AUTHORIZER, "allow.everyone.if.no.acl.found": json.dumps("everyone" in says)}
+        ).start()
         if "User" in says:
             hub.command("acls", "allow", "*", "read", "topic:si*")
         hub.cli.run("fleet", "enroll", "a", "--credentials", hub.work / "a", status=1, says=says)
@@ -65,7 +77,9 @@ def test_refuses_a_cluster_that_would_not_isolate_sites(deploy, says):
 def test_refuses_apache_kafka(deploy):
     with deploy("kafka", Kafka) as hub:
         hub.enable_acls().configure({"allow.everyone.if.no.acl.found": "false"}).start()
-        hub.cli.run("fleet", "enroll", "a", "--credentials", hub.work / "a", status=1, says="not a version of Tailwater")
+        hub.cli.run(
+            "fleet", "enroll", "a", "--credentials", hub.work / "a", status=1, says="not a version of Tailwater"
+        )
 
 
 def test_refuses_public_acls_with_which_a_site_could_gain_access(deploy):
@@ -91,7 +105,9 @@ def test_simultaneous_changes_take_effect_or_fail(hub):
         site = call("GET", "/race").ok()
         assert 204 in statuses and statuses == [204 if it.items() <= site.items() else 409 for it in changes]
     for status in (0, 1):
-        hub.cli.run("fleet", "configure", "race", "--labels", "a=b", "--if-revision", str(site["revision"]), status=status)
+        hub.cli.run(
+            "fleet", "configure", "race", "--labels", "a=b", "--if-revision", str(site["revision"]), status=status
+        )
     call("PATCH", "/race", {"labels": {}, "if_revision": site["revision"]}).rejected(40901)
     assert race(("DELETE", "/race/credentials"), *[("PATCH", "/race", {"file": site_file()})] * 3)[0] == 204
     assert call("GET", "/race").ok()["state"] == "revoked"
@@ -108,7 +124,9 @@ def test_status_cannot_flood_the_list(hub, new_site):
 @slow
 def test_site_cannot_use_or_fill_the_registry_of_others(hub):
     def enroll(name):
-        settings = settings_of(request("POST", f"{hub.urls['http']}/v1/sites", {"name": name}, user=hub.root).ok(201)["properties"])
+        settings = settings_of(
+            request("POST", f"{hub.urls['http']}/v1/sites", {"name": name}, user=hub.root).ok(201)["properties"]
+        )
         return f"{settings['sasl.username']}:{settings['sasl.password']}"
 
     def register(user, subject, doc=""):
@@ -132,7 +150,12 @@ def test_upstream_topic_accepts_and_keeps_the_backlog(hub, new_site):
         "compacted": ({"cleanup.policy": "compact"}, "retention.ms", -1),
         "large": ({"max.message.bytes": 3_000_000}, "max.message.bytes", 6_000_000),
     }
-    site = new_site(hub, site_file({"forward": {name: {} for name in cases}}, topics={name: {"configs": it[0]} for name, it in cases.items()}))
+    site = new_site(
+        hub,
+        site_file(
+            {"forward": {name: {} for name in cases}}, topics={name: {"configs": it[0]} for name, it in cases.items()}
+        ),
+    )
     for name, (_, key, expected) in cases.items():
         (configs,) = hub.admin.describe_configs([ConfigResource("topic", site.upstream(name))]).values()
         assert configs.result()[key].value == str(expected)
@@ -214,7 +237,14 @@ def test_rolls_back_a_file_that_breaks_the_link(hub, new_site):
 @slow
 def test_rolls_back_a_broken_download_and_reports_a_failing_one(hub, new_site):
     def file(**changes):
-        link = {"bootstrap.servers": hub.sasl_bootstrap, "secret": site.credentials.name, "topics": topic, "groups": "", "sync.schemas": False, "refresh.ms": 200}
+        link = {
+            "bootstrap.servers": hub.sasl_bootstrap,
+            "secret": site.credentials.name,
+            "topics": topic,
+            "groups": "",
+            "sync.schemas": False,
+            "refresh.ms": 200,
+        }
         return site_file(links={"hub": {**link, **changes}})
 
     topic = hub.topic()
@@ -250,11 +280,19 @@ def test_http_api(hub):
 def test_console(hub):
     name, password = hub.root.split(":")
     visitor = Visitor(authority(hub.urls["console"])).sign_in(name, password=password)
-    page = visitor.get("/changes/enroll-site", 200, {"csrf": field(visitor.get("/fleet"), "csrf"), "name": "kiosk", "labels": "via=console"})
+    page = visitor.get(
+        "/changes/enroll-site",
+        200,
+        {"csrf": field(visitor.get("/fleet"), "csrf"), "name": "kiosk", "labels": "via=console"},
+    )
     visitor.get("/confirm", 303, {it: field(page, it) for it in ("csrf", "id")})
     settings = settings_of(html.unescape(re.search('id="credentials">([^<]*)', page)[1]))
     site = Producer(settings)
-    site.produce("_tailwater_fleet.kiosk.status", json.dumps({"version": MARKUP, "heartbeat_ms": 600_000, "has_conflict": False, "errors": [MARKUP]}), "status")
+    site.produce(
+        "_tailwater_fleet.kiosk.status",
+        json.dumps({"version": MARKUP, "heartbeat_ms": 600_000, "has_conflict": False, "errors": [MARKUP]}),
+        "status",
+    )
     site.flush()
     visitor.change("configure-sites", selector="via=console", file="edge: {bandwidth: 7MB}")
     page = visitor.get("/site?name=kiosk")

@@ -1,4 +1,5 @@
 """What a site forwards, and what it does when its logs or its identity change."""
+
 import os
 import shutil
 import time
@@ -24,7 +25,10 @@ def test_forwards_committed_records_unchanged_and_compressed(hub, new_site):
     site.forwarded("end", partition=1)
     first, _, _ = hub.consume(site.upstream(), 1)
     assert (first.key(), first.value(), first.timestamp()[1]) == (b"key", None, timestamp)
-    assert first.headers() == [("unit", b"C"), ("tailwater.site", f"{site.name}@{hub.node.metadata()['cluster_id']}".encode())]
+    assert first.headers() == [
+        ("unit", b"C"),
+        ("tailwater.site", f"{site.name}@{hub.node.metadata()['cluster_id']}".encode()),
+    ]
     site.wait("the records are counted", lambda: site.metric("forwarded_records_total") == 3)
     site.expect(lag=0, lost=0, resets=0)
     assert 0 < site.metric("sent_bytes_total") < 50_000
@@ -105,12 +109,19 @@ def test_restored_site_skips_nothing(hub, site, written):
 @slow
 def test_compaction_is_not_a_rollback(hub, new_site):
     configs = {"cleanup.policy": "compact", "segment.ms": 100, "min.cleanable.dirty.ratio": 0}
-    site = new_site(hub, site_file(topics={"a": {"configs": configs}})).configure({"log.cleaner.backoff.ms": 100}).start().expect()
+    site = (
+        new_site(hub, site_file(topics={"a": {"configs": configs}}))
+        .configure({"log.cleaner.backoff.ms": 100})
+        .start()
+        .expect()
+    )
     site.produce("a", [("kept", "first"), ("key", "old")])
     site.forwarded("old")
     site.assign(site_file({"forward": {}}))
     site.expect()
-    site.wait("the record is compacted", lambda: site.produce("a", [("key", "new")]) or site.consume("a")[1].offset() > 1)
+    site.wait(
+        "the record is compacted", lambda: site.produce("a", [("key", "new")]) or site.consume("a")[1].offset() > 1
+    )
     site.assign(site_file())
     assert site.forwarded("new").count("first") == 1
     site.expect(resets=0, lost=0)

@@ -1,14 +1,15 @@
 """The quotas of sites, and later changes to the upstream cluster that would lift them or the sites' isolation."""
+
 import contextlib
 import os
 import time
 
 import pytest
-from system.harness import protocol
 from confluent_kafka.admin import ConfigResource
 
 from system.edge.sites import site_file
 from system.edge.test_fleet import settings_of
+from system.harness import protocol
 from system.harness.cluster import Standalone
 from system.harness.node import APIS, Login
 from system.harness.web import request
@@ -57,7 +58,10 @@ def test_default_storage_is_divided_among_all_topics_that_a_site_can_write(hub, 
 def test_retention_and_record_size_are_raised_upstream_and_never_lowered(hub, new_site):
     site = new_site(hub)
     for sections, expected in [
-        ({"topics": {"a": {"configs": {"retention.ms": 30 * DAY_MS, "max.message.bytes": 2_000_000}}}}, [37 * DAY_MS, 4_000_000]),
+        (
+            {"topics": {"a": {"configs": {"retention.ms": 30 * DAY_MS, "max.message.bytes": 2_000_000}}}},
+            [37 * DAY_MS, 4_000_000],
+        ),
         ({"brokers": {"default": {"log.retention.ms": -1, "message.max.bytes": 3_000_000}}}, [-1, 6_000_000]),
         ({}, [-1, 6_000_000]),
     ]:
@@ -120,7 +124,16 @@ def test_later_acls_and_settings_give_a_site_nothing_and_are_reported(deploy, ne
             ("configs", "set", "--topic", own.upstream(), "max.partition.bytes=-1"),
             ("acls", "allow", "thief", "all", "cluster"),
         ]:
-            hub.cli.run(*words, "-F", own.credentials, "-b", hub.sasl_bootstrap, status=1, says="AUTHORIZATION_FAILED", stdin=b"forged\n")
+            hub.cli.run(
+                *words,
+                "-F",
+                own.credentials,
+                "-b",
+                hub.sasl_bootstrap,
+                status=1,
+                says="AUTHORIZATION_FAILED",
+                stdin=b"forged\n",
+            )
         own.expect("failing", says="allows User:*")
         hub.configure({"authorizer.class.name": ""}).restart()
         own.expect("failing", says="needs an authorizer")

@@ -1,4 +1,5 @@
 """A site behind a bad link to a secured cluster of three nodes."""
+
 import os
 import shutil
 import subprocess

@@ -1,4 +1,5 @@
 """The Java processes of one exactly-once test, their input, and a reader of their output."""
+
 import signal
 import subprocess
 import time
@@ -28,7 +29,9 @@ class Applications:
         """Runs one of Kafka's command-line tools and returns its output."""
         command = [*JAVA, "-cp", CLASSPATH, f"org.apache.kafka.tools.{name}", *map(str, words)]
         ended = subprocess.run(command, timeout=120, capture_output=True, text=True)
-        assert ended.returncode == 0, f"{name} {words} exited with status {ended.returncode}: {ended.stdout}{ended.stderr}"
+        assert ended.returncode == 0, (
+            f"{name} {words} exited with status {ended.returncode}: {ended.stdout}{ended.stderr}"
+        )
         return ended.stdout
 
     def kill(self, name):

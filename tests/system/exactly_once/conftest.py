@@ -10,7 +10,9 @@ from system.harness.cluster import TwoShardBroker
 @pytest.fixture
 def broker(request, deploy):
     with deploy(request.node.name, TwoShardBroker) as broker:
-        yield broker.configure({"group.consumer.session.timeout.ms": 6000, "group.consumer.heartbeat.interval.ms": 500}).start()
+        yield broker.configure(
+            {"group.consumer.session.timeout.ms": 6000, "group.consumer.heartbeat.interval.ms": 500}
+        ).start()
 
 
 @pytest.fixture

@@ -1,4 +1,5 @@
 """Kills transactional read-process-write applications and checks that every input record is output exactly once."""
+
 import json
 import re
 import urllib.error
@@ -62,7 +63,9 @@ def test_copy(broker, applications, lines, kills, protocol):
     for messages in applications.read(target):
         for message in messages:
             number, partition = int(message.key()), message.partition()
-            assert number == following[partition], f"line {number} instead of {following[partition]} in partition {partition}"
+            assert number == following[partition], (
+                f"line {number} instead of {following[partition]} in partition {partition}"
+            )
             assert message.value().decode() == lines[number], f"line {number} is {message.value()}"
             following[partition] += PARTITIONS
         count += len(messages)
@@ -159,7 +162,9 @@ def test_connect_reads_a_file(broker, applications, lines, kills):
         start()
 
     start()
-    wait_until("the worker accepts the connector", lambda: call_rest_api(f"{listener}/connectors/file/config", connector))
+    wait_until(
+        "the worker accepts the connector", lambda: call_rest_api(f"{listener}/connectors/file/config", connector)
+    )
     all_kills = FaultSchedule(kills, len(lines), [restart, broker.restart])
     count = 0
     for messages in applications.read("file", 1):

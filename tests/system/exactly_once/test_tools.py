@@ -1,4 +1,5 @@
 """Runs Kafka's tools against open transactions and against the transaction coordinator's log."""
+
 import base64
 import json
 import re
@@ -44,7 +45,9 @@ def test_kafka_transactions_tool(broker, applications):
     starts = {row[0]: row[5] for row in rows("describe-producers", *where)}
     # The first transaction occupies offsets 0 and 1: one record and its marker.
     assert starts.pop(described[2]) == "2" and set(starts.values()) == {"None"}, starts
-    assert rows("find-hanging", "--topic", TOPIC, "--max-transaction-timeout", 0) == [], "a transaction known to its coordinator is not hanging"
+    assert rows("find-hanging", "--topic", TOPIC, "--max-transaction-timeout", 0) == [], (
+        "a transaction known to its coordinator is not hanging"
+    )
     rows("abort", *where, "--start-offset", 2)
     assert {row[5] for row in rows("describe-producers", *where)} == {"None"}
     rows("forceTerminateTransaction", "--transactionalId", "stuck")

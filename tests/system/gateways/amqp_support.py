@@ -1,4 +1,5 @@
 """The AMQP gateway, a Qpid Proton client, and a client that sends any frames."""
+
 import contextlib
 import socket
 import struct
@@ -114,7 +115,9 @@ def condition_of(error):
 
 class RawClient:
     def __init__(self, url, header=AMQP_HEADER, source=None):
-        self.socket = socket.create_connection(("127.0.0.1", urllib.parse.urlsplit(url).port), TIMEOUT_S, source and (source, 0))
+        self.socket = socket.create_connection(
+            ("127.0.0.1", urllib.parse.urlsplit(url).port), TIMEOUT_S, source and (source, 0)
+        )
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.input = self.socket.makefile("rb")
         self.socket.sendall(header)
@@ -148,7 +151,19 @@ class RawClient:
         return self
 
     def attach_sender(self, address, handle=0, delivery_count=0):
-        self.send(ATTACH, unique("link"), handle, False, None, None, None, described(TARGET, address), None, None, delivery_count)
+        self.send(
+            ATTACH,
+            unique("link"),
+            handle,
+            False,
+            None,
+            None,
+            None,
+            described(TARGET, address),
+            None,
+            None,
+            delivery_count,
+        )
         self.expect(ATTACH)
         return self.expect(FLOW)
 

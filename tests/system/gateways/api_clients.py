@@ -1,4 +1,5 @@
 """The stock clients of the gRPC and GraphQL gateways."""
+
 import base64
 import contextlib
 import json
@@ -62,7 +63,9 @@ class Grpc:
     def __init__(self, services, user=None):
         self.address, options = authority(services.urls["grpc"]), [("grpc.use_local_subchannel_pool", 1)]
         if services.ca:
-            self.channel = grpc.secure_channel(self.address, grpc.ssl_channel_credentials(services.ca.read_bytes()), options)
+            self.channel = grpc.secure_channel(
+                self.address, grpc.ssl_channel_credentials(services.ca.read_bytes()), options
+            )
         else:
             self.channel = grpc.insecure_channel(self.address, options)
         services.broker.cleanup.callback(self.channel.close)
@@ -77,7 +80,10 @@ class Grpc:
 
     def produce_stream(self, pairs):
         """Sends a request for each topic and value."""
-        return self.methods["ProduceStream"]((pb.ProduceRequest(topic=topic, records=[{"value": value}]) for topic, value in pairs), metadata=self.metadata)
+        return self.methods["ProduceStream"](
+            (pb.ProduceRequest(topic=topic, records=[{"value": value}]) for topic, value in pairs),
+            metadata=self.metadata,
+        )
 
 
 def framed(message, flag=0):
@@ -88,13 +94,22 @@ class Http2:
     """A connection that sends any bytes, and never extends its receive window."""
 
     def __init__(self, address, source="127.0.0.1"):
-        self.socket, self.state = create_connection(address.split(":"), source_address=(source, 0)), h2.connection.H2Connection()
+        self.socket, self.state = (
+            create_connection(address.split(":"), source_address=(source, 0)),
+            h2.connection.H2Connection(),
+        )
         self.state.initiate_connection()
         self.close, self.events = self.socket.close, self.receive()
 
     def send(self, method, body, headers=(), ends=True):
         stream = self.state.get_next_available_stream_id()
-        head = {":method": "POST", ":scheme": "http", ":authority": "localhost", ":path": f"/tailwater.v1.Records/{method}", "content-type": "application/grpc"}
+        head = {
+            ":method": "POST",
+            ":scheme": "http",
+            ":authority": "localhost",
+            ":path": f"/tailwater.v1.Records/{method}",
+            "content-type": "application/grpc",
+        }
         self.state.send_headers(stream, list({**head, **dict(headers)}.items()))
         self.state.send_data(stream, body, end_stream=ends)
         return stream
@@ -113,7 +128,13 @@ class Http2:
             self.state.send_data(stream, bytes(size))
 
     def header(self, name=b"grpc-status", stream=None):
-        return int(dict(self.wait(lambda event: name in dict(getattr(event, "headers", ())) and stream in (None, event.stream_id)).headers)[name])
+        return int(
+            dict(
+                self.wait(
+                    lambda event: name in dict(getattr(event, "headers", ())) and stream in (None, event.stream_id)
+                ).headers
+            )[name]
+        )
 
 
 class Graphql:
@@ -121,14 +142,28 @@ class Graphql:
 
     def __init__(self, services, user=None):
         self.url, self.ca, self.user = services.urls["graphql"] + "/graphql", services.ca, user
-        self.websocket_url, self.tls = self.url.replace("http", "ws", 1), self.ca and ssl.create_default_context(cafile=self.ca)
+        self.websocket_url, self.tls = (
+            self.url.replace("http", "ws", 1),
+            self.ca and ssl.create_default_context(cafile=self.ca),
+        )
         self.credentials = {"Authorization": basic(user)} if user else {}
 
     def client(self, **options):
-        return gql.Client(transport=RequestsHTTPTransport(self.url, headers=self.credentials, verify=str(self.ca) if self.ca else True), **options)
+        return gql.Client(
+            transport=RequestsHTTPTransport(
+                self.url, headers=self.credentials, verify=str(self.ca) if self.ca else True
+            ),
+            **options,
+        )
 
     def websocket_client(self, protocol):
-        transport = WebsocketsTransport(self.websocket_url, subprotocols=protocol and [protocol], init_payload=self.credentials, ssl=self.tls or False, ack_timeout=None)
+        transport = WebsocketsTransport(
+            self.websocket_url,
+            subprotocols=protocol and [protocol],
+            init_payload=self.credentials,
+            ssl=self.tls or False,
+            ack_timeout=None,
+        )
         return gql.Client(transport=transport, execute_timeout=None)
 
     def __call__(self, query, **variables):
@@ -142,7 +177,9 @@ class Graphql:
 
     @contextlib.contextmanager
     def socket(self, protocol=CURRENT, initializes=True, **options):
-        with connect(self.websocket_url, subprotocols=[protocol], ssl=self.tls, max_size=None, close_timeout=0.1, **options) as connection:
+        with connect(
+            self.websocket_url, subprotocols=[protocol], ssl=self.tls, max_size=None, close_timeout=0.1, **options
+        ) as connection:
             socket = GraphqlSocket(connection)
             if initializes:
                 socket.initialize(self.credentials)

@@ -8,6 +8,7 @@
 Other keyword arguments are properties, by their names in `PROPERTIES`, which version 4 omits. A list repeats a property.
 The assertions in `decode` and `Client.read` check the rules that apply to every packet from a server.
 """
+
 import contextlib
 import enum
 import io
@@ -22,20 +23,58 @@ from websockets.exceptions import ConnectionClosed
 
 from system.harness.deployment import unique
 
-Kind = enum.IntEnum("Kind", "CONNECT CONNACK PUBLISH PUBACK PUBREC PUBREL PUBCOMP SUBSCRIBE SUBACK UNSUBSCRIBE UNSUBACK PINGREQ PINGRESP DISCONNECT AUTH")
-CONNECT, CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK, UNSUBSCRIBE, UNSUBACK, PINGREQ, PINGRESP, DISCONNECT, AUTH = Kind
+Kind = enum.IntEnum(
+    "Kind",
+    "CONNECT CONNACK PUBLISH PUBACK PUBREC PUBREL PUBCOMP SUBSCRIBE SUBACK UNSUBSCRIBE UNSUBACK PINGREQ PINGRESP DISCONNECT AUTH",
+)
+(
+    CONNECT,
+    CONNACK,
+    PUBLISH,
+    PUBACK,
+    PUBREC,
+    PUBREL,
+    PUBCOMP,
+    SUBSCRIBE,
+    SUBACK,
+    UNSUBSCRIBE,
+    UNSUBACK,
+    PINGREQ,
+    PINGRESP,
+    DISCONNECT,
+    AUTH,
+) = Kind
 FIXED_FLAGS = {PUBREL: 2, SUBSCRIBE: 2, UNSUBSCRIBE: 2}
 # Subscription options.
 NO_LOCAL, RETAIN_AS_PUBLISHED, RETAINED_IF_NEW, NO_RETAINED = 4, 8, 16, 32
 # The identifier and the type of each property. A number is the size of an integer in bytes.
 PROPERTIES = {
-    "payload_format": (1, 1), "message_expiry": (2, 4), "content_type": (3, "text"), "response_topic": (8, "text"),
-    "correlation_data": (9, "binary"), "subscription_id": (11, "varint"), "session_expiry": (17, 4), "assigned_client_id": (18, "text"),
-    "server_keep_alive": (19, 2), "authentication_method": (21, "text"), "authentication_data": (22, "binary"),
-    "request_problem_information": (23, 1), "will_delay": (24, 4), "request_response_information": (25, 1),
-    "response_information": (26, "text"), "server_reference": (28, "text"), "reason_string": (31, "text"), "receive_maximum": (33, 2),
-    "topic_alias_maximum": (34, 2), "topic_alias": (35, 2), "maximum_qos": (36, 1), "retain_available": (37, 1),
-    "user_property": (38, "pair"), "maximum_packet_size": (39, 4), "wildcards_available": (40, 1), "subscription_ids_available": (41, 1),
+    "payload_format": (1, 1),
+    "message_expiry": (2, 4),
+    "content_type": (3, "text"),
+    "response_topic": (8, "text"),
+    "correlation_data": (9, "binary"),
+    "subscription_id": (11, "varint"),
+    "session_expiry": (17, 4),
+    "assigned_client_id": (18, "text"),
+    "server_keep_alive": (19, 2),
+    "authentication_method": (21, "text"),
+    "authentication_data": (22, "binary"),
+    "request_problem_information": (23, 1),
+    "will_delay": (24, 4),
+    "request_response_information": (25, 1),
+    "response_information": (26, "text"),
+    "server_reference": (28, "text"),
+    "reason_string": (31, "text"),
+    "receive_maximum": (33, 2),
+    "topic_alias_maximum": (34, 2),
+    "topic_alias": (35, 2),
+    "maximum_qos": (36, 1),
+    "retain_available": (37, 1),
+    "user_property": (38, "pair"),
+    "maximum_packet_size": (39, 4),
+    "wildcards_available": (40, 1),
+    "subscription_ids_available": (41, 1),
     "shared_subscriptions_available": (42, 1),
 }
 PROPERTIES_BY_ID = {identifier: (name, kind) for name, (identifier, kind) in PROPERTIES.items()}
@@ -103,14 +142,19 @@ class Encoder:
     version: int
 
     def properties(self, properties):
-        encoders, body = {"text": string, "binary": string, "varint": varint, "pair": lambda pair: b"".join(map(string, pair))}, b""
+        encoders, body = (
+            {"text": string, "binary": string, "varint": varint, "pair": lambda pair: b"".join(map(string, pair))},
+            b"",
+        )
         for name, values in properties.items():
             identifier, kind = PROPERTIES[name]
             for value in values if isinstance(values, list) else [values]:
                 body += bytes([identifier]) + (encoders[kind](value) if kind in encoders else value.to_bytes(kind))
         return varint(len(body)) + body if self.version == 5 else b""
 
-    def connect(self, client_id, clean=True, keep_alive=0, user=None, will=None, flip_flags=0, protocol="MQTT", **properties):
+    def connect(
+        self, client_id, clean=True, keep_alive=0, user=None, will=None, flip_flags=0, protocol="MQTT", **properties
+    ):
         """`user` is NAME:PASSWORD or NAME. The bits of `flip_flags` are inverted in the connect flags."""
         flags, payload = clean << 1, string(client_id)
         if will:
@@ -118,7 +162,14 @@ class Encoder:
             payload += self.properties(will.properties) + string(will.topic) + string(will.payload)
         for flag, value in zip([128, 64], as_bytes(user).split(b":", 1) if user else []):
             flags, payload = flags | flag, payload + string(value)
-        return frame(CONNECT, string(protocol) + bytes([self.version, flags ^ flip_flags]) + keep_alive.to_bytes(2) + self.properties(properties) + payload)
+        return frame(
+            CONNECT,
+            string(protocol)
+            + bytes([self.version, flags ^ flip_flags])
+            + keep_alive.to_bytes(2)
+            + self.properties(properties)
+            + payload,
+        )
 
     def publish(self, topic, payload=b"", qos=0, retain=False, dup=False, id=1, **properties):
         body = string(topic) + (id.to_bytes(2) if qos else b"") + self.properties(properties) + as_bytes(payload)
@@ -130,13 +181,21 @@ class Encoder:
     def subscribe(self, *filters, qos=0, options=0, id=1, **properties):
         """A filter may be a pair with its own byte of QoS and options."""
         pairs = [each if isinstance(each, tuple) else (each, qos | options) for each in filters]
-        return frame(SUBSCRIBE, id.to_bytes(2) + self.properties(properties) + b"".join(string(name) + bytes([byte]) for name, byte in pairs))
+        return frame(
+            SUBSCRIBE,
+            id.to_bytes(2)
+            + self.properties(properties)
+            + b"".join(string(name) + bytes([byte]) for name, byte in pairs),
+        )
 
     def unsubscribe(self, *filters, id=1, **properties):
         return frame(UNSUBSCRIBE, id.to_bytes(2) + self.properties(properties) + b"".join(map(string, filters)))
 
     def disconnect(self, reason=0, **properties):
-        return frame(DISCONNECT, bytes([reason]) + self.properties(properties) if self.version == 5 and (reason or properties) else b"")
+        return frame(
+            DISCONNECT,
+            bytes([reason]) + self.properties(properties) if self.version == 5 and (reason or properties) else b"",
+        )
 
 
 class Reader(io.BytesIO):
@@ -196,13 +255,25 @@ def decode(data, version):
         assert packet.topic or "topic_alias" in packet.properties, packet
         assert not {"+", "#"} & set(packet.topic + packet.properties.get("response_topic", "")), packet
         return packet
-    assert flags == FIXED_FLAGS.get(kind, 0) and (kind in REASON_CODES or kind == PINGRESP) and (is_v5 or kind != DISCONNECT), data
+    assert (
+        flags == FIXED_FLAGS.get(kind, 0)
+        and (kind in REASON_CODES or kind == PINGRESP)
+        and (is_v5 or kind != DISCONNECT)
+    ), data
     if kind == CONNACK:
         present, reason = reader.take(2)
         assert present <= (reason == 0), data
-        packet.session_present, packet.reasons, packet.properties = bool(present), [reason], reader.properties() if is_v5 else {}
+        packet.session_present, packet.reasons, packet.properties = (
+            bool(present),
+            [reason],
+            reader.properties() if is_v5 else {},
+        )
     elif kind in (SUBACK, UNSUBACK):
-        packet.id, packet.properties, packet.reasons = reader.integer(2), reader.properties() if is_v5 else {}, list(reader.read())
+        packet.id, packet.properties, packet.reasons = (
+            reader.integer(2),
+            reader.properties() if is_v5 else {},
+            list(reader.read()),
+        )
     elif kind != PINGRESP:
         packet.id, packet.reasons = None if kind == DISCONNECT else reader.integer(2), list(reader.read(1))
         packet.properties = reader.properties() if reader.has_more() else {}
@@ -226,8 +297,17 @@ class Client:
         self.resources = contextlib.ExitStack()
         tls = ssl.create_default_context(cafile=ca) if parts.scheme in ("mqtts", "https", "wss") else None
         if parts.scheme in ("ws", "wss"):
-            options = {"sock": self.socket, "ssl": tls, "subprotocols": ["mqtt"], "max_size": None, "open_timeout": timeout_s, "close_timeout": 0}
-            self.websocket = self.resources.enter_context(websockets.sync.client.connect(f"{parts.scheme}://{parts.netloc}/mqtt", **options))
+            options = {
+                "sock": self.socket,
+                "ssl": tls,
+                "subprotocols": ["mqtt"],
+                "max_size": None,
+                "open_timeout": timeout_s,
+                "close_timeout": 0,
+            }
+            self.websocket = self.resources.enter_context(
+                websockets.sync.client.connect(f"{parts.scheme}://{parts.netloc}/mqtt", **options)
+            )
         elif tls:
             self.socket = tls.wrap_socket(self.socket, server_hostname=parts.hostname)
 
@@ -300,7 +380,10 @@ class Client:
 
     def connect(self, client_id=None, **options):
         """Sends `Encoder.connect`, by default with a new ID, and returns the CONNACK."""
-        self.client_id, self.requested = unique("client") if client_id is None else client_id, options if self.version == 5 else {}
+        self.client_id, self.requested = (
+            unique("client") if client_id is None else client_id,
+            options if self.version == 5 else {},
+        )
         self.send(self.encode.connect(self.client_id, **options))
         return self.expect(CONNACK)
 

@@ -1,4 +1,5 @@
 """An MQTT gateway in its own process, for the tests that concern only Tailwater."""
+
 import re
 
 from system.gateways.mqtt_client import DISCONNECT, Client

@@ -1,4 +1,5 @@
 """The fixtures with which a test runs against the MQTT gateway and, if slow tests are enabled, against Mosquitto."""
+
 import fnmatch
 from types import SimpleNamespace
 
@@ -59,7 +60,9 @@ def server(implementation, deploy, work_dir):
         with deploy("mqtt", Standalone) as broker:
             broker.start().topic(partitions=3, name="messages")
             broker.topic(configs={"max.message.bytes": "200"}, name="small")
-            gateway = ServicesProcess(broker, ["mqtt"], "--services-routes", "small/#=small,$app/#=messages,#=messages").start()
+            gateway = ServicesProcess(
+                broker, ["mqtt"], "--services-routes", "small/#=small,$app/#=messages,#=messages"
+            ).start()
             yield SimpleNamespace(urls=gateway_urls(gateway, "mqtt", "ws"))
 
 
@@ -67,14 +70,30 @@ def server(implementation, deploy, work_dir):
 def secure_server(implementation, deploy, work_dir):
     """A server with `urls` for mqtts and wss, its `ca`, and a `user` who may use only the topics below `allowed`."""
     if implementation == "mosquitto":
-        with work_dir("mosquitto") as work, Mosquitto(work, users=["device:secret"], acl="user device\ntopic allowed/#\n") as mosquitto:
+        with (
+            work_dir("mosquitto") as work,
+            Mosquitto(work, users=["device:secret"], acl="user device\ntopic allowed/#\n") as mosquitto,
+        ):
             yield SimpleNamespace(urls=mosquitto.urls, ca=mosquitto.ca, user="device:secret")
     else:
         with deploy("mqtt", Standalone) as broker:
             broker.enable_acls().start().topic(name="messages")
             user, (ca, key) = broker.user("device", "topic:messages=read,write"), self_signed_certificate(broker.work)
-            flags = ["--services-tls-cert", ca, "--services-tls-key", key, "--mqtt-client-config", broker.properties(broker.root), "--mqtt-prefixes", "device=allowed/"]
-            yield SimpleNamespace(urls=gateway_urls(ServicesProcess(broker, ["mqtt"], *flags, ca=ca).start(), "mqtts", "wss"), ca=ca, user=user)
+            flags = [
+                "--services-tls-cert",
+                ca,
+                "--services-tls-key",
+                key,
+                "--mqtt-client-config",
+                broker.properties(broker.root),
+                "--mqtt-prefixes",
+                "device=allowed/",
+            ]
+            yield SimpleNamespace(
+                urls=gateway_urls(ServicesProcess(broker, ["mqtt"], *flags, ca=ca).start(), "mqtts", "wss"),
+                ca=ca,
+                user=user,
+            )
 
 
 @pytest.fixture
@@ -89,7 +108,9 @@ class Clients:
         self.server, self.version, self.cleanup, self.timeout_s = server, version, cleanup, timeout_s
 
     def open(self, scheme="mqtt", version=None):
-        return self.cleanup.enter_context(Client(self.server.urls[scheme], version or self.version, timeout_s=self.timeout_s))
+        return self.cleanup.enter_context(
+            Client(self.server.urls[scheme], version or self.version, timeout_s=self.timeout_s)
+        )
 
     def connect(self, client_id=None, **options):
         return self.open().connected(client_id, **options)

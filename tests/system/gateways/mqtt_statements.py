@@ -2,6 +2,7 @@
 
 IDs are written without their prefix: "3.1.2-4,6" stands for MQTT-3.1.2-4 and MQTT-3.1.2-6, and "3.1.2-4..6" includes MQTT-3.1.2-5.
 """
+
 import pytest
 
 ALL = {
@@ -38,7 +39,11 @@ def expand(text):
     """Returns the set of full IDs."""
     words = (word.split("-") for word in text.split())
     ranges = ((section, part.split("..")) for section, parts in words for part in parts.split(","))
-    return {f"MQTT-{section}-{number}" for section, bounds in ranges for number in range(int(bounds[0]), int(bounds[-1]) + 1)}
+    return {
+        f"MQTT-{section}-{number}"
+        for section, bounds in ranges
+        for number in range(int(bounds[0]), int(bounds[-1]) + 1)
+    }
 
 
 def cases(v4, v5):
@@ -56,5 +61,9 @@ def covers(v4=None, v5=None):
 
 def covers_each(argument, table):
     """Runs a test for each entry NAME: (IDs of version 4, IDs of version 5, the value of `argument`)."""
-    rows = [pytest.param(version, value, id=f"v{version}-{name}") for name, (v4, v5, value) in table.items() for version in cases(v4, v5)]
+    rows = [
+        pytest.param(version, value, id=f"v{version}-{name}")
+        for name, (v4, v5, value) in table.items()
+        for version in cases(v4, v5)
+    ]
     return pytest.mark.parametrize(["version", argument], rows)

@@ -2,18 +2,19 @@
 
 Each function subscribes. It returns a function that writes a key and a value, and an iterator of the pairs that it reads.
 """
+
 import base64
 import queue
 from urllib.parse import urlsplit
 
 import paho.mqtt.client as paho
 from proton import Message
-from system.harness.waiting import wait_until
 
 from system.gateways import amqp_support
 from system.gateways.api_clients import PRODUCE, Graphql, Grpc
 from system.gateways.redis_support import RedisEndpoint
 from system.harness.process import TIMEOUT_S
+from system.harness.waiting import wait_until
 from system.harness.web import authority
 
 GATEWAYS = ["mqtt", "amqp", "redis", "grpc", "graphql"]
@@ -98,10 +99,16 @@ def graphql(services, cleanup):
     call = Graphql(services)
 
     def write(key, value):
-        call(PRODUCE, topic=TOPIC, records=[{"key": {"text": key.decode()}, "value": {"base64": base64.b64encode(value).decode()}}])
+        call(
+            PRODUCE,
+            topic=TOPIC,
+            records=[{"key": {"text": key.decode()}, "value": {"base64": base64.b64encode(value).decode()}}],
+        )
 
     def read():
-        page = call('{ records(topic: "%s", offset: "0") { records { key { base64 } value { base64 } } } }' % TOPIC)["records"]
+        page = call('{ records(topic: "%s", offset: "0") { records { key { base64 } value { base64 } } } }' % TOPIC)[
+            "records"
+        ]
         yield from (tuple(base64.b64decode(it[part]["base64"]) for part in ("key", "value")) for it in page["records"])
 
     return write, read()

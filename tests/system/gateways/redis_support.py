@@ -1,12 +1,13 @@
 """Redis and the Redis gateway behind one interface, and a connection that shows the protocol's bytes."""
+
 import socket
 import subprocess
 
-from system.harness.ports import free_port, wait_for_port
 import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from system.harness.ports import free_port, wait_for_port
 from system.harness.process import TIMEOUT_S, Process
 from system.harness.services import ServicesProcess
 from system.harness.web import request
@@ -54,7 +55,9 @@ class RedisEndpoint:
     def client(self, user=None, **options):
         """Returns a redis-py client for NAME:PASSWORD. It does not retry, which would hide a closed connection."""
         credentials = dict(zip(("username", "password"), user.split(":"))) if user else {}
-        return redis.Redis("127.0.0.1", self.port, socket_timeout=TIMEOUT_S, retry=Retry(NoBackoff(), 0), **credentials, **options)
+        return redis.Redis(
+            "127.0.0.1", self.port, socket_timeout=TIMEOUT_S, retry=Retry(NoBackoff(), 0), **credentials, **options
+        )
 
     def raw(self, user=None):
         connection = RawConnection(self.port)
@@ -64,7 +67,9 @@ class RedisEndpoint:
 
     def redis_cli(self, *words, stdin=""):
         words = map(str, ["redis-cli", "-p", self.port, *words])
-        return subprocess.run(list(words), input=stdin, capture_output=True, text=True, timeout=TIMEOUT_S, check=True).stdout.split()
+        return subprocess.run(
+            list(words), input=stdin, capture_output=True, text=True, timeout=TIMEOUT_S, check=True
+        ).stdout.split()
 
 
 class RedisServer(RedisEndpoint, Process):
@@ -77,7 +82,9 @@ class RedisServer(RedisEndpoint, Process):
         broker.processes.append(self)
 
     def start(self):
-        self.spawn("redis-server", "--bind", "127.0.0.1", "--port", self.port, "--save", "", *self.flags, cwd=self.broker.work)
+        self.spawn(
+            "redis-server", "--bind", "127.0.0.1", "--port", self.port, "--save", "", *self.flags, cwd=self.broker.work
+        )
         wait_for_port(self.process, f"127.0.0.1:{self.port}", TIMEOUT_S)
         return self
 

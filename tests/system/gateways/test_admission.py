@@ -1,4 +1,5 @@
 """What all gateways share: readiness, ACLs with a host, and input before authentication."""
+
 import contextlib
 import socket
 import threading
@@ -50,7 +51,10 @@ def seen_from(services, source):
     def relay(listener, url):
         with contextlib.suppress(OSError):
             while True:
-                ends = [own(listener.accept()[0]), own(socket.create_connection(authority(url).split(":"), source_address=(source, 0)))]
+                ends = [
+                    own(listener.accept()[0]),
+                    own(socket.create_connection(authority(url).split(":"), source_address=(source, 0))),
+                ]
                 start(copy, *ends)
                 start(copy, *reversed(ends))
 
@@ -69,26 +73,37 @@ def check_writes(services, user, is_allowed):
 
     with Client(services.urls["mqtt"]).connected(user=user) as device:
         assert (device.publish("a", qos=1).reason != NOT_AUTHORIZED) == is_allowed
-    with amqp_support.Client(f"amqp://{user}@{authority(services.urls['amqp'])}") as client, expect(pytest.raises(proton.ProtonException, match="unauthorized")):
+    with (
+        amqp_support.Client(f"amqp://{user}@{authority(services.urls['amqp'])}") as client,
+        expect(pytest.raises(proton.ProtonException, match="unauthorized")),
+    ):
         client.send("/topics/messages", proton.Message("a"))
-    with redis.from_url(f"redis://{user}@{authority(services.urls['redis'])}") as client, expect(pytest.raises(redis.exceptions.NoPermissionError)):
+    with (
+        redis.from_url(f"redis://{user}@{authority(services.urls['redis'])}") as client,
+        expect(pytest.raises(redis.exceptions.NoPermissionError)),
+    ):
         client.publish("a", "b")
     with expect(grpc_fails("PERMISSION_DENIED")):
         Grpc(services, user).produce("messages", b"a")
     with expect(graphql_fails("FORBIDDEN")):
         Graphql(services, user).produce("messages", "a")
-    request("POST", f"{services.urls['http']}/v1/topics/messages/records", b"a", user=user).ok(200 if is_allowed else 403)
+    request("POST", f"{services.urls['http']}/v1/topics/messages/records", b"a", user=user).ok(
+        200 if is_allowed else 403
+    )
 
 
 def add_acl(broker, permission, user, operation, host):
     broker.cli.run("acls", permission, user.split(":")[0], operation, "topic:messages", "--host", host)
 
 
-@pytest.mark.parametrize("acls, allowed", [
-    ([("allow", "*"), ("deny", NAMED)], [GATEWAY, OTHER]),
-    ([("allow", GATEWAY), ("allow", NAMED)], [GATEWAY, NAMED]),
-    ([("allow", NAMED)], []),
-])
+@pytest.mark.parametrize(
+    "acls, allowed",
+    [
+        ([("allow", "*"), ("deny", NAMED)], [GATEWAY, OTHER]),
+        ([("allow", GATEWAY), ("allow", NAMED)], [GATEWAY, NAMED]),
+        ([("allow", NAMED)], []),
+    ],
+)
 def test_acls_apply_to_the_client_and_to_the_gateway(broker, services, acls, allowed):
     user = broker.user(unique("user"), "topic:messages=read")
     for permission, host in acls:
@@ -99,7 +114,10 @@ def test_acls_apply_to_the_client_and_to_the_gateway(broker, services, acls, all
 
 @pytest.mark.slow
 def test_new_acl_ends_only_the_subscriptions_of_its_host(broker, services, cleanup):
-    user, places = broker.user(unique("user"), "topic:messages=read"), [seen_from(services, it) for it in (NAMED, OTHER)]
+    user, places = (
+        broker.user(unique("user"), "topic:messages=read"),
+        [seen_from(services, it) for it in (NAMED, OTHER)],
+    )
     devices = [cleanup.enter_context(Client(it.urls["mqtt"])).connected(user=user) for it in places]
     streams = [Grpc(it, user)("Subscribe", topic="messages") for it in places]
     assert all(next(it).position for it in streams) and all(it.subscribe("late") == [0] for it in devices)
@@ -118,7 +136,12 @@ def test_new_acl_ends_only_the_subscriptions_of_its_host(broker, services, clean
 
 def test_acls_apply_to_anonymous_clients(deploy):
     with deploy("anonymous", Standalone) as broker:
-        broker.configure({"authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer", "allow.everyone.if.no.acl.found": "true"})
+        broker.configure(
+            {
+                "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+                "allow.everyone.if.no.acl.found": "true",
+            }
+        )
         broker.start().topic(name="messages")
         add_acl(broker, "allow", "ANONYMOUS", "write", "*")
         add_acl(broker, "deny", "*", "write", NAMED)
@@ -147,10 +170,20 @@ def test_mqtt_is_ready_only_if_it_can_store_sessions(deploy):
     with deploy("readiness", Standalone) as broker:
         broker.enable_acls().start()
         assert first_status("nobody:wrong") == 503
-        for old, new in [("create,", ""), ("write,", ""), ("transactional-id:", "transactional-id:other"), ("*=write", "*=describe"),
-                         ("*=read,", "*="), ("delete,", ""), (",alter-configs", ""),
-                         *(("messages=create,read,write", f"messages={it}") for it in ("read,write", "create,read", "create,write"))]:
-            assert first_status(broker.user(unique("user"), *(it.replace(old, new) for it in GRANTS["mqtt"]))) == 503, (old, new)
+        for old, new in [
+            ("create,", ""),
+            ("write,", ""),
+            ("transactional-id:", "transactional-id:other"),
+            ("*=write", "*=describe"),
+            ("*=read,", "*="),
+            ("delete,", ""),
+            (",alter-configs", ""),
+            *(("messages=create,read,write", f"messages={it}") for it in ("read,write", "create,read", "create,write")),
+        ]:
+            assert first_status(broker.user(unique("user"), *(it.replace(old, new) for it in GRANTS["mqtt"]))) == 503, (
+                old,
+                new,
+            )
         gateway = Gateway(broker, *create_service_users(broker, ["mqtt"])).start()
         assert "_tailwater_mqtt" not in broker.admin.list_topics().topics
         gateway.connect(user=broker.root)
@@ -163,7 +196,12 @@ def test_mqtt_is_ready_only_if_it_can_store_sessions(deploy):
         blocker.abort_transaction()
         gateway.wait_until_ready()
         broker.delete_topic("_tailwater_mqtt")
-        broker.wait("it is not ready", lambda: gateway.get("/ready").status == 503 and "_tailwater_mqtt has been deleted" in gateway.log.read_text())
+        broker.wait(
+            "it is not ready",
+            lambda: (
+                gateway.get("/ready").status == 503 and "_tailwater_mqtt has been deleted" in gateway.log.read_text()
+            ),
+        )
 
 
 @pytest.mark.slow
@@ -181,7 +219,10 @@ def test_grpc_stops_reading_from_strangers_but_serves_users(broker, services, cl
             peer.socket.sendall(peer.state.data_to_send())
         with grpc_fails("INVALID_ARGUMENT"):
             call.produce("invalid name", bytes(2 << 20))
-        first = [peer.wait(lambda event: isinstance(event, h2.events.PingAckReceived | h2.events.ResponseReceived)) for peer in peers]
+        first = [
+            peer.wait(lambda event: isinstance(event, h2.events.PingAckReceived | h2.events.ResponseReceived))
+            for peer in peers
+        ]
     assert any(isinstance(event, h2.events.ResponseReceived) for event in first)
 
 

@@ -1,12 +1,33 @@
 """The AMQP gateway's mapping to Kafka, and its handling of unusual and bad input."""
+
 import contextlib
 
 import pytest
 from proton import Message, int32, ulong
 from proton.reactor import AtMostOnce, Copy, DurableSubscription, Selector
 
-from system.gateways.amqp_support import ACCEPTED, AMQP_HEADER, ATTACH, BEGIN, CLOSE, DETACH, DISPOSITION, FLOW, OPEN, REJECTED, TRANSFER
-from system.gateways.amqp_support import AmqpGateway, Client, RawClient, condition_of, described, detached, encode, frame, start_at
+from system.gateways.amqp_support import (
+    ACCEPTED,
+    AMQP_HEADER,
+    ATTACH,
+    BEGIN,
+    CLOSE,
+    DETACH,
+    DISPOSITION,
+    FLOW,
+    OPEN,
+    REJECTED,
+    TRANSFER,
+    AmqpGateway,
+    Client,
+    RawClient,
+    condition_of,
+    described,
+    detached,
+    encode,
+    frame,
+    start_at,
+)
 from system.harness.web import request
 
 BODY = b"\0\x53\x77\xa1\x02hi"
@@ -31,13 +52,37 @@ def raw(gateway):
 
 def test_kafka_reads_messages(broker, gateway, client):
     topic = broker.topic()
-    first = Message("é", subject="k", content_type="text/plain", correlation_id="c", reply_to="r", properties={"n": int32(5), "s": "t"})
-    client.send(topic, first, Message(b"\0", inferred=True, subject="s", annotations={"x-opt-key": b"\xff"}), Message(subject="k"))
-    headers = {"content-type": b"text/plain", "correlation-id": b"c", "reply-to": b"r", "n": b"5", "amqp.type.n": b"int", "s": b"t", "amqp.body-type": b"string"}
+    first = Message(
+        "é",
+        subject="k",
+        content_type="text/plain",
+        correlation_id="c",
+        reply_to="r",
+        properties={"n": int32(5), "s": "t"},
+    )
+    client.send(
+        topic,
+        first,
+        Message(b"\0", inferred=True, subject="s", annotations={"x-opt-key": b"\xff"}),
+        Message(subject="k"),
+    )
+    headers = {
+        "content-type": b"text/plain",
+        "correlation-id": b"c",
+        "reply-to": b"r",
+        "n": b"5",
+        "amqp.type.n": b"int",
+        "s": b"t",
+        "amqp.body-type": b"string",
+    }
     records = [(it.key(), it.value(), dict(it.headers() or ())) for it in broker.consume(topic)]
     assert records == [(b"k", "é".encode(), headers), (b"\xff", b"\0", {"amqp.subject": b"s"}), (b"k", None, {})]
     messages = client.drain(client.receiver(topic))
-    assert [(it.subject, it.annotations.get("x-opt-key")) for it in messages] == [("k", None), ("s", b"\xff"), ("k", None)]
+    assert [(it.subject, it.annotations.get("x-opt-key")) for it in messages] == [
+        ("k", None),
+        ("s", b"\xff"),
+        ("k", None),
+    ]
     [listed] = request("GET", f"{gateway.urls['amqp']}/clients?search={client.conn.container}").ok()["clients"]
     assert (listed["records_in"], listed["records_out"], listed["details"]) == (3, 3, "links: 1")
     assert b"\ntailwater_amqp_links 1\n" in request("GET", f"{gateway.urls['amqp']}/metrics").body
@@ -45,7 +90,17 @@ def test_kafka_reads_messages(broker, gateway, client):
 
 @pytest.mark.parametrize("options", [[], [start_at("first")]], ids=["queue", "stream"])
 def test_any_record_is_delivered(broker, client, options):
-    topic, forged = broker.topic(), {"amqp.body-type": "sections", "amqp.priority": "256", "amqp.annotations": "x", "n": "x", "amqp.type.n": "int", "content-type": "é"}
+    topic, forged = (
+        broker.topic(),
+        {
+            "amqp.body-type": "sections",
+            "amqp.priority": "256",
+            "amqp.annotations": "x",
+            "n": "x",
+            "amqp.type.n": "int",
+            "content-type": "é",
+        },
+    )
     producer = broker.producer({"transactional.id": topic})
     producer.list_topics(topic)
     producer.init_transactions()
@@ -56,7 +111,11 @@ def test_any_record_is_delivered(broker, client, options):
     receiver = client.receiver(topic, *options)
     first, second = receiver.receive(), receiver.receive()
     assert (first.body, first.properties) == (b"\0\x53", forged)
-    assert (second.body, second.annotations["x-opt-key"], second.properties) == (None, b"\xff", {"a": b"\xfe", "b": None})
+    assert (second.body, second.annotations["x-opt-key"], second.properties) == (
+        None,
+        b"\xff",
+        {"a": b"\xfe", "b": None},
+    )
     assert second.annotations["x-opt-headers"] == [b"a", b"1", b"a", b"\xfe", b"b", None]
     assert client.drain(receiver) == []
 
@@ -67,7 +126,9 @@ def test_streams_of_several_partitions(broker, client):
     client.send(f"{address}/partitions/1", 2, 3)
     messages = client.drain(client.receiver(address, start_at("first")))
     assert sorted((it.body, it.annotations["x-opt-partition"]) for it in messages) == [(0, 0), (1, 0), (2, 1), (3, 1)]
-    assert sorted(client.bodies(address, start_at(messages[0].annotations["x-opt-position"]))) == sorted(it.body for it in messages[1:])
+    assert sorted(client.bodies(address, start_at(messages[0].annotations["x-opt-position"]))) == sorted(
+        it.body for it in messages[1:]
+    )
     assert client.bodies(f"{address}/partitions/1", start_at(ulong(1))) == [3]
     assert client.bodies(address) == []
     broker.delete_records(topic, 1)
@@ -118,7 +179,12 @@ def test_refused_links_leave_the_session_usable(broker, client):
 
 def test_bad_message_fails_alone(gateway, client):
     many = Message(0, properties={str(it): it for it in range(1025)})
-    assert client.try_send(queue := gateway.queue(), 1, bytes(2 << 20), many, 2) == [None, "amqp:link:message-size-exceeded", "amqp:resource-limit-exceeded", None]
+    assert client.try_send(queue := gateway.queue(), 1, bytes(2 << 20), many, 2) == [
+        None,
+        "amqp:link:message-size-exceeded",
+        "amqp:resource-limit-exceeded",
+        None,
+    ]
     assert client.bodies(queue) == [1, 2]
     for size in (2 << 20, 9 << 20):
         with detached("link:message-size-exceeded"):
@@ -145,7 +211,10 @@ BAD_FRAMES = {
     "unknown channel": (frame(encode(DETACH, 0), channel=9), "illegal-state"),
     "unknown handle": (frame(encode(TRANSFER, 7, 0)), "session:unattached-handle"),
     "handle in use": (frame(encode(ATTACH, "a", 0, True)) * 2, "session:handle-in-use"),
-    "many sessions": (b"".join(frame(encode(BEGIN, None, 0, 1, 1), channel=it) for it in range(1, 257)), "resource-limit-exceeded"),
+    "many sessions": (
+        b"".join(frame(encode(BEGIN, None, 0, 1, 1), channel=it) for it in range(1, 257)),
+        "resource-limit-exceeded",
+    ),
     "many links": (b"".join(frame(encode(ATTACH, "a", it, True)) for it in range(1025)), "resource-limit-exceeded"),
 }
 
@@ -172,7 +241,9 @@ def test_resumed_deliveries_are_refused(raw):
 
 def test_malformed_aborted_and_split_messages(gateway, client, raw):
     raw.begin().attach_sender(queue := gateway.queue(), delivery_count=2**32 - 2)
-    for index, payload in enumerate([BODY[:-1], BODY * 2, BODY[:3] + b"\0\x44" * 30_000 + b"\x40", BODY[:3] + b"\xf0\0\0\0\5\xff\xff\xff\xff\x40"]):
+    for index, payload in enumerate(
+        [BODY[:-1], BODY * 2, BODY[:3] + b"\0\x44" * 30_000 + b"\x40", BODY[:3] + b"\xf0\0\0\0\5\xff\xff\xff\xff\x40"]
+    ):
         raw.send(TRANSFER, 0, index, b"t", payload=payload)
         state = raw.expect(DISPOSITION)[4]
         assert (state.descriptor, condition_of(state.value[0])) == (REJECTED, "decode-error")

@@ -1,4 +1,5 @@
 """The same scripts against the AMQP gateway and RabbitMQ."""
+
 import subprocess
 import sys
 import uuid
@@ -41,21 +42,62 @@ def test_go_amqp(server):
 
 
 def test_properties_keep_their_types(server, client):
-    values = ["é", b"\xff", True, None, -(2**63), ulong(2**64 - 1), int32(-1), byte(-128), 0.1, float32(0.5), symbol("s"), timestamp(5), uuid.uuid4(), char("c")]
+    values = [
+        "é",
+        b"\xff",
+        True,
+        None,
+        -(2**63),
+        ulong(2**64 - 1),
+        int32(-1),
+        byte(-128),
+        0.1,
+        float32(0.5),
+        symbol("s"),
+        timestamp(5),
+        uuid.uuid4(),
+        char("c"),
+    ]
     properties = {str(index): it for index, it in enumerate(values)} | {"content-type": 1, "amqp.body-type": "x"}
-    fields = {"id": uuid.uuid4(), "correlation_id": 7, "subject": "s", "reply_to": "r", "address": "a", "content_type": "text/plain", "content_encoding": "e", "user_id": b"guest"}
-    fields |= {"creation_time": 3.0, "group_id": "g", "group_sequence": 2, "reply_to_group_id": "h", "priority": 9, "durable": True}
+    fields = {
+        "id": uuid.uuid4(),
+        "correlation_id": 7,
+        "subject": "s",
+        "reply_to": "r",
+        "address": "a",
+        "content_type": "text/plain",
+        "content_encoding": "e",
+        "user_id": b"guest",
+    }
+    fields |= {
+        "creation_time": 3.0,
+        "group_id": "g",
+        "group_sequence": 2,
+        "reply_to_group_id": "h",
+        "priority": 9,
+        "durable": True,
+    }
     sent, expected = Message("body", properties=properties, annotations={"x-mine": [1, {"a": 2}]}, **fields), Message()
     expected.decode(sent.encode())
     client.send(queue := server.queue(), sent)
     received = client.receiver(queue).receive()
     assert {name: getattr(received, name) for name in fields} == fields
-    assert {name: (type(it), it) for name, it in received.properties.items()} == {name: (type(it), it) for name, it in expected.properties.items()}
+    assert {name: (type(it), it) for name, it in received.properties.items()} == {
+        name: (type(it), it) for name, it in expected.properties.items()
+    }
     assert received.annotations["x-mine"] == [1, {"a": 2}]
 
 
 def test_bodies_keep_their_types(server, client):
-    bodies = [("", False), ("text", False), (b"", True), (b"\xff", False), ({"a": [1.5]}, False), ([1, "b"], True), (bytes(range(256)) * 2000, True)]
+    bodies = [
+        ("", False),
+        ("text", False),
+        (b"", True),
+        (b"\xff", False),
+        ({"a": [1.5]}, False),
+        ([1, "b"], True),
+        (bytes(range(256)) * 2000, True),
+    ]
     client.send(queue := server.queue(), *(Message(body, inferred=inferred) for body, inferred in bodies))
     received = client.drain(client.receiver(queue))
     assert [(it.body, it.inferred) for it in received] == bodies

@@ -1,10 +1,23 @@
 """The AMQP gateway with silent clients, lost brokers and expiring locks."""
+
 import itertools
 
 import pytest
 from proton import Delivery, Message
 
-from system.gateways.amqp_support import ACCEPTED, CLOSE, DISPOSITION, RELEASED, TRANSFER, AmqpGateway, Client, RawClient, condition_of, described, detached
+from system.gateways.amqp_support import (
+    ACCEPTED,
+    CLOSE,
+    DISPOSITION,
+    RELEASED,
+    TRANSFER,
+    AmqpGateway,
+    Client,
+    RawClient,
+    condition_of,
+    described,
+    detached,
+)
 
 pytestmark = pytest.mark.slow
 

@@ -1,4 +1,5 @@
 """The AMQP gateway's limits. Without authentication, each address counts as a user."""
+
 import contextlib
 import functools
 import resource
@@ -6,7 +7,20 @@ import resource
 import pytest
 from proton import Message
 
-from system.gateways.amqp_support import AMQP_HEADER, ATTACH, DETACH, FLOW, SOURCE, TARGET, AmqpGateway, Client, RawClient, condition_of, described, detached
+from system.gateways.amqp_support import (
+    AMQP_HEADER,
+    ATTACH,
+    DETACH,
+    FLOW,
+    SOURCE,
+    TARGET,
+    AmqpGateway,
+    Client,
+    RawClient,
+    condition_of,
+    described,
+    detached,
+)
 
 
 @pytest.fixture
@@ -39,7 +53,11 @@ def test_messages_at_the_limits(broker, client):
 
 
 def test_priority_expiry_and_delivery_annotations_have_no_effect(gateway, client):
-    client.send(queue := gateway.queue(), Message(1, priority=1, ttl=0.001, expiry_time=1.0, instructions={"x-hop": 1}), Message(2, priority=9))
+    client.send(
+        queue := gateway.queue(),
+        Message(1, priority=1, ttl=0.001, expiry_time=1.0, instructions={"x-hop": 1}),
+        Message(2, priority=9),
+    )
     first, second = client.drain(client.receiver(queue))
     assert (first.ttl, first.expiry_time, first.instructions, second.priority) == (0.001, 1.0, None, 9)
 

@@ -1,4 +1,5 @@
 """Authentication, ACLs, TLS and the audit log of the AMQP gateway."""
+
 import contextlib
 import json
 
@@ -15,7 +16,9 @@ from system.harness.web import authority
 
 @pytest.fixture(scope="module")
 def services(unstarted_broker):
-    return SupervisedServices(unstarted_broker.enable_secure_mode(), ["amqp"], "--audit-log", unstarted_broker.work / "audit.log").start()
+    return SupervisedServices(
+        unstarted_broker.enable_secure_mode(), ["amqp"], "--audit-log", unstarted_broker.work / "audit.log"
+    ).start()
 
 
 @pytest.fixture
@@ -23,7 +26,9 @@ def connect(services, cleanup):
     domain = SSLDomain(SSLDomain.MODE_CLIENT)
     domain.set_trusted_ca_db(str(services.ca))
     domain.set_peer_authentication(SSLDomain.VERIFY_PEER)
-    return lambda user: cleanup.enter_context(Client(f"amqps://{user}@{authority(services.urls['amqp'])}", ssl_domain=domain))
+    return lambda user: cleanup.enter_context(
+        Client(f"amqps://{user}@{authority(services.urls['amqp'])}", ssl_domain=domain)
+    )
 
 
 def test_acls_decide_and_are_audited(services, connect):
@@ -32,7 +37,13 @@ def test_acls_decide_and_are_audited(services, connect):
     reader = connect(broker.user("reader", "topic:jobs=read", "group:amqp.jobs=read"))
     writer.send("jobs", bytes(300_000))
     assert reader.bodies("jobs") == [bytes(300_000)]
-    for attach, address in [(writer.receiver, "jobs"), (writer.receiver, "/topics/jobs"), (writer.sender, "absent"), (reader.sender, "jobs"), (reader.receiver, "/topics/jobs/groups/other")]:
+    for attach, address in [
+        (writer.receiver, "jobs"),
+        (writer.receiver, "/topics/jobs"),
+        (writer.sender, "absent"),
+        (reader.sender, "jobs"),
+        (reader.receiver, "/topics/jobs/groups/other"),
+    ]:
         with detached("unauthorized-access"):
             attach(address)
     assert reader.try_send(None, Message(1, address="jobs")) == ["amqp:unauthorized-access"]
@@ -43,14 +54,28 @@ def test_acls_decide_and_are_audited(services, connect):
         entries = map(json.loads, (broker.work / "audit.log.services").read_text().split("\n")[:-1])
         return {(it["message"], it.get("resources", [it.get("user")])[0]["name"]) for it in entries}
 
-    broker.wait("the audit log has all", lambda: audited() >= {("change", "jobs"), ("denial", "jobs"), ("denial", "other"), ("failed authentication", "reader")})
+    broker.wait(
+        "the audit log has all",
+        lambda: (
+            audited()
+            >= {("change", "jobs"), ("denial", "jobs"), ("denial", "other"), ("failed authentication", "reader")}
+        ),
+    )
 
 
 def test_queue_skips_aborted_transactions_with_only_read_permissions(services, connect):
     broker, topic = services.broker, unique("jobs")
-    connect(writer := broker.user("producer", f"topic:{topic}=create,write", f"transactional-id:{topic}=write")).sender(topic)
+    connect(writer := broker.user("producer", f"topic:{topic}=create,write", f"transactional-id:{topic}=write")).sender(
+        topic
+    )
     name, password = writer.split(":")
-    sasl = {"security.protocol": "SASL_SSL", "ssl.ca.location": str(services.ca), "sasl.mechanism": "SCRAM-SHA-256", "sasl.username": name, "sasl.password": password}
+    sasl = {
+        "security.protocol": "SASL_SSL",
+        "ssl.ca.location": str(services.ca),
+        "sasl.mechanism": "SCRAM-SHA-256",
+        "sasl.username": name,
+        "sasl.password": password,
+    }
     producer = broker.producer({"transactional.id": topic, **sasl})
     producer.list_topics(topic, timeout=30)
     producer.init_transactions()
@@ -65,8 +90,14 @@ def test_queue_skips_aborted_transactions_with_only_read_permissions(services, c
 
 
 def test_denials_name_the_missing_permission(services, connect):
-    client = connect(services.broker.user("denied", "topic:open=create,read", "topic:absent=read", "group:visible=describe"))
-    for address, missing in [("absent", "Create permission on topic absent"), ("open", "on group amqp.open, which Read includes"), ("/topics/open/groups/visible", "Read permission on group visible")]:
+    client = connect(
+        services.broker.user("denied", "topic:open=create,read", "topic:absent=read", "group:visible=describe")
+    )
+    for address, missing in [
+        ("absent", "Create permission on topic absent"),
+        ("open", "on group amqp.open, which Read includes"),
+        ("/topics/open/groups/visible", "Read permission on group visible"),
+    ]:
         with pytest.raises(LinkDetached, match=missing):
             client.receiver(address)
 
@@ -77,7 +108,12 @@ def test_sasl_cannot_be_avoided(deploy):
         credentials = b"\0" + broker.user("alice").replace(":", "\0").encode()
         with contextlib.closing(RawClient(url)) as raw:
             assert raw.header + raw.input.read() == SASL_HEADER
-        for mechanism, response, code in [("ANONYMOUS", b"", 1), ("EXTERNAL", b"", 1), ("PLAIN", b"root" + credentials, 1), ("PLAIN", None, 0)]:
+        for mechanism, response, code in [
+            ("ANONYMOUS", b"", 1),
+            ("EXTERNAL", b"", 1),
+            ("PLAIN", b"root" + credentials, 1),
+            ("PLAIN", None, 0),
+        ]:
             with contextlib.closing(RawClient(url, SASL_HEADER)) as raw:
                 assert list(raw.expect(0x40)[0]) == ["PLAIN"]
                 raw.send(0x41, symbol(mechanism), response, kind=1)

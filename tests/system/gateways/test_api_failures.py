@@ -1,4 +1,5 @@
 """The gRPC and GraphQL gateways while brokers fail, and at shutdown."""
+
 import itertools
 
 import grpc
@@ -63,6 +64,8 @@ def test_killed_leader_loses_and_repeats_nothing(cluster):
             else:
                 acknowledged[result.offset] = number
         stored = [int(each.value()) for each in cluster.consume("orders")]
-        assert stored == sorted(set(stored)) and all(stored[offset] == number for offset, number in acknowledged.items())
+        assert stored == sorted(set(stored)) and all(
+            stored[offset] == number for offset, number in acknowledged.items()
+        )
         assert [int(next(stream).record.value) for _ in stored] == stored
         assert [int(socket.event()["record"]["value"]["text"]) for _ in stored] == stored

@@ -1,4 +1,5 @@
 """The limits of the gRPC and GraphQL gateways on connections and users. Without SASL, each address is a user."""
+
 import contextlib
 import json
 import resource
@@ -37,7 +38,9 @@ def subscribe(peer, topic):
 def test_graphql_request_sizes(services):
     api, query = Graphql(services), {"query": "{ __typename }"}
     for size, status in [(8 << 20, 200), ((8 << 20) + 1, 413)]:
-        request("POST", api.url, json.dumps(query).ljust(size).encode(), {"Content-Type": "application/json"}).ok(status)
+        request("POST", api.url, json.dumps(query).ljust(size).encode(), {"Content-Type": "application/json"}).ok(
+            status
+        )
     with api.socket() as socket:
         socket.connection.send('{"type": "ping"}'.ljust(64 << 10))
         assert socket.receive() == {"type": "pong"}
@@ -46,7 +49,10 @@ def test_graphql_request_sizes(services):
 
 
 def test_mutations_within_the_budget_keep_their_results(broker, services):
-    topic, fields = broker.topic(), " ".join(f"a{index}: produce(topic: $t, records: [{{}}]) {{ offset }}" for index in range(201))
+    topic, fields = (
+        broker.topic(),
+        " ".join(f"a{index}: produce(topic: $t, records: [{{}}]) {{ offset }}" for index in range(201)),
+    )
     response = Graphql(services).post("mutation($t: String!) { %s }" % fields, t=topic).ok()
     assert list(response["data"].values()) == [*([{"offset": str(index)}] for index in range(200)), None]
     assert [each["path"] for each in response["errors"]] == [["a200"]] and len(broker.consume(topic)) == 200
@@ -104,7 +110,9 @@ def test_idle_connections_are_evicted(broker, services, cleanup, name, per_addre
 
     def fill(host):
         for index in range(per_address + 10):
-            cleanup.enter_context(create_connection(authority(services.urls[name]).split(":"), source_address=(f"127.0.1.{host}", 0)))
+            cleanup.enter_context(
+                create_connection(authority(services.urls[name]).split(":"), source_address=(f"127.0.1.{host}", 0))
+            )
             # Another client is served, and the listener's backlog does not overflow.
             if index % 100 == 0:
                 request("GET", services.urls[name] + "/health").ok()

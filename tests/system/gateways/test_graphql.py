@@ -1,4 +1,5 @@
 """The GraphQL gateway with gql, and with hostile documents and WebSocket clients."""
+
 import asyncio
 import contextlib
 import subprocess
@@ -44,16 +45,25 @@ def test_introspection_gives_a_valid_schema(api):
 
 
 def test_manages_topics(api):
-    name, describe = unique("topic"), "query($n: String!) { topic(name: $n) { partitions { endOffset } configs { name value } } topics { name partitionCount } }"
-    changed = api("""mutation($n: String!) {
+    name, describe = (
+        unique("topic"),
+        "query($n: String!) { topic(name: $n) { partitions { endOffset } configs { name value } } topics { name partitionCount } }",
+    )
+    changed = api(
+        """mutation($n: String!) {
         createTopic(name: $n, partitions: 1, configs: [{name: "retention.ms", value: "123456"}, {name: "segment.ms", value: "999999"}])
         alterTopic(name: $n, partitions: 2, configs: [{name: "retention.ms"}])
-        produce(topic: $n, records: [{partition: 1}]) { offset } }""", n=name)
+        produce(topic: $n, records: [{partition: 1}]) { offset } }""",
+        n=name,
+    )
     assert changed == {"createTopic": True, "alterTopic": True, "produce": [{"offset": "0"}]}
     found = api(describe, n=name)
     configs = {each["name"]: each["value"] for each in found["topic"]["configs"]}
     assert configs["segment.ms"] == "999999" and configs["retention.ms"] != "123456"
-    assert found["topic"]["partitions"] == [{"endOffset": "0"}, {"endOffset": "1"}] and {"name": name, "partitionCount": 2} in found["topics"]
+    assert (
+        found["topic"]["partitions"] == [{"endOffset": "0"}, {"endOffset": "1"}]
+        and {"name": name, "partitionCount": 2} in found["topics"]
+    )
     with graphql_fails("CONFLICT") as caught:
         api("mutation($n: String!) { createTopic(name: $n) deleteTopic(name: $n) }", n=name)
     assert caught.value.data == {"createTopic": None, "deleteTopic": True}
@@ -64,14 +74,19 @@ def test_manages_topics(api):
 def test_manages_groups(broker, api):
     topic, group = broker.topic(), unique("group")
     commit = "mutation($g: String!, $t: String!, $o: Long!) { setGroupOffsets(id: $g, offsets: [{topic: $t, partition: 0, offset: $o}]) }"
-    describe, delete = "query($g: String!) { group(id: $g) { offsets { offset } members { assignment { topic } } } }", "mutation($g: String!) { deleteGroup(id: $g) }"
+    describe, delete = (
+        "query($g: String!) { group(id: $g) { offsets { offset } members { assignment { topic } } } }",
+        "mutation($g: String!) { deleteGroup(id: $g) }",
+    )
     api.produce(topic, "a", "b", "c")
     api(commit, g=group, t=topic, o=str(2**53 + 1))
     assert api(describe, g=group)["group"]["offsets"] == [{"offset": str(2**53 + 1)}]
     assert "data" not in api.post(commit, g=group, t=topic, o=2**53 + 1).ok()
     api(commit, g=group, t=topic, o=1)
     assert {"id": group, "state": "Empty", "lag": "2"} in api("{ groups { id state lag } }")["groups"]
-    with contextlib.closing(Consumer({"bootstrap.servers": broker.bootstrap, "group.id": group, "group.protocol": "consumer"})) as consumer:
+    with contextlib.closing(
+        Consumer({"bootstrap.servers": broker.bootstrap, "group.id": group, "group.protocol": "consumer"})
+    ) as consumer:
         consumer.subscribe([topic])
         assert consumer.poll(120).value() == b"b"
         assert api(describe, g=group)["group"]["members"] == [{"assignment": [{"topic": topic}]}]
@@ -85,14 +100,31 @@ def test_manages_groups(broker, api):
 def test_records_are_unchanged(broker, api):
     topic, text = broker.topic(configs={"retention.ms": "-1"}), '{ "é":\n1 }\0'
     headers = [{"key": "h", "value": {"text": "1"}}, {"key": "h", "value": None}]
-    api(PRODUCE, topic=topic, records=[{"timestamp": 1}, {"key": {"base64": "/w=="}, "value": {"text": text}, "headers": headers, "timestamp": 2**40}, {"key": {"text": ""}}])
-    assert [(each.key(), each.value(), each.headers()) for each in broker.consume(topic)][1:] == [(b"\xff", text.encode(), [("h", b"1"), ("h", None)]), (b"", None, None)]
-    page = api("""query($t: String!) { records(topic: $t, timestamp: 1099511627776) {
-        nextOffset records { offset key { text base64 } value { text } headers { key value { text } } } } }""", t=topic)["records"]
-    assert page == {"nextOffset": "3", "records": [
-        {"offset": "1", "key": {"text": None, "base64": "/w=="}, "value": {"text": text}, "headers": headers},
-        {"offset": "2", "key": {"text": "", "base64": ""}, "value": None, "headers": []},
-    ]}
+    api(
+        PRODUCE,
+        topic=topic,
+        records=[
+            {"timestamp": 1},
+            {"key": {"base64": "/w=="}, "value": {"text": text}, "headers": headers, "timestamp": 2**40},
+            {"key": {"text": ""}},
+        ],
+    )
+    assert [(each.key(), each.value(), each.headers()) for each in broker.consume(topic)][1:] == [
+        (b"\xff", text.encode(), [("h", b"1"), ("h", None)]),
+        (b"", None, None),
+    ]
+    page = api(
+        """query($t: String!) { records(topic: $t, timestamp: 1099511627776) {
+        nextOffset records { offset key { text base64 } value { text } headers { key value { text } } } } }""",
+        t=topic,
+    )["records"]
+    assert page == {
+        "nextOffset": "3",
+        "records": [
+            {"offset": "1", "key": {"text": None, "base64": "/w=="}, "value": {"text": text}, "headers": headers},
+            {"offset": "2", "key": {"text": "", "base64": ""}, "value": None, "headers": []},
+        ],
+    }
 
 
 def test_decodes_schemas_and_marks_oversized_records(broker, services, api):
@@ -100,7 +132,13 @@ def test_decodes_schemas_and_marks_oversized_records(broker, services, api):
     schema = request("POST", f"{services.urls['registry']}/subjects/{topic}-value/versions", record("a")).ok()["id"]
     request("POST", f"{services.urls['http']}/v1/topics/{topic}/records?schema=latest", {"a": 1}).ok()
     request("POST", f"{services.urls['http']}/v1/topics/{topic}/records", bytes(5 << 20)).ok()
-    pages = api("query($t: String!) { %s }" % aliases(2, "records(topic: $t, offset: #, limit: 1, decode: true) { records { omitted value { text schemaId } } }"), t=topic)
+    pages = api(
+        "query($t: String!) { %s }"
+        % aliases(
+            2, "records(topic: $t, offset: #, limit: 1, decode: true) { records { omitted value { text schemaId } } }"
+        ),
+        t=topic,
+    )
     assert pages["a0"]["records"] == [{"omitted": False, "value": {"text": '{"a":1}', "schemaId": schema}}]
     assert pages["a1"]["records"] == [{"omitted": True, "value": {"text": None, "schemaId": None}}]
     with graphql_fails("TOO_LARGE", "offset 1"):
@@ -123,7 +161,9 @@ def test_subscribes_and_resumes(broker, services, api, protocol):
     api.produce(topic, "old")
 
     async def take(session, count, **variables):
-        async with contextlib.aclosing(session.subscribe(gql.GraphQLRequest(SUBSCRIBE, variable_values={"topic": topic, **variables}))) as events:
+        async with contextlib.aclosing(
+            session.subscribe(gql.GraphQLRequest(SUBSCRIBE, variable_values={"topic": topic, **variables}))
+        ) as events:
             return [(await anext(events))["records"] for _ in range(1 + count)]
 
     async def run():
@@ -145,15 +185,27 @@ def test_http_rules(api):
     def get(query, **params):
         return request("GET", f"{api.url}?{urllib.parse.urlencode({'query': query, **params})}")
 
-    assert get("query A { topics { name } } query B($v: Boolean!) { __typename @include(if: $v) }", operationName="B", variables='{"v": true}').ok() == {"data": {"__typename": "Query"}}
+    assert get(
+        "query A { topics { name } } query B($v: Boolean!) { __typename @include(if: $v) }",
+        operationName="B",
+        variables='{"v": true}',
+    ).ok() == {"data": {"__typename": "Query"}}
     get('mutation { deleteTopic(name: "t") }').ok(405)
     api.post(SUBSCRIBE, topic="t").ok(400)
     assert request("POST", api.url, {"query": "{", "variables": None}).ok()["errors"]
     request("POST", api.url, {"query": "{"}, {"Accept": "application/graphql-response+json"}).ok(400)
     request("POST", api.url, b'{"query": "{ __typename }"}', {"Content-Type": "text/plain"}).ok(415)
-    for body, status in [(b"[]", 400), (b'{"variables": {"a": ' + b"[" * 9000, 400), (b'{"variables": {"a": [' + b"0," * 60_000, 413)]:
+    for body, status in [
+        (b"[]", 400),
+        (b'{"variables": {"a": ' + b"[" * 9000, 400),
+        (b'{"variables": {"a": [' + b"0," * 60_000, 413),
+    ]:
         request("POST", api.url, body, {"Content-Type": "application/json"}).ok(status)
-    with api.socket(origin="https://app.example"), pytest.raises(InvalidStatus, match="403"), api.socket(origin="https://other.example"):
+    with (
+        api.socket(origin="https://app.example"),
+        pytest.raises(InvalidStatus, match="403"),
+        api.socket(origin="https://other.example"),
+    ):
         pass
 
 
@@ -166,7 +218,10 @@ def test_banner_and_errors_say_what_to_do(services, api):
 
 def test_block_string_loses_only_its_indent(broker, api):
     topic = broker.topic()
-    api.post('mutation($t: String!) { produce(topic: $t, records: {value: {text: """\n  a\u00a0\n\n   b\n"""}}) { offset } }', t=topic).ok()
+    api.post(
+        'mutation($t: String!) { produce(topic: $t, records: {value: {text: """\n  a\u00a0\n\n   b\n"""}}) { offset } }',
+        t=topic,
+    ).ok()
     assert [each.value().decode() for each in broker.consume(topic)] == ["a\u00a0\n\n b"]
 
 
@@ -174,7 +229,10 @@ def test_mutations_of_a_socket_run_in_order(broker, api):
     topic, idle = unique("topic"), broker.topic()
     payloads = [{"query": 'mutation { createTopic(name: "%s", partitions: 1) }' % topic}]
     for index in range(30):
-        payloads += [{"query": "{" if index % 2 else "{ __typename }"}, {"query": PRODUCE, "variables": {"topic": topic, "records": [{"value": {"text": str(index)}}]}}]
+        payloads += [
+            {"query": "{" if index % 2 else "{ __typename }"},
+            {"query": PRODUCE, "variables": {"topic": topic, "records": [{"value": {"text": str(index)}}]}},
+        ]
     with api.socket() as socket:
         socket.subscribe("open", topic=idle)
         for index, payload in enumerate(payloads):
@@ -186,7 +244,11 @@ def test_mutations_of_a_socket_run_in_order(broker, api):
 
 
 def fragments(count, spreads):
-    return "{ ...F0 }" + "".join(f"fragment F{index} on Query {{ {f'...F{index + 1} ' * spreads} }}" for index in range(count)) + f"fragment F{count} on Query {{ __typename }}"
+    return (
+        "{ ...F0 }"
+        + "".join(f"fragment F{index} on Query {{ {f'...F{index + 1} ' * spreads} }}" for index in range(count))
+        + f"fragment F{count} on Query {{ __typename }}"
+    )
 
 
 HOSTILE = {
@@ -207,8 +269,16 @@ HOSTILE = {
     "directives": ("{ __typename %s }" % ("@skip(if: false)" * 1000), {}, "directives"),
     "null condition": ("query($v: Boolean = true) { __typename @skip(if: $v) }", {"v": None}, "null"),
     "operations": ("query Q { __typename }" * 33, {}, "operations"),
-    "copied variable": ("query($n: String!) { %s }" % aliases(500, "topic(name: $n) { id }"), {"n": "x" * 100_000}, "arguments"),
-    "introspection": ("{ __schema { types { %s name %s } } }" % ("fields { type { ofType { ofType {" * 6, "}" * 24), {}, "introspected"),
+    "copied variable": (
+        "query($n: String!) { %s }" % aliases(500, "topic(name: $n) { id }"),
+        {"n": "x" * 100_000},
+        "arguments",
+    ),
+    "introspection": (
+        "{ __schema { types { %s name %s } } }" % ("fields { type { ofType { ofType {" * 6, "}" * 24),
+        {},
+        "introspected",
+    ),
     "calls": ("{ %s }" % aliases(201, 'topic(name: "t#") { id }'), {}, "Kafka calls"),
     "repeated mutation": ('mutation { deleteTopic(name: "t") ... { deleteTopic(name: "t") } }', {}, "repeated"),
     "two subscriptions": ("subscription { %s }" % aliases(2, 'records(topic: "t") { position }'), {}, "exactly one"),
@@ -228,10 +298,15 @@ def test_deepest_document_fits_the_stack(api):
 
 
 def test_aliases_share_a_read_and_pay_for_their_copies(broker, services, api):
-    topic, query = broker.topic(), "query($t: String!) { records(topic: $t) { records { value { %s } } } records(topic: $t) { records { offset } } }"
+    topic, query = (
+        broker.topic(),
+        "query($t: String!) { records(topic: $t) { records { value { %s } } } records(topic: $t) { records { offset } } }",
+    )
     broker.produce(topic, ["x" * 200_000])
     before = metric(services, "graphql", "records_out_total")
-    assert api(query % aliases(2, "text"), t=topic)["records"]["records"] == [{"offset": "0", "value": {"a0": "x" * 200_000, "a1": "x" * 200_000}}]
+    assert api(query % aliases(2, "text"), t=topic)["records"]["records"] == [
+        {"offset": "0", "value": {"a0": "x" * 200_000, "a1": "x" * 200_000}}
+    ]
     assert metric(services, "graphql", "records_out_total") == before + 1
     with graphql_fails("TOO_LARGE", "memory"):
         api(query % aliases(500, "text"), t=topic)

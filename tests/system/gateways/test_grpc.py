@@ -1,4 +1,5 @@
 """The gRPC gateway with grpcio and grpcurl, and with hostile HTTP/2 clients."""
+
 import contextlib
 import gzip
 import itertools
@@ -11,7 +12,18 @@ import grpc
 import h2.events
 import pytest
 
-from system.gateways.api_clients import EXAMPLES, GRPCURL, PROTO_DIR, Grpc, Http2, framed, grpc_fails, grpcurl, metric, pb
+from system.gateways.api_clients import (
+    EXAMPLES,
+    GRPCURL,
+    PROTO_DIR,
+    Grpc,
+    Http2,
+    framed,
+    grpc_fails,
+    grpcurl,
+    metric,
+    pb,
+)
 from system.harness.deployment import unique
 from system.harness.services import ServicesProcess
 from system.harness.web import events, open_request, request
@@ -36,13 +48,24 @@ def with_records(stream, count):
 
 def test_grpcurl_runs_the_example_by_reflection(call):
     path = f"{GRPCURL / 'env/bin'}:{os.environ['PATH']}"
-    assert '"value": "aGVsbG8="' in subprocess.check_output([EXAMPLES / "grpc.sh", call.address], env={"PATH": path}, text=True)
+    assert '"value": "aGVsbG8="' in subprocess.check_output(
+        [EXAMPLES / "grpc.sh", call.address], env={"PATH": path}, text=True
+    )
     assert "// Manages topics." in grpcurl("-plaintext", call.address, "describe", "tailwater.v1.Topics")
     assert '"SERVING"' in grpcurl("-plaintext", call.address, "grpc.health.v1.Health/Check")
     for version in ("v1", "v1alpha"):
-        listed = grpcurl("-plaintext", "-d", '{"list_services": ""}', call.address, f"grpc.reflection.{version}.ServerReflection/ServerReflectionInfo")
+        listed = grpcurl(
+            "-plaintext",
+            "-d",
+            '{"list_services": ""}',
+            call.address,
+            f"grpc.reflection.{version}.ServerReflection/ServerReflectionInfo",
+        )
         assert listed.count("tailwater.v1.Records") == 1
-    assert request("GET", f"http://{call.address}/tailwater.proto").body == (PROTO_DIR / "tailwater/v1/tailwater.proto").read_bytes()
+    assert (
+        request("GET", f"http://{call.address}/tailwater.proto").body
+        == (PROTO_DIR / "tailwater/v1/tailwater.proto").read_bytes()
+    )
 
 
 def test_manages_topics(broker, call):
@@ -60,7 +83,11 @@ def test_manages_topics(broker, call):
     call("DeleteTopic", name=name)
     with grpc_fails("NOT_FOUND"):
         call("DescribeTopic", name=name)
-    for fields in ({"name": "a b"}, {"name": name, "replication_factor": 65537}, {"name": name, "configs": {"é" * 9000: ""}}):
+    for fields in (
+        {"name": "a b"},
+        {"name": name, "replication_factor": 65537},
+        {"name": name, "configs": {"é" * 9000: ""}},
+    ):
         with grpc_fails("INVALID_ARGUMENT"):
             call("CreateTopic", **fields)
 
@@ -80,7 +107,9 @@ def test_records_are_unchanged(broker, call):
     assert stored[0].headers() == [("h", b"1"), ("h", None)]
     assert [each.record for each in with_records(call("Subscribe", topic=topic, from_earliest=True), 4)] == records
     assert with_records(call("Subscribe", topic=topic, timestamp=12), 1)[0].record == records[2]
-    assert call("Read", topic=topic, timestamp=11, limit=1) == pb.ReadResponse(records=records[1:2], next_offset=2, end_offset=4)
+    assert call("Read", topic=topic, timestamp=11, limit=1) == pb.ReadResponse(
+        records=records[1:2], next_offset=2, end_offset=4
+    )
 
 
 def test_failed_records_are_reported(broker, call):
@@ -96,7 +125,9 @@ def test_failed_records_are_reported(broker, call):
 
 def test_stream_keeps_order_and_ends_at_an_invalid_request(broker, call):
     topics, values = [broker.topic(), broker.topic()], [b"%d" % index for index in range(300)]
-    responses = call.produce_stream([*((topic, value) for value in values for topic in topics), ("a b", b""), (topics[0], b"late")])
+    responses = call.produce_stream(
+        [*((topic, value) for value in values for topic in topics), ("a b", b""), (topics[0], b"late")]
+    )
     assert [next(responses).results[0].offset for _ in range(600)] == [index // 2 for index in range(600)]
     with grpc_fails("INVALID_ARGUMENT"):
         next(responses)
@@ -122,7 +153,9 @@ def test_positions_resume_here_and_over_http(broker, services, call):
     first = with_records(live, 4)
     live.cancel()
     rest = with_records(call("Subscribe", topic=topic, position=first[-1].position), 4)
-    with open_request("GET", f"{services.urls['http']}/v1/topics/{topic}/events?position={rest[-1].position}") as response:
+    with open_request(
+        "GET", f"{services.urls['http']}/v1/topics/{topic}/events?position={rest[-1].position}"
+    ) as response:
         last = next(data["value"] for _, _, data in events(response) if data and "value" in data)
     assert sorted([last, *(each.record.value.decode() for each in first + rest)]) == [f"v{index}" for index in range(9)]
     broker.wait("the subscribers are gone", lambda: metric(services, "grpc", "subscribers") == 0)
@@ -148,13 +181,21 @@ BAD_REQUESTS = {
     "two messages": (framed(b"\x0a\x01t\x12\0") * 2, {}, Code.INVALID_ARGUMENT),
     "huge": (b"\0\xff\xff\xff\xff", {}, Code.RESOURCE_EXHAUSTED),
     "over 8 MiB": (struct.pack(">BI", 0, (8 << 20) + 1), {}, Code.RESOURCE_EXHAUSTED),
-    "over 64 KiB": (struct.pack(">BI", 0, (64 << 10) + 1), {":path": "/tailwater.v1.Records/Read"}, Code.RESOURCE_EXHAUSTED),
+    "over 64 KiB": (
+        struct.pack(">BI", 0, (64 << 10) + 1),
+        {":path": "/tailwater.v1.Records/Read"},
+        Code.RESOURCE_EXHAUSTED,
+    ),
     "nested groups": (framed(b"\x7b" * 16_000), {}, Code.INVALID_ARGUMENT),
     "undeclared compression": (framed(b"", 1), {}, Code.INTERNAL),
     "unknown compression": (framed(b""), {"grpc-encoding": "snappy"}, Code.UNIMPLEMENTED),
     "gzip bomb": (framed(gzip.compress(bytes(9 << 20)), 1), GZIP, Code.RESOURCE_EXHAUSTED),
     "too many records": (framed(b"\x0a\x01t" + b"\x12\0" * 1001), {}, Code.INVALID_ARGUMENT),
-    "too many headers": (framed(pb.ProduceRequest(topic="t", records=[{"headers": [{}] * 101}]).SerializeToString()), {}, Code.INVALID_ARGUMENT),
+    "too many headers": (
+        framed(pb.ProduceRequest(topic="t", records=[{"headers": [{}] * 101}]).SerializeToString()),
+        {},
+        Code.INVALID_ARGUMENT,
+    ),
     "unknown method": (framed(b""), {":path": "/a/b"}, Code.UNIMPLEMENTED),
     "unknown service": (framed(b"\x0a\x01x"), {":path": "/grpc.health.v1.Health/Check"}, Code.NOT_FOUND),
 }
@@ -167,7 +208,10 @@ def test_bad_requests_end_only_their_call(call):
             assert peer.header() == code.value[0], name
         peer.send("Produce", b"", {"content-type": "text/plain"})
         assert peer.header(b":status") == 415
-        assert (peer.state.remote_settings.max_concurrent_streams, peer.state.remote_settings.max_header_list_size) == (1024, 24 << 10)
+        assert (peer.state.remote_settings.max_concurrent_streams, peer.state.remote_settings.max_header_list_size) == (
+            1024,
+            24 << 10,
+        )
         peer.send("Produce", b"", {"padding": "x" * (24 << 10)})
         assert peer.header(b":status") == 431
 

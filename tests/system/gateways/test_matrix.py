@@ -1,9 +1,21 @@
 """All gateways in one process: a record that is written through any protocol is read through every other."""
+
 import itertools
 
 import pytest
 
-from system.gateways.protocols import GATEWAYS, TOPIC, amqp_queue, amqp_stream, graphql, grpc, kafka, mqtt, redis_channel, redis_stream
+from system.gateways.protocols import (
+    GATEWAYS,
+    TOPIC,
+    amqp_queue,
+    amqp_stream,
+    graphql,
+    grpc,
+    kafka,
+    mqtt,
+    redis_channel,
+    redis_stream,
+)
 from system.harness.services import ServicesProcess
 from system.harness.web import authority, local_url, request
 
@@ -14,7 +26,10 @@ def test_each_protocol_reads_what_each_has_written(broker, cleanup):
     services = ServicesProcess(broker, ["console", *GATEWAYS]).start()
     cleanup.callback(services.kill)
     assert ("the broker applies ACLs to this host" in services.log.read_text()) != broker.is_tailwater
-    protocols = {it.__name__: it(services, cleanup) for it in (kafka, mqtt, amqp_stream, amqp_queue, redis_channel, redis_stream, grpc, graphql)}
+    protocols = {
+        it.__name__: it(services, cleanup)
+        for it in (kafka, mqtt, amqp_stream, amqp_queue, redis_channel, redis_stream, grpc, graphql)
+    }
     written = []
     for name, (write, _) in protocols.items():
         for value in (b"", '{ "é": 1.0 }'.encode(), bytes(range(256)) * 40):
@@ -29,5 +44,8 @@ def test_each_protocol_reads_what_each_has_written(broker, cleanup):
     assert all(authority(services.urls[name]) in page for name in GATEWAYS)
     absent = local_url()
     console = ServicesProcess(broker, ["console"], "--console-gateways", f"{services.urls['mqtt']},{absent}").start()
-    page = broker.wait("the console responds", lambda: request("GET", console.urls["console"] + "/gateways?search=thermo").body.decode())
+    page = broker.wait(
+        "the console responds",
+        lambda: request("GET", console.urls["console"] + "/gateways?search=thermo").body.decode(),
+    )
     assert "thermostat" in page and f"The clients of {authority(absent)} are missing" in page

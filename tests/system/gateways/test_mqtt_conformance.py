@@ -1,12 +1,30 @@
 """What the MQTT standards require of connections, sessions and wills. mqtt_statements.py explains the IDs."""
+
 import contextlib
 import importlib
 
 import pytest
 
 from system.gateways.mqtt_client import (
-    AUTH, CONNACK, CONNECT, DISCONNECT, PINGREQ, PINGRESP, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, SUBACK, SUBSCRIBE,
-    Client, Closed, Encoder, frame, string, will,
+    AUTH,
+    CONNACK,
+    CONNECT,
+    DISCONNECT,
+    PINGREQ,
+    PINGRESP,
+    PUBACK,
+    PUBCOMP,
+    PUBLISH,
+    PUBREC,
+    PUBREL,
+    SUBACK,
+    SUBSCRIBE,
+    Client,
+    Closed,
+    Encoder,
+    frame,
+    string,
+    will,
 )
 from system.gateways.mqtt_servers import *  # noqa: F403
 from system.gateways.mqtt_statements import ALL, TESTED, WITHOUT_OWN_TEST, covers, covers_each, expand
@@ -37,92 +55,98 @@ def responses_until_closed(client, *packets):
     return responses
 
 
-@covers_each("packet", {
-    "other-packet": ("3.1.0-1", "3.1.0-1", lambda e: e.publish("a")),
-    "protocol-name": ("3.1.2-1", "3.1.2-1", lambda e: e.connect("c", protocol="MQTX")),
-    "header-flags": ("2.2.2-1,2", "2.1.3-1", lambda e: with_flags(e.connect("c"), 1)),
-    "reserved-flag": ("3.1.2-3 3.1.4-1", "3.1.2-3 3.1.4-1", lambda e: e.connect("c", flip_flags=1)),
-    "missing-will": ("3.1.2-9", "3.1.2-9", lambda e: e.connect("c", flip_flags=4)),
-    "unflagged-will": ("3.1.2-11", "", lambda e: e.connect("c", will=will("a"), flip_flags=4)),
-    "qos-without-will": ("3.1.2-13", "3.1.2-11", lambda e: e.connect("c", flip_flags=8)),
-    "retain-without-will": ("3.1.2-15", "3.1.2-13", lambda e: e.connect("c", flip_flags=32)),
-    "will-qos-3": ("3.1.2-14", "3.1.2-12", lambda e: e.connect("c", will=will("a", qos=3))),
-    "unflagged-user": ("3.1.2-18", "3.1.2-16", lambda e: e.connect("c", user="u", flip_flags=128)),
-    "missing-user": ("3.1.2-19", "3.1.2-17", lambda e: e.connect("c", flip_flags=128)),
-    "unflagged-password": ("3.1.2-20", "3.1.2-18", lambda e: e.connect("c", user="u:p", flip_flags=64)),
-    "missing-password": ("3.1.2-21", "3.1.2-19", lambda e: e.connect("c", user="u", flip_flags=64)),
-    "password-without-user": ("3.1.2-22", None, lambda e: e.connect("c", user="p", flip_flags=128 | 64)),
-    "missing-id": ("3.1.3-3", "3.1.3-3", lambda e: frame(CONNECT, e.connect("")[2:-2])),
-    "id-encoding": ("3.1.3-4", "3.1.3-4", lambda e: e.connect(SURROGATE)),
-    "id-null": ("1.5.3-2", "1.5.4-2", lambda e: e.connect("c\0")),
-    "will-encoding": ("3.1.3-10", "3.1.3-11", lambda e: e.connect("c", will=will(OVERLONG))),
-    "will-wildcard": ("4.7.1-1", "4.7.0-1", lambda e: e.connect("c", will=will("a/#"))),
-    "will-empty-topic": ("4.7.3-1", "4.7.3-1", lambda e: e.connect("c", will=will(""))),
-    "will-response-wildcard": (None, "3.3.2-14", lambda e: e.connect("c", will=will("a", response_topic="#"))),
-    "user-encoding": ("3.1.3-11", "3.1.3-12", lambda e: e.connect("c", user=SURROGATE)),
-    "user-null": ("1.5.3-2", "1.5.4-2", lambda e: e.connect("c", user="u\0")),
-    "repeated-property": (None, "4.13.1-1", lambda e: e.connect("c", session_expiry=[1, 1])),
-    "receive-maximum-0": (None, "", lambda e: e.connect("c", receive_maximum=0)),
-    "packet-size-0": (None, "", lambda e: e.connect("c", maximum_packet_size=0)),
-    "boolean-2": (None, "", lambda e: e.connect("c", request_problem_information=2)),
-    "authentication-method": (None, "4.12.0-1", lambda e: e.connect("c", authentication_method="unknown")),
-})
+@covers_each(
+    "packet",
+    {
+        "other-packet": ("3.1.0-1", "3.1.0-1", lambda e: e.publish("a")),
+        "protocol-name": ("3.1.2-1", "3.1.2-1", lambda e: e.connect("c", protocol="MQTX")),
+        "header-flags": ("2.2.2-1,2", "2.1.3-1", lambda e: with_flags(e.connect("c"), 1)),
+        "reserved-flag": ("3.1.2-3 3.1.4-1", "3.1.2-3 3.1.4-1", lambda e: e.connect("c", flip_flags=1)),
+        "missing-will": ("3.1.2-9", "3.1.2-9", lambda e: e.connect("c", flip_flags=4)),
+        "unflagged-will": ("3.1.2-11", "", lambda e: e.connect("c", will=will("a"), flip_flags=4)),
+        "qos-without-will": ("3.1.2-13", "3.1.2-11", lambda e: e.connect("c", flip_flags=8)),
+        "retain-without-will": ("3.1.2-15", "3.1.2-13", lambda e: e.connect("c", flip_flags=32)),
+        "will-qos-3": ("3.1.2-14", "3.1.2-12", lambda e: e.connect("c", will=will("a", qos=3))),
+        "unflagged-user": ("3.1.2-18", "3.1.2-16", lambda e: e.connect("c", user="u", flip_flags=128)),
+        "missing-user": ("3.1.2-19", "3.1.2-17", lambda e: e.connect("c", flip_flags=128)),
+        "unflagged-password": ("3.1.2-20", "3.1.2-18", lambda e: e.connect("c", user="u:p", flip_flags=64)),
+        "missing-password": ("3.1.2-21", "3.1.2-19", lambda e: e.connect("c", user="u", flip_flags=64)),
+        "password-without-user": ("3.1.2-22", None, lambda e: e.connect("c", user="p", flip_flags=128 | 64)),
+        "missing-id": ("3.1.3-3", "3.1.3-3", lambda e: frame(CONNECT, e.connect("")[2:-2])),
+        "id-encoding": ("3.1.3-4", "3.1.3-4", lambda e: e.connect(SURROGATE)),
+        "id-null": ("1.5.3-2", "1.5.4-2", lambda e: e.connect("c\0")),
+        "will-encoding": ("3.1.3-10", "3.1.3-11", lambda e: e.connect("c", will=will(OVERLONG))),
+        "will-wildcard": ("4.7.1-1", "4.7.0-1", lambda e: e.connect("c", will=will("a/#"))),
+        "will-empty-topic": ("4.7.3-1", "4.7.3-1", lambda e: e.connect("c", will=will(""))),
+        "will-response-wildcard": (None, "3.3.2-14", lambda e: e.connect("c", will=will("a", response_topic="#"))),
+        "user-encoding": ("3.1.3-11", "3.1.3-12", lambda e: e.connect("c", user=SURROGATE)),
+        "user-null": ("1.5.3-2", "1.5.4-2", lambda e: e.connect("c", user="u\0")),
+        "repeated-property": (None, "4.13.1-1", lambda e: e.connect("c", session_expiry=[1, 1])),
+        "receive-maximum-0": (None, "", lambda e: e.connect("c", receive_maximum=0)),
+        "packet-size-0": (None, "", lambda e: e.connect("c", maximum_packet_size=0)),
+        "boolean-2": (None, "", lambda e: e.connect("c", request_problem_information=2)),
+        "authentication-method": (None, "4.12.0-1", lambda e: e.connect("c", authentication_method="unknown")),
+    },
+)
 def test_invalid_connect_is_rejected(mqtt, version, packet):
     client = mqtt.open()
     responses = responses_until_closed(client, packet(client.encode))
     assert all(version == 5 and response.reason >= 0x80 for response in responses), responses
 
 
-@covers_each("packet", {
-    "second-connect": ("3.1.0-2", "3.1.0-2", lambda e: e.connect("c")),
-    "packet-type-0": ("4.8.0-1", "4.13.1-1 4.13.2-1 3.14.4-2", lambda e: frame(0)),
-    "server-packet": ("4.8.0-1", "4.13.1-1", lambda e: frame(CONNACK, b"\0\0" + e.properties({}))),
-    "length-of-5-bytes": ("", "", lambda e: b"\x30\x80\x80\x80\x80\x01"),
-    "ping-flags": ("2.2.2-1,2", "2.1.3-1", lambda e: frame(PINGREQ, flags=1)),
-    "ping-body": ("", "", lambda e: frame(PINGREQ, b"\0")),
-    "puback-flags": ("2.2.2-1,2", "2.1.3-1", lambda e: with_flags(e.ack(PUBACK, 1), 2)),
-    "pubrel-flags": ("3.6.1-1", "3.6.1-1", lambda e: with_flags(e.ack(PUBREL, 1), 0)),
-    "subscribe-flags": ("3.8.1-1", "3.8.1-1", lambda e: with_flags(e.subscribe("a"), 0)),
-    "unsubscribe-flags": ("3.10.1-1", "3.10.1-1", lambda e: with_flags(e.unsubscribe("a"), 0)),
-    "disconnect-flags": ("3.14.1-1", "3.14.1-1", lambda e: frame(DISCONNECT, flags=1)),
-    "auth-flags": (None, "3.15.1-1", lambda e: frame(AUTH, flags=1)),
-    "auth": ("", "4.12.0-7", lambda e: frame(AUTH, b"\x19" + e.properties({"authentication_method": "m"}))),
-    "publish-id-0": ("2.3.1-1", "2.2.1-3", lambda e: e.publish("a", qos=1, id=0)),
-    "subscribe-id-0": ("2.3.1-1", "2.2.1-3", lambda e: e.subscribe("a", id=0)),
-    "unsubscribe-id-0": ("2.3.1-1", "2.2.1-3", lambda e: e.unsubscribe("a", id=0)),
-    "dup-with-qos-0": ("3.3.1-2", "3.3.1-2", lambda e: e.publish("a", dup=True)),
-    "qos-3": ("3.3.1-4", "3.3.1-4", lambda e: e.publish("a", qos=3)),
-    "topic-truncated": ("3.3.2-1", "3.3.2-1", lambda e: frame(PUBLISH, b"\0\x09a")),
-    "topic-surrogate": ("1.5.3-1", "1.5.4-1", lambda e: e.publish(SURROGATE)),
-    "topic-overlong": ("1.5.3-1", "1.5.4-1", lambda e: e.publish(OVERLONG)),
-    "topic-null": ("4.7.3-2", "4.7.3-2", lambda e: e.publish("a\0")),
-    "topic-empty": ("4.7.3-1", "4.7.3-1", lambda e: e.publish("")),
-    "topic-plus": ("3.3.2-2", "3.3.2-2", lambda e: e.publish("a/+")),
-    "topic-hash": ("3.3.2-2", "3.3.2-2", lambda e: e.publish("a#")),
-    "no-property-length": (None, "2.2.2-1", lambda e: frame(PUBLISH, string("a"))),
-    "foreign-property": (None, "", lambda e: e.publish("a", session_expiry=1)),
-    "pair-encoding": (None, "1.5.7-1", lambda e: e.publish("a", user_property=(SURROGATE, "v"))),
-    "pair-null": (None, "1.5.7-1", lambda e: e.publish("a", user_property=("k", "\0"))),
-    "alias-0": (None, "3.3.2-8", lambda e: e.publish("a", topic_alias=0)),
-    "alias-too-large": (None, "3.2.2-17 3.3.2-9", lambda e: e.publish("a", topic_alias=65535)),
-    "response-encoding": (None, "3.3.2-13", lambda e: e.publish("a", response_topic=OVERLONG)),
-    "response-wildcard": (None, "3.3.2-14", lambda e: e.publish("a", response_topic="b/+")),
-    "content-type-encoding": (None, "3.3.2-19", lambda e: e.publish("a", content_type=OVERLONG)),
-    "content-type-null": (None, "3.3.2-19", lambda e: e.publish("a", content_type="\0")),
-    "publish-subscription-id": (None, "3.3.4-6", lambda e: e.publish("a", subscription_id=1)),
-    "subscribe-encoding": ("3.8.3-1", "3.8.3-1", lambda e: e.subscribe(SURROGATE)),
-    "subscribe-null": ("4.7.3-2", "4.7.3-2", lambda e: e.subscribe("a\0")),
-    "subscribe-nothing": ("3.8.3-3", "3.8.3-2", lambda e: e.subscribe()),
-    "subscribe-no-options": ("3.8.3-3", "3.8.3-2", lambda e: frame(SUBSCRIBE, e.subscribe("a")[2:-1])),
-    "subscribe-qos-3": ("3.8.3-4", "", lambda e: e.subscribe("a", qos=3)),
-    "subscribe-reserved": ("3.8.3-4", "3.8.3-5", lambda e: e.subscribe("a", options=64)),
-    "retain-handling-3": ("3.8.3-4", "", lambda e: e.subscribe("a", options=48)),
-    "subscription-id-0": (None, "", lambda e: e.subscribe("a", subscription_id=0)),
-    "shared-no-local": (None, "3.8.3-4", lambda e: e.subscribe("$share/g/a", options=4)),
-    "unsubscribe-encoding": ("3.10.3-1", "3.10.3-1", lambda e: e.unsubscribe(SURROGATE)),
-    "unsubscribe-nothing": ("3.10.3-2", "3.10.3-2", lambda e: e.unsubscribe()),
-    "expiry-raised-from-0": (None, "", lambda e: e.disconnect(session_expiry=1)),
-})
+@covers_each(
+    "packet",
+    {
+        "second-connect": ("3.1.0-2", "3.1.0-2", lambda e: e.connect("c")),
+        "packet-type-0": ("4.8.0-1", "4.13.1-1 4.13.2-1 3.14.4-2", lambda e: frame(0)),
+        "server-packet": ("4.8.0-1", "4.13.1-1", lambda e: frame(CONNACK, b"\0\0" + e.properties({}))),
+        "length-of-5-bytes": ("", "", lambda e: b"\x30\x80\x80\x80\x80\x01"),
+        "ping-flags": ("2.2.2-1,2", "2.1.3-1", lambda e: frame(PINGREQ, flags=1)),
+        "ping-body": ("", "", lambda e: frame(PINGREQ, b"\0")),
+        "puback-flags": ("2.2.2-1,2", "2.1.3-1", lambda e: with_flags(e.ack(PUBACK, 1), 2)),
+        "pubrel-flags": ("3.6.1-1", "3.6.1-1", lambda e: with_flags(e.ack(PUBREL, 1), 0)),
+        "subscribe-flags": ("3.8.1-1", "3.8.1-1", lambda e: with_flags(e.subscribe("a"), 0)),
+        "unsubscribe-flags": ("3.10.1-1", "3.10.1-1", lambda e: with_flags(e.unsubscribe("a"), 0)),
+        "disconnect-flags": ("3.14.1-1", "3.14.1-1", lambda e: frame(DISCONNECT, flags=1)),
+        "auth-flags": (None, "3.15.1-1", lambda e: frame(AUTH, flags=1)),
+        "auth": ("", "4.12.0-7", lambda e: frame(AUTH, b"\x19" + e.properties({"authentication_method": "m"}))),
+        "publish-id-0": ("2.3.1-1", "2.2.1-3", lambda e: e.publish("a", qos=1, id=0)),
+        "subscribe-id-0": ("2.3.1-1", "2.2.1-3", lambda e: e.subscribe("a", id=0)),
+        "unsubscribe-id-0": ("2.3.1-1", "2.2.1-3", lambda e: e.unsubscribe("a", id=0)),
+        "dup-with-qos-0": ("3.3.1-2", "3.3.1-2", lambda e: e.publish("a", dup=True)),
+        "qos-3": ("3.3.1-4", "3.3.1-4", lambda e: e.publish("a", qos=3)),
+        "topic-truncated": ("3.3.2-1", "3.3.2-1", lambda e: frame(PUBLISH, b"\0\x09a")),
+        "topic-surrogate": ("1.5.3-1", "1.5.4-1", lambda e: e.publish(SURROGATE)),
+        "topic-overlong": ("1.5.3-1", "1.5.4-1", lambda e: e.publish(OVERLONG)),
+        "topic-null": ("4.7.3-2", "4.7.3-2", lambda e: e.publish("a\0")),
+        "topic-empty": ("4.7.3-1", "4.7.3-1", lambda e: e.publish("")),
+        "topic-plus": ("3.3.2-2", "3.3.2-2", lambda e: e.publish("a/+")),
+        "topic-hash": ("3.3.2-2", "3.3.2-2", lambda e: e.publish("a#")),
+        "no-property-length": (None, "2.2.2-1", lambda e: frame(PUBLISH, string("a"))),
+        "foreign-property": (None, "", lambda e: e.publish("a", session_expiry=1)),
+        "pair-encoding": (None, "1.5.7-1", lambda e: e.publish("a", user_property=(SURROGATE, "v"))),
+        "pair-null": (None, "1.5.7-1", lambda e: e.publish("a", user_property=("k", "\0"))),
+        "alias-0": (None, "3.3.2-8", lambda e: e.publish("a", topic_alias=0)),
+        "alias-too-large": (None, "3.2.2-17 3.3.2-9", lambda e: e.publish("a", topic_alias=65535)),
+        "response-encoding": (None, "3.3.2-13", lambda e: e.publish("a", response_topic=OVERLONG)),
+        "response-wildcard": (None, "3.3.2-14", lambda e: e.publish("a", response_topic="b/+")),
+        "content-type-encoding": (None, "3.3.2-19", lambda e: e.publish("a", content_type=OVERLONG)),
+        "content-type-null": (None, "3.3.2-19", lambda e: e.publish("a", content_type="\0")),
+        "publish-subscription-id": (None, "3.3.4-6", lambda e: e.publish("a", subscription_id=1)),
+        "subscribe-encoding": ("3.8.3-1", "3.8.3-1", lambda e: e.subscribe(SURROGATE)),
+        "subscribe-null": ("4.7.3-2", "4.7.3-2", lambda e: e.subscribe("a\0")),
+        "subscribe-nothing": ("3.8.3-3", "3.8.3-2", lambda e: e.subscribe()),
+        "subscribe-no-options": ("3.8.3-3", "3.8.3-2", lambda e: frame(SUBSCRIBE, e.subscribe("a")[2:-1])),
+        "subscribe-qos-3": ("3.8.3-4", "", lambda e: e.subscribe("a", qos=3)),
+        "subscribe-reserved": ("3.8.3-4", "3.8.3-5", lambda e: e.subscribe("a", options=64)),
+        "retain-handling-3": ("3.8.3-4", "", lambda e: e.subscribe("a", options=48)),
+        "subscription-id-0": (None, "", lambda e: e.subscribe("a", subscription_id=0)),
+        "shared-no-local": (None, "3.8.3-4", lambda e: e.subscribe("$share/g/a", options=4)),
+        "unsubscribe-encoding": ("3.10.3-1", "3.10.3-1", lambda e: e.unsubscribe(SURROGATE)),
+        "unsubscribe-nothing": ("3.10.3-2", "3.10.3-2", lambda e: e.unsubscribe()),
+        "expiry-raised-from-0": (None, "", lambda e: e.disconnect(session_expiry=1)),
+    },
+)
 def test_violation_closes_the_connection_and_publishes_the_will(mqtt, topic, packet):
     watcher, client = mqtt.subscriber(topic), mqtt.connect(will=will(topic, "gone"))
     responses = responses_until_closed(client, packet(client.encode))
@@ -142,7 +166,9 @@ def test_unknown_protocol_version_is_rejected(mqtt):
 def test_connect_is_accepted(mqtt, client_id):
     client = mqtt.connect(client_id)
     client.ping()
-    assert not {"response_information", "authentication_method", "maximum_qos", "assigned_client_id"} & set(client.connack.properties)
+    assert not {"response_information", "authentication_method", "maximum_qos", "assigned_client_id"} & set(
+        client.connack.properties
+    )
     assert all(value for name, value in client.connack.properties.items() if name.endswith("_available"))
 
 
@@ -163,30 +189,41 @@ def test_overlong_client_id_is_rejected(mqtt, implementation, version):
     if implementation == "mosquitto":
         pytest.skip("it has no limit")
     client = mqtt.open()
-    assert [it.reason for it in responses_until_closed(client, client.encode.connect("c" * 65535))] == [0x85 if version == 5 else 2]
+    assert [it.reason for it in responses_until_closed(client, client.encode.connect("c" * 65535))] == [
+        0x85 if version == 5 else 2
+    ]
 
 
 @covers(v5="3.1.3-7 3.2.2-16")
 @pytest.mark.parametrize("clean", [True, False])
 def test_assigned_client_id_resumes_its_session(mqtt, clean):
-    first, second = (mqtt.connect("", clean=clean, session_expiry=3600).connack.properties["assigned_client_id"] for _ in range(2))
+    first, second = (
+        mqtt.connect("", clean=clean, session_expiry=3600).connack.properties["assigned_client_id"] for _ in range(2)
+    )
     assert first != second and mqtt.persistent(first).connack.session_present
 
 
 @covers("3.1.3-1 3.1.4-5 3.2.2-5", "3.1.3-1 3.1.4-2,6 3.2.2-7")
 def test_rejected_client_has_no_effect(secure_server, version, topic, cleanup):
-    owner, intruder = (cleanup.enter_context(Client(secure_server.urls["mqtts"], version, secure_server.ca)) for _ in range(2))
+    owner, intruder = (
+        cleanup.enter_context(Client(secure_server.urls["mqtts"], version, secure_server.ca)) for _ in range(2)
+    )
     topic = f"allowed/{topic}"
     owner.connected(user=secure_server.user, will=will(topic)).subscribe(topic)
     connect = intruder.encode.connect(owner.client_id, user=f"{secure_server.user}x", will=will(topic))
-    assert all(it.reason in (4, 5, 0x86, 0x87) for it in responses_until_closed(intruder, connect, intruder.encode.publish(topic)))
+    assert all(
+        it.reason in (4, 5, 0x86, 0x87)
+        for it in responses_until_closed(intruder, connect, intruder.encode.publish(topic))
+    )
     owner.publish(topic, "end", 1)
     assert owner.messages_before(b"end") == []
 
 
 @covers("3.3.5-2", "4.3.3-9")
 def test_denied_message_frees_its_packet_id(secure_server, version, topic):
-    with Client(secure_server.urls["mqtts"], version, secure_server.ca).connected(user=secure_server.user, request_problem_information=0) as client:
+    with Client(secure_server.urls["mqtts"], version, secure_server.ca).connected(
+        user=secure_server.user, request_problem_information=0
+    ) as client:
         client.subscribe(f"allowed/{topic}")
         try:
             assert client.publish("denied", "first", 2, id=7).reason == (0x87 if version == 5 else 0)
@@ -210,7 +247,12 @@ def test_failed_write_closes_the_connection(mqtt, implementation, topic):
 @pytest.mark.parametrize("size", [1, 7, 1000])
 def test_packets_are_independent_of_frames_and_need_not_wait_for_connack(mqtt, topic, scheme, size):
     client = mqtt.open(scheme)
-    data = client.encode.connect(topic) + client.encode.subscribe(topic) + client.encode.publish(topic, "x" * 130) + frame(PINGREQ)
+    data = (
+        client.encode.connect(topic)
+        + client.encode.subscribe(topic)
+        + client.encode.publish(topic, "x" * 130)
+        + frame(PINGREQ)
+    )
     for start in range(0, len(data), size):
         client.send(data[start : start + size])
     assert {client.receive().kind for _ in range(4)} == {CONNACK, SUBACK, PUBLISH, PINGRESP}
@@ -226,7 +268,9 @@ def test_websocket_takes_only_binary_frames(mqtt):
 
 
 @covers(v5="3.1.2-29 3.2.2-19,20 3.4.2-2,3 3.5.2-2,3 3.6.2-2,3 3.7.2-2,3 3.9.2-1,2 3.11.2-1,2 3.14.2-3,4")
-@pytest.mark.parametrize("limit", [{"maximum_packet_size": 32}, {"request_problem_information": 0}], ids=["size", "information"])
+@pytest.mark.parametrize(
+    "limit", [{"maximum_packet_size": 32}, {"request_problem_information": 0}], ids=["size", "information"]
+)
 def test_responses_respect_the_clients_limits(mqtt, topic, limit):
     """`Client.read` has the assertions. The gateway fails the writes below small/, so it has a problem to report."""
     client = mqtt.connect(keep_alive=600, **limit)
@@ -336,7 +380,13 @@ def test_takeover_publishes_the_will(mqtt, topic, clean):
 
 @covers(v5="3.1.3-10")
 def test_requested_will_has_its_properties(mqtt, topic):
-    properties = {"payload_format": 1, "content_type": "t", "response_topic": "r", "correlation_data": b"\xff", "user_property": [("b", "1"), ("a", "2"), ("b", "0")]}
+    properties = {
+        "payload_format": 1,
+        "content_type": "t",
+        "response_topic": "r",
+        "correlation_data": b"\xff",
+        "user_property": [("b", "1"), ("a", "2"), ("b", "0")],
+    }
     watcher = mqtt.subscriber(topic)
     mqtt.connect(will=will(topic, will_delay=0, **properties)).disconnect(reason=4)
     assert watcher.message().properties == properties
@@ -345,7 +395,10 @@ def test_requested_will_has_its_properties(mqtt, topic):
 @covers(v5="3.1.2-8")
 @pytest.mark.parametrize("session_expiry", [0, pytest.param(1, marks=pytest.mark.slow), 3600])
 def test_end_of_the_session_ends_the_will_delay(mqtt, topic, session_expiry):
-    watcher, client = mqtt.subscriber(topic), mqtt.connect(session_expiry=session_expiry, will=will(topic, "gone", 1, will_delay=3600))
+    watcher, client = (
+        mqtt.subscriber(topic),
+        mqtt.connect(session_expiry=session_expiry, will=will(topic, "gone", 1, will_delay=3600)),
+    )
     client.disconnect(reason=4)
     if session_expiry == 3600:
         assert mqtt.messages(watcher, topic) == []

@@ -1,14 +1,29 @@
 """What the MQTT standards require of subscriptions and messages. mqtt_statements.py explains the IDs."""
+
 import contextlib
 
 import pytest
 
-from system.gateways.mqtt_client import NO_LOCAL, NO_RETAINED, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, RETAIN_AS_PUBLISHED, RETAINED_IF_NEW, Closed
+from system.gateways.mqtt_client import (
+    NO_LOCAL,
+    NO_RETAINED,
+    PUBACK,
+    PUBCOMP,
+    PUBLISH,
+    PUBREC,
+    PUBREL,
+    RETAIN_AS_PUBLISHED,
+    RETAINED_IF_NEW,
+    Closed,
+)
 from system.gateways.mqtt_servers import *  # noqa: F403
 from system.gateways.mqtt_statements import covers, covers_each
 
 PROPERTIES = {
-    "payload_format": 1, "content_type": "text/é", "response_topic": "reply/here", "correlation_data": b"\0\xff",
+    "payload_format": 1,
+    "content_type": "text/é",
+    "response_topic": "reply/here",
+    "correlation_data": b"\0\xff",
     "user_property": [("b", "1"), ("a", ""), ("b", "1"), ("", "é")],
 }
 
@@ -19,7 +34,12 @@ def test_delivery_has_the_lower_qos(mqtt, topic):
     for qos in range(3):
         publisher.publish(topic, bytes(range(256)), qos)
         for granted, message in enumerate(it.message() for it in subscribers):
-            assert (message.topic, message.payload, message.qos, message.dup) == (topic, bytes(range(256)), min(qos, granted), False)
+            assert (message.topic, message.payload, message.qos, message.dup) == (
+                topic,
+                bytes(range(256)),
+                min(qos, granted),
+                False,
+            )
     assert publisher.disconnect() == []
 
 
@@ -54,7 +74,9 @@ def test_unacknowledged_messages_are_resent_with_their_ids(mqtt, topic, qos):
     client.complete(sent.pop(0))
     for _ in range(2):
         client = mqtt.reconnect(client)
-        assert [(it.id, it.payload, it.dup) for it in (client.receive() for _ in sent)] == [(it.id, it.payload, True) for it in sent]
+        assert [(it.id, it.payload, it.dup) for it in (client.receive() for _ in sent)] == [
+            (it.id, it.payload, True) for it in sent
+        ]
     mqtt.publish(topic, "new", qos=qos)
     assert client.receive().id not in [it.id for it in sent]
 
@@ -87,7 +109,12 @@ def test_negative_acknowledgement_completes_a_message(mqtt, topic, qos, kind):
 @pytest.mark.parametrize("qos", [0, 1, 2])
 def test_pipelined_messages_and_acknowledgements_stay_in_order(mqtt, topic, qos):
     subscriber, publisher, ids = mqtt.subscriber(topic, qos=qos), mqtt.connect(), range(18, 0, -1)
-    publisher.send(*(publisher.encode.publish(topic if id % 3 else f"{topic}/{id}", bytes([id]), qos, retain=id % 4 == 0, id=id) for id in ids))
+    publisher.send(
+        *(
+            publisher.encode.publish(topic if id % 3 else f"{topic}/{id}", bytes([id]), qos, retain=id % 4 == 0, id=id)
+            for id in ids
+        )
+    )
     for id in ids if qos else []:
         publisher.expect(PUBACK if qos == 1 else PUBREC, id)
         if qos == 2:
@@ -138,12 +165,19 @@ def test_message_over_the_maximum_packet_size_is_discarded(mqtt, topic):
     assert mqtt.messages(mqtt.reconnect(client), topic) == []
 
 
-@covers_each("properties", {
-    "none": (None, "", {}),
-    "all": (None, "3.3.2-4,15..18,20", PROPERTIES),
-    "empty": (None, "3.3.2-16,20", {"content_type": "", "correlation_data": b""}),
-    "header-names": (None, "3.3.2-17", {"user_property": [(name, "0") for name in ("content-type", "reply-to", "correlation-id", "mqtt.qos")]}),
-})
+@covers_each(
+    "properties",
+    {
+        "none": (None, "", {}),
+        "all": (None, "3.3.2-4,15..18,20", PROPERTIES),
+        "empty": (None, "3.3.2-16,20", {"content_type": "", "correlation_data": b""}),
+        "header-names": (
+            None,
+            "3.3.2-17",
+            {"user_property": [(name, "0") for name in ("content-type", "reply-to", "correlation-id", "mqtt.qos")]},
+        ),
+    },
+)
 def test_properties_are_forwarded_unchanged(mqtt, topic, properties):
     live, older = mqtt.subscriber(topic), mqtt.open(version=4).connected()
     older.subscribe(topic, qos=1)
@@ -185,7 +219,14 @@ def test_qos_2_message_does_not_expire_in_flight(mqtt, topic):
 def test_topic_aliases_last_for_one_connection(mqtt, topic):
     subscriber, publisher, names = mqtt.subscriber(f"{topic}/+", topic_alias_maximum=1), mqtt.persistent(), {}
     highest = publisher.connack.properties["topic_alias_maximum"]
-    for alias, level, expected in [(1, "a", "a"), (highest, "b", "b"), (1, "", "a"), (1, "c", "c"), (1, "", "c"), (highest, "", "b")]:
+    for alias, level, expected in [
+        (1, "a", "a"),
+        (highest, "b", "b"),
+        (1, "", "a"),
+        (1, "c", "c"),
+        (1, "", "c"),
+        (highest, "", "b"),
+    ]:
         publisher.publish(level and f"{topic}/{level}", qos=1, topic_alias=alias)
         message = subscriber.message()
         received_alias = message.properties.get("topic_alias")
@@ -205,7 +246,9 @@ def test_new_subscriber_gets_the_last_retained_message(mqtt, topic, qos):
     publisher.publish(topic, "transient", 1)
     publisher.disconnect()
     assert [it.retain for it in mqtt.messages(live, topic)] == [False] * 3
-    assert [(it.payload, it.retain, it.qos) for it in mqtt.messages(mqtt.subscriber(topic), topic)] == [(b"new", True, min(qos, 1))]
+    assert [(it.payload, it.retain, it.qos) for it in mqtt.messages(mqtt.subscriber(topic), topic)] == [
+        (b"new", True, min(qos, 1))
+    ]
 
 
 @covers("3.3.1-10,11", "3.3.1-6,7")
@@ -225,7 +268,14 @@ def test_retained_messages_survive_an_interrupted_delivery(mqtt, topic):
     assert sorted((it.payload, it.retain) for it in messages) == [(b"a", True), (b"b", True), (b"c", True)]
 
 
-@covers_each("case", {"always": ("3.8.4-3", "3.8.4-4", (0, [1, 1])), "if-new": (None, "3.3.1-10", (RETAINED_IF_NEW, [1, 0])), "never": (None, "3.3.1-11", (NO_RETAINED, [0, 0]))})
+@covers_each(
+    "case",
+    {
+        "always": ("3.8.4-3", "3.8.4-4", (0, [1, 1])),
+        "if-new": (None, "3.3.1-10", (RETAINED_IF_NEW, [1, 0])),
+        "never": (None, "3.3.1-11", (NO_RETAINED, [0, 0])),
+    },
+)
 def test_retain_handling(mqtt, topic, case):
     (options, counts), client = case, mqtt.connect()
     mqtt.publish(topic, "kept", retain=True)
@@ -276,7 +326,9 @@ def test_overlapping_subscriptions_give_the_highest_qos_and_all_ids(mqtt, versio
     mqtt.publish(f"{topic}/a", "value", qos=2)
     copies = mqtt.messages(client, f"{topic}/a")
     assert max(it.qos for it in copies) == 2
-    assert sorted(id for it in copies for id in it.properties.get("subscription_id", [])) == [1, 268_435_455] * (version == 5)
+    assert sorted(id for it in copies for id in it.properties.get("subscription_id", [])) == [1, 268_435_455] * (
+        version == 5
+    )
 
 
 @covers("3.10.4-1,2,4..6", "3.10.4-1,2,4..6 3.11.3-1")
@@ -301,16 +353,23 @@ def test_unsubscribe_leaves_started_deliveries(mqtt, topic, qos):
 
 
 # A filter, the names that it matches, and others. @ stands for a level that no other test uses.
-@covers_each("case", {
-    "hash": ("3.3.2-3 4.7.1-2", "3.3.2-3 4.7.1-1", ("@/a/#", ["@/a", "@/a/", "@/a/b/c"], ["@", "@/ab"])),
-    "plus": ("4.7.1-3", "4.7.1-2", ("@/+", ["@/a", "@/", "@/$a"], ["@", "@/a/b"])),
-    "both": ("4.7.1-3", "4.7.1-2", ("+/@/+/#", ["/@/", "a/@/b/c"], ["a/@", "a/b/@/c"])),
-    "plus-and-dollar": ("4.7.2-1", "4.7.2-1", ("+/@", ["a$/@"], ["$app/@"])),
-    "hash-and-dollar": ("4.7.2-1", "4.7.2-1", ("#", ["@"], ["$app/@"])),
-    "dollar": ("", "", ("$app/@/#", ["$app/@/a"], ["app/@/a"])),
-    "literal": ("4.7.3-4", "4.7.3-4", ("@/\xe9 *", ["@/\xe9 *"], ["@/e\u0301 *", "@/\xc9 *", "@//\xe9 *", "@/\xe9 */", "@/\xe9 a"])),
-    "byte-order-mark": ("1.5.3-3", "1.5.4-3", ("\ufeff@", ["\ufeff@"], ["@"])),
-})
+@covers_each(
+    "case",
+    {
+        "hash": ("3.3.2-3 4.7.1-2", "3.3.2-3 4.7.1-1", ("@/a/#", ["@/a", "@/a/", "@/a/b/c"], ["@", "@/ab"])),
+        "plus": ("4.7.1-3", "4.7.1-2", ("@/+", ["@/a", "@/", "@/$a"], ["@", "@/a/b"])),
+        "both": ("4.7.1-3", "4.7.1-2", ("+/@/+/#", ["/@/", "a/@/b/c"], ["a/@", "a/b/@/c"])),
+        "plus-and-dollar": ("4.7.2-1", "4.7.2-1", ("+/@", ["a$/@"], ["$app/@"])),
+        "hash-and-dollar": ("4.7.2-1", "4.7.2-1", ("#", ["@"], ["$app/@"])),
+        "dollar": ("", "", ("$app/@/#", ["$app/@/a"], ["app/@/a"])),
+        "literal": (
+            "4.7.3-4",
+            "4.7.3-4",
+            ("@/\xe9 *", ["@/\xe9 *"], ["@/e\u0301 *", "@/\xc9 *", "@//\xe9 *", "@/\xe9 */", "@/\xe9 a"]),
+        ),
+        "byte-order-mark": ("1.5.3-3", "1.5.4-3", ("\ufeff@", ["\ufeff@"], ["@"])),
+    },
+)
 @pytest.mark.parametrize("retain", [False, True], ids=["live", "retained"])
 def test_filter_matches(mqtt, topic, case, retain):
     [filter], matching, others = ([it.replace("@", topic) for it in texts] for texts in ([case[0]], *case[1:]))
@@ -336,12 +395,15 @@ def test_longest_topic_name(mqtt, topic):
     assert client.message().topic == name
 
 
-@covers_each("filter", {
-    **{it: ("4.7.1-2", "4.7.1-1", it) for it in ("a#", "#/a", "a/#/")},
-    **{it: ("4.7.1-3", "4.7.1-2", it) for it in ("a+", "a/+b")},
-    "empty": ("4.7.3-1", "4.7.3-1", ""),
-    **{it: (None, "4.8.2-1,2", it) for it in ("$share//a", "$share/+/a", "$share/g#/a", "$share/g", "$share/g/")},
-})
+@covers_each(
+    "filter",
+    {
+        **{it: ("4.7.1-2", "4.7.1-1", it) for it in ("a#", "#/a", "a/#/")},
+        **{it: ("4.7.1-3", "4.7.1-2", it) for it in ("a+", "a/+b")},
+        "empty": ("4.7.3-1", "4.7.3-1", ""),
+        **{it: (None, "4.8.2-1,2", it) for it in ("$share//a", "$share/+/a", "$share/g#/a", "$share/g", "$share/g/")},
+    },
+)
 def test_invalid_filter_is_rejected(mqtt, filter):
     client = mqtt.connect()
     with contextlib.suppress(Closed):
@@ -352,10 +414,17 @@ def test_invalid_filter_is_rejected(mqtt, filter):
 def test_each_share_name_gets_new_messages_with_the_granted_qos(mqtt, topic):
     mqtt.publish(topic, "earlier", retain=True)
     clients = [mqtt.connect() for _ in range(3)]
-    granted = [client.subscribe(f"$share/g{qos}/{topic}", qos=qos, subscription_id=5)[0] for qos, client in enumerate(clients)]
+    granted = [
+        client.subscribe(f"$share/g{qos}/{topic}", qos=qos, subscription_id=5)[0] for qos, client in enumerate(clients)
+    ]
     mqtt.publish(topic, "value", qos=2)
     for qos, message in zip(granted, (it.message() for it in clients)):
-        assert (message.topic, message.payload, message.qos, message.properties) == (topic, b"value", qos, {"subscription_id": [5]})
+        assert (message.topic, message.payload, message.qos, message.properties) == (
+            topic,
+            b"value",
+            qos,
+            {"subscription_id": [5]},
+        )
     assert granted[:2] == [0, 1]
 
 

@@ -1,16 +1,26 @@
 """MQTT sessions move between gateways, and survive the loss of a gateway or a broker."""
+
 import contextlib
 import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from system.harness.waiting import wait_until
 
 from system.gateways.mqtt_client import PUBCOMP, PUBLISH, PUBREC, PUBREL, will
-from system.gateways.mqtt_gateway import PERSISTENT, SHUTTING_DOWN, TAKEN_OVER, UNAVAILABLE, UNSPECIFIED, Gateway, closing_reason, payloads_before
+from system.gateways.mqtt_gateway import (
+    PERSISTENT,
+    SHUTTING_DOWN,
+    TAKEN_OVER,
+    UNAVAILABLE,
+    UNSPECIFIED,
+    Gateway,
+    closing_reason,
+    payloads_before,
+)
 from system.harness.cluster import Standalone
 from system.harness.deployment import unique
+from system.harness.waiting import wait_until
 
 
 @pytest.fixture
@@ -82,7 +92,11 @@ def test_nothing_is_acknowledged_while_the_broker_is_down(broker):
     for qos, client in enumerate(publishers, 1):
         client.send(client.encode.publish("a", b"unwritten", qos))
     assert [closing_reason(client) for client in [*publishers, subscriber]] == [UNSPECIFIED] * 3
-    assert (gateway.open().connect().reason, gateway.open(4).connect().reason, gateway.get("/ready").status) == (UNAVAILABLE, 3, 503)
+    assert (gateway.open().connect().reason, gateway.open(4).connect().reason, gateway.get("/ready").status) == (
+        UNAVAILABLE,
+        3,
+        503,
+    )
     broker.start()
     gateway.wait_until_ready()
     gateway.resume(publishers[1]).publish("a", b"end", 2, id=1)
@@ -196,14 +210,20 @@ def test_qos_2_is_exactly_once_while_processes_are_killed_under_load(cluster):
 
     def wait_for_progress():
         counts = [len(received) for _, received in streams]
-        cluster.wait("all streams continue", lambda: all(len(received) > count + 3 for (_, received), count in zip(streams, counts)))
+        cluster.wait(
+            "all streams continue",
+            lambda: all(len(received) > count + 3 for (_, received), count in zip(streams, counts)),
+        )
 
     gateways, is_done, streams, tasks = start_cluster(cluster), threading.Event(), [([], []) for _ in range(4)], []
     with ThreadPoolExecutor(8) as pool, contextlib.ExitStack() as stack:
         stack.callback(is_done.set)
         for index, (sent, received) in enumerate(streams):
             topic, publisher, subscriber = subscribed_pair(gateways[::-1] if index < 2 else gateways, 4 + index % 2)
-            tasks += [pool.submit(list, publisher.publish(topic, numbers(sent))), pool.submit(list, subscriber.receive(received))]
+            tasks += [
+                pool.submit(list, publisher.publish(topic, numbers(sent))),
+                pool.submit(list, subscriber.receive(received)),
+            ]
         for victim in [gateways[0], cluster.leader("messages", 0), gateways[1]]:
             wait_for_progress()
             victim.kill()

@@ -1,4 +1,5 @@
 """What MQTT sessions learn when records or topics are deleted before they have received them."""
+
 import pytest
 
 from system.gateways.mqtt_client import DISCONNECT, PUBLISH
@@ -128,7 +129,9 @@ def test_connected_member_is_told_of_deleted_records(broker, topic, gateway):
 
 def compact_once(broker, topic):
     """Writes the values `a`, `compacted` and some `later`, and has compaction on until the second is removed."""
-    broker.cli.run("configs", "set", "--topic", topic, "cleanup.policy=compact", "segment.ms=100", "min.cleanable.dirty.ratio=0")
+    broker.cli.run(
+        "configs", "set", "--topic", topic, "cleanup.policy=compact", "segment.ms=100", "min.cleanable.dirty.ratio=0"
+    )
     broker.produce(topic, [("kept", "a"), ("name", "compacted")])
 
     def is_compacted():

@@ -1,4 +1,5 @@
 """The MQTT gateway's limits, its handling of bad input, and the mapping of messages to records."""
+
 import itertools
 import re
 import resource
@@ -7,7 +8,17 @@ from pathlib import Path
 import pytest
 
 from system.gateways.mqtt_client import CONNACK, DISCONNECT, NO_LOCAL, PUBACK, PUBLISH, PUBREC, PUBREL, SUBACK, varint
-from system.gateways.mqtt_gateway import PERSISTENT, QUOTA, RECEIVE_MAXIMUM, REJECTED, TOO_LARGE, UNSPECIFIED, Gateway, closing_reason, payloads_before
+from system.gateways.mqtt_gateway import (
+    PERSISTENT,
+    QUOTA,
+    RECEIVE_MAXIMUM,
+    REJECTED,
+    TOO_LARGE,
+    UNSPECIFIED,
+    Gateway,
+    closing_reason,
+    payloads_before,
+)
 from system.harness.cluster import Standalone
 from system.harness.deployment import unique
 
@@ -15,7 +26,10 @@ from system.harness.deployment import unique
 @pytest.fixture(scope="module")
 def gateway(broker):
     broker.topic(name="small", configs={"max.message.bytes": "1000"})
-    routes = ",".join(f"{name}/#={name}" for name in ["small", "mapped", "foreign", "trimmed", "recreated", "wide", "forged", "crowded"])
+    routes = ",".join(
+        f"{name}/#={name}"
+        for name in ["small", "mapped", "foreign", "trimmed", "recreated", "wide", "forged", "crowded"]
+    )
     gateway = Gateway(broker, f"--services-routes={routes},#=messages", "--mqtt-session-expiry=7200").start()
     assert [*broker.admin.list_topics(timeout=60).topics] == ["small"], "an unused gateway creates nothing"
     return gateway
@@ -23,20 +37,35 @@ def gateway(broker):
 
 def test_properties_are_headers_and_cannot_be_forged(broker, gateway):
     client, pairs = gateway.subscriber("mapped/a"), [("unit", "C"), ("mqtt.client-id", "other"), ("reply-to", "x")]
-    client.publish("mapped/a", b"\xff", 1, content_type="raw", correlation_data=b"\0", response_topic="r", user_property=pairs)
+    client.publish(
+        "mapped/a", b"\xff", 1, content_type="raw", correlation_data=b"\0", response_topic="r", user_property=pairs
+    )
     assert client.message().properties["user_property"] == pairs
     (record,) = broker.consume("mapped")
-    assert (record.key(), record.value(), dict(record.headers())) == (b"mapped/a", b"\xff", {
-        "unit": b"C", "mqtt.user.mqtt.client-id": b"other", "mqtt.user.reply-to": b"x", "content-type": b"raw", "correlation-id": b"\0",
-        "reply-to": b"r", "mqtt.qos": b"1", "mqtt.client-id": client.client_id.encode(),
-    })
+    assert (record.key(), record.value(), dict(record.headers())) == (
+        b"mapped/a",
+        b"\xff",
+        {
+            "unit": b"C",
+            "mqtt.user.mqtt.client-id": b"other",
+            "mqtt.user.reply-to": b"x",
+            "content-type": b"raw",
+            "correlation-id": b"\0",
+            "reply-to": b"r",
+            "mqtt.qos": b"1",
+            "mqtt.client-id": client.client_id.encode(),
+        },
+    )
     (listed,) = gateway.get(f"/clients?search={client.client_id}").ok()["clients"]
     assert (listed["details"], listed["records_in"], listed["records_out"]) == ("MQTT 5, clean session", 1, 1)
 
 
 @pytest.mark.parametrize("share", ["", "$share/g/"])
 def test_any_record_is_delivered_unless_it_is_aborted_or_too_large(broker, gateway, share):
-    client, dropped = gateway.subscriber(f"{share}foreign/#", maximum_packet_size=500), gateway.metric("dropped_messages_total")
+    client, dropped = (
+        gateway.subscriber(f"{share}foreign/#", maximum_packet_size=500),
+        gateway.metric("dropped_messages_total"),
+    )
     producer = broker.producer({"transactional.id": unique("aborts")})
     producer.init_transactions()
     producer.begin_transaction()
@@ -44,7 +73,14 @@ def test_any_record_is_delivered_unless_it_is_aborted_or_too_large(broker, gatew
     producer.flush()
     producer.abort_transaction()
     keys = [None, b"", b"\xff", b"foreign/#", b"foreign/\n", b"elsewhere", b"foreign/" + b"x" * 70_000]
-    headers = [("a", b"\xff"), ("a", None), ("a", b"1"), ("mqtt.qos", b"9"), ("mqtt.message-expiry", b"-1"), ("correlation-id", bytes(70_000))]
+    headers = [
+        ("a", b"\xff"),
+        ("a", None),
+        ("a", b"1"),
+        ("mqtt.qos", b"9"),
+        ("mqtt.message-expiry", b"-1"),
+        ("correlation-id", bytes(70_000)),
+    ]
     broker.produce("foreign", [bytes(500), *((key, None) for key in keys), b"end"], headers=headers)
     expected = ("foreign", b"", {"user_property": [("a", ""), ("a", "1")]})
     assert [(it.topic, it.payload, it.properties) for it in client.messages_before(b"end")] == [expected] * len(keys)
@@ -57,17 +93,31 @@ def test_rejected_record_fails_no_other(broker, gateway, qos):
     clients = [gateway.connect(**PERSISTENT) for _ in range(4)]
     payloads = [[bytes(2000) if (index, id) == (1, 3) else b"%d" % id for id in range(1, 7)] for index in range(4)]
     for client, own in zip(clients, payloads):
-        client.send(*(client.encode.publish(f"small/{client.client_id}", payload, qos, id=id) for id, payload in enumerate(own, 1)))
+        client.send(
+            *(
+                client.encode.publish(f"small/{client.client_id}", payload, qos, id=id)
+                for id, payload in enumerate(own, 1)
+            )
+        )
     for client, own in zip(clients, payloads):
-        assert [client.expect(PUBACK if qos == 1 else PUBREC, id).reason for id in range(1, 7)] == [REJECTED * (len(it) > 1) for it in own]
+        assert [client.expect(PUBACK if qos == 1 else PUBREC, id).reason for id in range(1, 7)] == [
+            REJECTED * (len(it) > 1) for it in own
+        ]
     records = broker.consume("small")
     for client, own in zip(clients, payloads):
-        assert [it.value() for it in records if it.key().endswith(client.client_id.encode())] == [it for it in own if len(it) == 1]
+        assert [it.value() for it in records if it.key().endswith(client.client_id.encode())] == [
+            it for it in own if len(it) == 1
+        ]
 
 
 def test_messages_written_behind_a_rejected_one_are_acknowledged(broker, gateway):
     client = gateway.connect(version=4)
-    client.send(*(client.encode.publish("small/behind", payload, 1, id=id) for id, payload in enumerate([b"1", bytes(950), b"3"], 1)))
+    client.send(
+        *(
+            client.encode.publish("small/behind", payload, 1, id=id)
+            for id, payload in enumerate([b"1", bytes(950), b"3"], 1)
+        )
+    )
     acknowledged = [b"%d" % it.id for it in client.until_closed()]
     assert acknowledged == [it.value() for it in broker.consume("small") if it.key() == b"small/behind"] == [b"1", b"3"]
 
@@ -95,7 +145,9 @@ def test_suspended_session_with_many_filters_gets_each_message_once(broker, gate
     broker.topic(name="crowded", partitions=3)
     client = gateway.connect(receive_maximum=20, **PERSISTENT)
     assert set(client.subscribe("crowded/+", *(f"crowded/{number}" for number in range(300)), qos=1)) == {1}
-    broker.produce("crowded", [(f"crowded/{number}{suffix}", b"") for number in range(200) for suffix in ["", "/unmatched"]])
+    broker.produce(
+        "crowded", [(f"crowded/{number}{suffix}", b"") for number in range(200) for suffix in ["", "/unmatched"]]
+    )
     client.expect(PUBLISH)
     client = gateway.resume(client)
     assert {client.message().topic for _ in range(200)} == {f"crowded/{number}" for number in range(200)}
@@ -114,7 +166,9 @@ def test_unacknowledged_messages_to_a_client_are_limited(broker, gateway):
 
 def test_names_and_aliases_are_accepted_up_to_their_limits(gateway):
     client = gateway.connect("x" * 1024)
-    assert client.subscribe("/" * 255, "/" * 256, *(f"$share/{'n' * size}/limit" for size in (128, 129))) == [0, QUOTA] * 2
+    assert (
+        client.subscribe("/" * 255, "/" * 256, *(f"$share/{'n' * size}/limit" for size in (128, 129))) == [0, QUOTA] * 2
+    )
     assert client.publish("a", qos=1, topic_alias=64, user_property=[("", "")] * 1024).reason == 0
     client.publish("a", topic_alias=65)
     assert closing_reason(client) == 0x94
@@ -128,7 +182,10 @@ def test_session_list_is_limited(gateway):
             client.send(client.encode.connect(f"listed-{number:04}", **PERSISTENT), client.encode.disconnect())
         assert {client.until_closed()[0].reason for client in clients} == {0}
     listed = gateway.get("/sessions?search=listed-").ok()
-    assert (listed["total"], [it["client_id"] for it in listed["sessions"]]) == (1001, [f"listed-{number:04}" for number in range(1000)])
+    assert (listed["total"], [it["client_id"] for it in listed["sessions"]]) == (
+        1001,
+        [f"listed-{number:04}" for number in range(1000)],
+    )
 
 
 @pytest.mark.slow
@@ -183,7 +240,10 @@ def test_offsets_of_new_subscriptions_are_limited(broker, gateway):
 
 
 def test_filters_that_can_match_one_name_are_limited(gateway):
-    client, filters = gateway.connect(), ["/".join(["overlap", *levels]) for levels in itertools.product("a+", repeat=6)]
+    client, filters = (
+        gateway.connect(),
+        ["/".join(["overlap", *levels]) for levels in itertools.product("a+", repeat=6)],
+    )
     assert client.subscribe(*filters) == [0] * 32 + [QUOTA] * 32
     assert client.subscribe(filters[-1], "overlap/b/+") == [QUOTA, 0]
     client.unsubscribe(filters[1])
@@ -216,7 +276,9 @@ def test_unreleased_messages_are_limited(gateway):
     client = gateway.connect()
     limit = client.connack.properties["receive_maximum"]
     client.send(*(client.encode.publish("unreleased", qos=2, id=id + 1) for id in range(limit + 1)))
-    assert [(it.kind, it.reason) for it in client.until_closed()] == [(PUBREC, 0)] * limit + [(DISCONNECT, RECEIVE_MAXIMUM)]
+    assert [(it.kind, it.reason) for it in client.until_closed()] == [(PUBREC, 0)] * limit + [
+        (DISCONNECT, RECEIVE_MAXIMUM)
+    ]
 
 
 def test_growing_session_is_disconnected_above_the_state_quota(deploy):
@@ -233,8 +295,17 @@ def test_growing_session_is_disconnected_above_the_state_quota(deploy):
 
 def test_stalled_subscriber_loses_nothing_and_delays_no_other(broker, gateway):
     stalled, other = gateway.subscriber("stalled", qos=0), gateway.subscriber("active")
-    fetches, payloads = gateway.metric("fallback_fetches_total"), [b"%d" % number + bytes(60_000) for number in range(500)]
-    broker.produce("messages", [*(it for payload in [*payloads, b"end"] for it in [("stalled", payload), ("unmatched", b"")]), ("active", b"1")])
+    fetches, payloads = (
+        gateway.metric("fallback_fetches_total"),
+        [b"%d" % number + bytes(60_000) for number in range(500)],
+    )
+    broker.produce(
+        "messages",
+        [
+            *(it for payload in [*payloads, b"end"] for it in [("stalled", payload), ("unmatched", b"")]),
+            ("active", b"1"),
+        ],
+    )
     assert other.message().payload == b"1"
     assert payloads_before(stalled, b"end") == payloads
     assert gateway.metric("fallback_fetches_total") > fetches, "the backlog must exceed the cache"
@@ -254,7 +325,9 @@ def test_deleted_records_are_reported_and_do_not_stall_a_session(broker, gateway
     client = uncached.resume(client)
     assert notice.items() <= client.connack.properties.items() and client.message().payload == b"kept"
     assert "reason_string" not in uncached.resume(client).connack.properties
-    broker.wait("it is logged", lambda: re.search(f"{client.client_id}.*offsets 1 to 1 of trimmed-0", uncached.log.read_text()))
+    broker.wait(
+        "it is logged", lambda: re.search(f"{client.client_id}.*offsets 1 to 1 of trimmed-0", uncached.log.read_text())
+    )
     assert (uncached.metric("gaps_total"), gateway.metric("gaps_total")) == (2, gaps)
     uncached.stop()
 
@@ -292,7 +365,10 @@ def test_idle_subscribers_take_little_memory(broker, gateway):
         for _ in range(hundreds):
             clients = [fresh.open() for _ in range(100)]
             for client in clients:
-                client.send(client.encode.connect(name := unique("idle"), **PERSISTENT), client.encode.subscribe(f"devices/{name}/#"))
+                client.send(
+                    client.encode.connect(name := unique("idle"), **PERSISTENT),
+                    client.encode.subscribe(f"devices/{name}/#"),
+                )
             assert {(client.expect(CONNACK).reason, client.expect(SUBACK).reason) for client in clients} == {(0, 0)}
         return int(re.search(r"RssAnon:\s*(\d+)", Path(f"/proc/{fresh.process.pid}/status").read_text())[1])
 

@@ -1,10 +1,21 @@
 """A device gains nothing from the MQTT gateway's own user."""
+
 import json
 
 import pytest
 
 from system.gateways.mqtt_client import NO_LOCAL, PUBACK, Client, will
-from system.gateways.mqtt_gateway import ADMINISTRATIVE, BAD_CREDENTIALS, NOT_AUTHORIZED, PERSISTENT, QUOTA, REJECTED, Gateway, closing_reason, payloads_before
+from system.gateways.mqtt_gateway import (
+    ADMINISTRATIVE,
+    BAD_CREDENTIALS,
+    NOT_AUTHORIZED,
+    PERSISTENT,
+    QUOTA,
+    REJECTED,
+    Gateway,
+    closing_reason,
+    payloads_before,
+)
 from system.harness.cluster import Standalone
 from system.harness.deployment import unique
 from system.harness.node import Login
@@ -20,8 +31,20 @@ def broker(unstarted_broker):
 @pytest.fixture(scope="module")
 def gateway(broker):
     own = broker.properties(broker.user("mqtt", *GRANTS["mqtt"], "topic:secrets=create,read,write,describe-configs"))
-    flags = ["--mqtt-client-config", own, "--services-routes=secret/#=secrets,#=messages", "--mqtt-prefixes=lamp=devices/%u/"]
-    return Gateway(broker, *flags, "--mqtt-state-memory=4MiB", "--mqtt-rate-limit=1000", "--services-audit-log", broker.work / "audit").start()
+    flags = [
+        "--mqtt-client-config",
+        own,
+        "--services-routes=secret/#=secrets,#=messages",
+        "--mqtt-prefixes=lamp=devices/%u/",
+    ]
+    return Gateway(
+        broker,
+        *flags,
+        "--mqtt-state-memory=4MiB",
+        "--mqtt-rate-limit=1000",
+        "--services-audit-log",
+        broker.work / "audit",
+    ).start()
 
 
 @pytest.fixture(scope="module")
@@ -32,13 +55,19 @@ def device(broker):
 def wait_for_audit(broker, user, resource, kind="denial"):
     def is_logged():
         entries = map(json.loads, (broker.work / "audit").read_text().split("\n")[:-1])
-        return (user, resource) in [(it["actor"]["user"]["name"], it["resources"][0]["name"]) for it in entries if it["message"] == kind]
+        return (user, resource) in [
+            (it["actor"]["user"]["name"], it["resources"][0]["name"]) for it in entries if it["message"] == kind
+        ]
 
     broker.wait(f"the {kind} is audited", is_logged)
 
 
 def test_credentials_are_required(gateway, device):
-    assert [gateway.open().connect(user=user).reason for user in (None, "device:wrong", b"device:\xff")] == [NOT_AUTHORIZED, BAD_CREDENTIALS, BAD_CREDENTIALS]
+    assert [gateway.open().connect(user=user).reason for user in (None, "device:wrong", b"device:\xff")] == [
+        NOT_AUTHORIZED,
+        BAD_CREDENTIALS,
+        BAD_CREDENTIALS,
+    ]
     assert [gateway.open(4).connect(user=user).reason for user in (None, "device:wrong", device)] == [5, 4, 0]
 
 
@@ -54,7 +83,9 @@ def test_device_has_only_its_own_acls(broker, gateway, device):
     for options in [{"qos": 1, "topic_alias": 1}, {"qos": 2}, {"qos": 1, "retain": True}]:
         assert client.publish("secret/a", b"forged", **options).reason == NOT_AUTHORIZED
     assert client.publish("", b"forged", 1, topic_alias=1).reason == NOT_AUTHORIZED
-    assert client.subscribe("secret/a", "#", "+/a", "$share/mine/secret/a", "$share/other/open", "$share/mine/open") == [NOT_AUTHORIZED] * 5 + [0]
+    assert client.subscribe(
+        "secret/a", "#", "+/a", "$share/mine/secret/a", "$share/other/open", "$share/mine/open"
+    ) == [NOT_AUTHORIZED] * 5 + [0]
     client.publish("secret/a", b"forged")
     assert closing_reason(client) == NOT_AUTHORIZED
     assert gateway.open().connect(user=device, will=will("secret/a")).reason == NOT_AUTHORIZED
@@ -110,9 +141,15 @@ def test_operator_lists_and_deletes_a_session(broker, gateway, device, connected
     if not connected:
         client.disconnect(reason=4)
     url = f"{gateway.urls['mqtt']}/sessions?search={client.client_id}&user=device&client_id={client.client_id}"
-    assert [request(method, url, user=user).status for method, user in [("DELETE", None), ("DELETE", viewer), ("GET", device)]] == [401, 403, 403]
+    assert [
+        request(method, url, user=user).status
+        for method, user in [("DELETE", None), ("DELETE", viewer), ("GET", device)]
+    ] == [401, 403, 403]
     listed, root = request("GET", url, user=viewer).ok()["sessions"], broker.root.split(":")[0]
-    assert {(it["client_id"], it["user"], it["connected"]) for it in listed} == {(client.client_id, "device", connected), (client.client_id, root, True)}
+    assert {(it["client_id"], it["user"], it["connected"]) for it in listed} == {
+        (client.client_id, "device", connected),
+        (client.client_id, root, True),
+    }
     assert [request("DELETE", url, user=broker.root).status for _ in range(2)] == [204, 404]
     assert not connected or closing_reason(client) == ADMINISTRATIVE
     assert watcher.message().payload == b"will"
@@ -176,7 +213,10 @@ def test_rate_limit_covers_all_connections_of_a_user(broker, gateway, device):
     second.publish("rate", b"delayed for minutes")
     for _ in range(3):
         other.publish("rate", b"other", 1)
-    assert [it.value() for it in broker.consume("messages") if it.key() == b"rate"][1:] == [b"last before the pause", *[b"other"] * 3]
+    assert [it.value() for it in broker.consume("messages") if it.key() == b"rate"][1:] == [
+        b"last before the pause",
+        *[b"other"] * 3,
+    ]
     assert slow.metric("throttled_packets_total") >= 2
 
 
@@ -184,11 +224,16 @@ def test_rate_limit_covers_all_connections_of_a_user(broker, gateway, device):
 @pytest.mark.parametrize("lost", ["read topic:messages", "write topic:messages", "read group:*", "password"])
 def test_revocation_closes_the_connection(broker, gateway, lost):
     user = broker.user(name := unique("user"), "topic:messages=read,write", "group:*=read")
-    watcher, options = gateway.subscriber(name, user=broker.root), {"user": user, "will": will(name, b"will", 1), **PERSISTENT}
+    watcher, options = (
+        gateway.subscriber(name, user=broker.root),
+        {"user": user, "will": will(name, b"will", 1), **PERSISTENT},
+    )
     client = gateway.subscriber("$share/g/revoked" if "group" in lost else "revoked", **options)
     broker.cli.run(*(["users", "remove", name, "-y"] if lost == "password" else ["acls", "deny", name, *lost.split()]))
     assert closing_reason(client) == NOT_AUTHORIZED
-    assert gateway.open().connect(client.client_id, **options).reason == (BAD_CREDENTIALS if lost == "password" else NOT_AUTHORIZED)
+    assert gateway.open().connect(client.client_id, **options).reason == (
+        BAD_CREDENTIALS if lost == "password" else NOT_AUTHORIZED
+    )
     watcher.publish(name, b"end", 1)
     assert payloads_before(watcher, b"end") == [b"will"] * lost.startswith("read")
 
@@ -203,10 +248,21 @@ def test_secure_mode_creates_the_user_and_protects_the_state(deploy):
             client.publish("a", b"1", 2, retain=True)
             assert [client.message().payload for _ in range(2)] == [b"1", b"1"]
         login, write = Login(*user.split(":")), 1 << 4
-        metadata = {"topics": [{"name": "messages"}, {"name": "_tailwater_mqtt"}], "include_topic_authorized_operations": True}
+        metadata = {
+            "topics": [{"name": "messages"}, {"name": "_tailwater_mqtt"}],
+            "include_topic_authorized_operations": True,
+        }
         topics = broker.node.call(3, 12, metadata, login)["topics"]
-        assert {it["name"]: it["topic_authorized_operations"] & write for it in topics} == {"messages": write, "_tailwater_mqtt": 0}
-        assert broker.node.call(22, 1, {"transactional_id": "tailwater-mqtt.1", "transaction_timeout_ms": 1000}, login)["error_code"] == 53
+        assert {it["name"]: it["topic_authorized_operations"] & write for it in topics} == {
+            "messages": write,
+            "_tailwater_mqtt": 0,
+        }
+        assert (
+            broker.node.call(22, 1, {"transactional_id": "tailwater-mqtt.1", "transaction_timeout_ms": 1000}, login)[
+                "error_code"
+            ]
+            == 53
+        )
 
 
 def test_gateway_does_not_start_without_its_user(broker):

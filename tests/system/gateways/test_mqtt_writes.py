@@ -1,4 +1,5 @@
 """MQTT while partitions are unavailable or deleted, fencing, and the deletion of retained messages."""
+
 import contextlib
 import select
 from collections import Counter
@@ -65,7 +66,9 @@ def test_publish_recreates_a_deleted_topic_with_fewer_partitions(broker, gateway
     publish_all(b"old")
     broker.delete_topic(topic)
     publish_all(b"new")
-    assert [it.value() for it in broker.wait("the records are committed", lambda: broker.consume(topic))] == [b"new"] * 16
+    assert [it.value() for it in broker.wait("the records are committed", lambda: broker.consume(topic))] == [
+        b"new"
+    ] * 16
 
 
 @any_broker
@@ -106,12 +109,22 @@ def test_expiry_spares_a_message_that_replaces_the_expired_one(broker, gateway, 
     client.publish(name, b"new", 1, retain=True)
     client.subscribe("waits-for-the-state")
     new = last_state(broker, name)
-    reader = Consumer({"bootstrap.servers": broker.bootstrap, "group.id": "unused", "enable.auto.commit": False, "isolation.level": "read_uncommitted"})
+    reader = Consumer(
+        {
+            "bootstrap.servers": broker.bootstrap,
+            "group.id": "unused",
+            "enable.auto.commit": False,
+            "isolation.level": "read_uncommitted",
+        }
+    )
     cleanup.callback(reader.close)
     reader.assign([TopicPartition(STATE, 0, new.offset())])
     client.publish(name, b"old", 1, retain=True, message_expiry=4)
     with uncommitted(broker, new):
-        broker.wait("a tombstone is written", lambda: any((it.key(), it.value()) == (new.key(), None) for it in reader.consume(100, 0.1)))
+        broker.wait(
+            "a tombstone is written",
+            lambda: any((it.key(), it.value()) == (new.key(), None) for it in reader.consume(100, 0.1)),
+        )
     assert retained(gateway, name) == [b"new"]
 
 
@@ -121,7 +134,10 @@ def test_nothing_commits_behind_a_fence_that_is_not_applied_yet(broker, gateway,
     client = gateway.connect(**PERSISTENT)
     client.publish("a", b"before", 2)
     start = last_state(broker, client.client_id).offset()
-    heartbeat, *_ = broker.wait("there is a heartbeat", lambda: [it for it in broker.consume(STATE) if it.offset() > start and b"Heartbeat" in it.key()])
+    heartbeat, *_ = broker.wait(
+        "there is a heartbeat",
+        lambda: [it for it in broker.consume(STATE) if it.offset() > start and b"Heartbeat" in it.key()],
+    )
     with uncommitted(broker, heartbeat):
         broker.produce(STATE, [(heartbeat.key().replace(b"\x69Heartbeat", b"\x65Fence"), heartbeat.value())])
         client.send(client.encode.publish("a", b"fenced", 2))
@@ -217,7 +233,10 @@ def test_session_resumes_while_a_partition_has_no_leader(cluster, is_reading):
     if is_reading:
         second.subscriber("name/none")
     with killed(victim):
-        cluster.wait("there is no leader", lambda: all(it.partitions("messages")["messages", index]["leader_id"] == -1 for it in cluster.running()))
+        cluster.wait(
+            "there is no leader",
+            lambda: all(it.partitions("messages")["messages", index]["leader_id"] == -1 for it in cluster.running()),
+        )
         client, new = second.resume(client), second.connect()
         assert client.message().payload == b"queued"
         granted = 1 if is_reading else UNSPECIFIED
@@ -245,7 +264,9 @@ def test_partition_without_enough_replicas_is_avoided_until_it_recovers(cluster)
     gateway = Gateway(cluster, "--services-routes=strict=strict,#=messages").start()
     with killed(cluster.others(cluster.leader("strict", 0))[-1]):
         exchange_messages(gateway, "healthy")
-        cluster.wait("the ISR shrinks", lambda: len(cluster.running()[0].partitions("strict")["strict", 0]["isr_nodes"]) == 2)
+        cluster.wait(
+            "the ISR shrinks", lambda: len(cluster.running()[0].partitions("strict")["strict", 0]["isr_nodes"]) == 2
+        )
         stuck = gateway.connect(**PERSISTENT)
         stuck.send(*(stuck.encode.publish(name, b"once", 2, id=id) for id, name in enumerate(["strict", "other"], 1)))
         exchange_messages(gateway, "healthy")
@@ -254,4 +275,6 @@ def test_partition_without_enough_replicas_is_avoided_until_it_recovers(cluster)
         assert sum("has stalled" in line and "strict" in line for line in gateway.log.read_text().splitlines()) == 1
     cluster.wait_until_replicated()
     gateway.resume(stuck).publish("strict", b"once", 2, id=1, dup=True)
-    assert [it.value() for it in cluster.wait("the record is committed", lambda: cluster.consume("strict"))] == [b"once"]
+    assert [it.value() for it in cluster.wait("the record is committed", lambda: cluster.consume("strict"))] == [
+        b"once"
+    ]

@@ -1,10 +1,9 @@
 """AMQP queues and MQTT shared subscriptions at the delivery limit, and with hostile records."""
+
 import contextlib
 import re
 
 import pytest
-from system.harness.batches import record
-from system.harness.metrics import Scrape
 from proton import ConnectionException, Delivery
 
 from system.gateways.amqp_support import AmqpGateway, Client, body_of, detached
@@ -13,7 +12,9 @@ from system.gateways.mqtt_client import PUBLISH
 from system.gateways.mqtt_gateway import PERSISTENT, Gateway, payloads_before
 from system.gateways.test_mqtt_gaps import compact_once
 from system.gateways.test_reading import write_batch, write_undecodable
+from system.harness.batches import record
 from system.harness.deployment import unique
+from system.harness.metrics import Scrape
 
 LIMIT, KAFKA_LIMIT = 5, 4
 
@@ -21,7 +22,9 @@ LIMIT, KAFKA_LIMIT = 5, 4
 @pytest.fixture(scope="module")
 def broker(unstarted_broker):
     if not unstarted_broker.is_tailwater:
-        unstarted_broker.configure({f"share.coordinator.state.topic.{it}": 1 for it in ("num.partitions", "replication.factor", "min.isr")})
+        unstarted_broker.configure(
+            {f"share.coordinator.state.topic.{it}": 1 for it in ("num.partitions", "replication.factor", "min.isr")}
+        )
         unstarted_broker.configure({"group.share.delivery.count.limit": KAFKA_LIMIT})
     return unstarted_broker.configure({"log.cleaner.backoff.ms": 100}).start()
 
@@ -43,7 +46,9 @@ def client(amqp):
 
 
 def add_dead_letter_topic(broker, topic):
-    broker.cli.run("configs", "set", "--group", f"amqp.{topic}", f"errors.deadletterqueue.topic.name={(name := broker.topic())}")
+    broker.cli.run(
+        "configs", "set", "--group", f"amqp.{topic}", f"errors.deadletterqueue.topic.name={(name := broker.topic())}"
+    )
     return name
 
 
@@ -54,7 +59,9 @@ def test_queue_has_no_delivery_limit(amqp, end):
     for deliveries in range(LIMIT + 2):
         with Client(amqp.url) as other:
             receiver = other.receiver(queue)
-            assert [(it.body, it.delivery_count) for it in other.drain(receiver, 3)] == [(it, deliveries) for it in range(3)]
+            assert [(it.body, it.delivery_count) for it in other.drain(receiver, 3)] == [
+                (it, deliveries) for it in range(3)
+            ]
             if end == "release":
                 receiver.settle(Delivery.RELEASED)
             elif end == "kill":
@@ -76,7 +83,9 @@ def test_shared_subscription_has_no_delivery_limit(broker, mqtt, end):
             mqtt.restart()
         else:
             member.disconnect()
-            broker.wait("the gateway has left the group", lambda: re.search(f"{name}.*Empty", broker.cli.text("groups", "list")))
+            broker.wait(
+                "the gateway has left the group", lambda: re.search(f"{name}.*Empty", broker.cli.text("groups", "list"))
+            )
 
 
 def test_queue_reports_deleted_records_unless_they_were_delivered(broker, amqp, client):
@@ -152,14 +161,20 @@ def test_broker_reports_the_gap_that_a_kafka_consumer_passes(broker, client, cau
     before = gaps()
     broker.cli.run("consume", topic, "--share-group", f"amqp.{topic}", "--follow", "-n", 2)
     broker.wait("it is counted", lambda: gaps() > before)
-    broker.wait("it is logged", lambda: re.search(f"deleted before the share group.*{topic}.*{cause}", broker.node.log.read_text()))
+    broker.wait(
+        "it is logged",
+        lambda: re.search(f"deleted before the share group.*{topic}.*{cause}", broker.node.log.read_text()),
+    )
 
 
 @pytest.mark.brokers("standalone", "kafka")
 def test_gateway_warns_if_the_broker_does_not_stop_at_gaps(broker, amqp, client):
     client.send(topic := broker.topic(), 1)
     assert client.receiver(topic).receive().body == 1
-    broker.wait("only Kafka causes a warning", lambda: ("a loss can go unreported" in amqp.log.read_text()) != broker.is_tailwater)
+    broker.wait(
+        "only Kafka causes a warning",
+        lambda: ("a loss can go unreported" in amqp.log.read_text()) != broker.is_tailwater,
+    )
 
 
 def test_delivery_limit_applies_with_a_dead_letter_topic(broker, client):
@@ -189,7 +204,9 @@ def test_last_delivery_is_reported_if_the_broker_would_skip_the_message(broker, 
             assert ("x-opt-last-delivery" in receiver.receive().annotations) == (not left and not broker.is_tailwater)
     assert metric(amqp, "amqp", "queue_last_deliveries_total") - before == (0 if broker.is_tailwater else 1)
     if not broker.is_tailwater:
-        broker.wait("it is logged", lambda: re.search(f"may be skipped.*{topic}.* partition=0 offset=0", amqp.log.read_text()))
+        broker.wait(
+            "it is logged", lambda: re.search(f"may be skipped.*{topic}.* partition=0 offset=0", amqp.log.read_text())
+        )
         assert "set share.isolation.level=read_committed" in amqp.log.read_text()
 
 
@@ -201,7 +218,9 @@ def test_queue_rejects_undecodable_records(broker, amqp, client):
     receiver = client.receiver(topic, credit=10)
     assert [body_of(receiver.receive()) for _ in range(3)] == [b"before", b"after", b"last"]
     assert metric(amqp, "amqp", "queue_undecodable_records_total") == 2
-    broker.wait("it is logged", lambda: re.search(f"cannot be decoded.*{topic}.* partition=0 offset=1", amqp.log.read_text()))
+    broker.wait(
+        "it is logged", lambda: re.search(f"cannot be decoded.*{topic}.* partition=0 offset=1", amqp.log.read_text())
+    )
     _dead = client.receiver(dead_letters, credit=10)
     client.send(dead_letters, "flushes the credit")
     broker.wait("both are dead letters", lambda: metric(amqp, "amqp", "queue_undecodable_records_total") == 4)

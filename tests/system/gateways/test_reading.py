@@ -1,4 +1,5 @@
 """What every gateway does with undecodable records, compression bombs and open transactions."""
+
 import gzip
 import itertools
 import re
@@ -10,19 +11,21 @@ from urllib.parse import urlsplit
 import grpc
 import pytest
 import redis
-from system.harness.batches import batch, record, zigzag
 from proton.utils import LinkDetached
 
 from system.gateways import amqp_support, mqtt_client
 from system.gateways.api_clients import Graphql, Grpc, grpc_fails, metric
 from system.gateways.mqtt_gateway import PERSISTENT, Gateway, payloads_before
 from system.gateways.redis_support import RedisEndpoint
+from system.harness.batches import batch, record, zigzag
 from system.harness.deployment import unique
 from system.harness.services import ServicesProcess
 from system.harness.web import authority, events, open_request, request
 
 GZIP = 1
-ROUTES = "--services-routes=" + ",".join(f"{it}/#={it}" for it in ("live", "tiny", "open", "retained", "committed", "stuck"))
+ROUTES = "--services-routes=" + ",".join(
+    f"{it}/#={it}" for it in ("live", "tiny", "open", "retained", "committed", "stuck")
+)
 NAMED = "offset 1 of partition 0"
 
 
@@ -56,7 +59,15 @@ def next_body(receiver):
 
 def write_batch(broker, topic, records):
     data = batch(records, int(time.time() * 1000), attributes=GZIP, step=0, records=gzip.compress(b"".join(records), 4))
-    response = broker.node.call(0, 9, {"acks": -1, "timeout_ms": 60_000, "topic_data": [{"name": topic, "partition_data": [{"index": 0, "records": data}]}]})
+    response = broker.node.call(
+        0,
+        9,
+        {
+            "acks": -1,
+            "timeout_ms": 60_000,
+            "topic_data": [{"name": topic, "partition_data": [{"index": 0, "records": data}]}],
+        },
+    )
     assert response["responses"][0]["partition_responses"][0]["error_code"] == 0
 
 
@@ -88,7 +99,12 @@ def test_subscribers_pass_an_undecodable_record(broker, services):
         assert notices == ["messages may be lost: offset 1 of live-0 cannot be decoded", None]
     for process, name in (services, "mqtt"), (services, "redis"), (uncached, "mqtt"):
         assert metric(process, name, "dropped_messages_total") == 1
-        broker.wait("the record is logged", lambda log=process.log: re.search('cannot decode records topic="?live"? partition=0 offset=1', log.read_text()))
+        broker.wait(
+            "the record is logged",
+            lambda log=process.log: re.search(
+                'cannot decode records topic="?live"? partition=0 offset=1', log.read_text()
+            ),
+        )
     uncached.stop()
 
 
@@ -96,9 +112,20 @@ def test_redis_stream_names_an_undecodable_entry(services, topic):
     before, after = [("1-0", {"value": "before"})], [("3-0", {"value": "after"})]
     with services.redis.client(decode_responses=True) as client:
         assert client.xlen(topic) == 3
-        assert client.xrange(topic, count=1) == client.xrange(topic, max="1") == client.xread({topic: 0})[0][1] == before
-        assert client.xrange(topic, "(2-0") == client.xrevrange(topic, count=1) == client.xread({topic: "2-0"})[0][1] == after
-        for read in lambda: client.xrange(topic), lambda: client.xrevrange(topic, count=2), lambda: client.xread({topic: "1-0"}):
+        assert (
+            client.xrange(topic, count=1) == client.xrange(topic, max="1") == client.xread({topic: 0})[0][1] == before
+        )
+        assert (
+            client.xrange(topic, "(2-0")
+            == client.xrevrange(topic, count=1)
+            == client.xread({topic: "2-0"})[0][1]
+            == after
+        )
+        for read in (
+            lambda: client.xrange(topic),
+            lambda: client.xrevrange(topic, count=2),
+            lambda: client.xread({topic: "1-0"}),
+        ):
             with pytest.raises(redis.ResponseError, match=f"{NAMED}.*ID 2-0"):
                 read()
 
@@ -116,7 +143,10 @@ def test_amqp_stream_resumes_after_an_undecodable_record(services, topic):
 def test_grpc_resumes_after_an_undecodable_record(services, topic):
     call = Grpc(services)
     pages = [call("Read", topic=topic, offset=offset) for offset in (0, 2)]
-    assert [([it.value for it in page.records], page.next_offset) for page in pages] == [([b"before"], 1), ([b"after"], 3)]
+    assert [([it.value for it in page.records], page.next_offset) for page in pages] == [
+        ([b"before"], 1),
+        ([b"after"], 3),
+    ]
     with grpc_fails("DATA_LOSS", NAMED):
         call("Read", topic=topic, offset=1)
     stream = call("Subscribe", topic=topic, from_earliest=True)
@@ -134,7 +164,9 @@ def test_json_marks_an_undecodable_record_as_omitted(services, topic):
     assert [(it["offset"], it["value_encoding"]) for it in records] == [(0, "text"), (1, "omitted"), (2, "text")]
     assert request("GET", f"{url}/records?limit=1").ok()["next_offset"] == 1
     with open_request("GET", f"{url}/events?from=earliest") as response:
-        assert list(itertools.islice((data for _, _, data in events(response) if data and "offset" in data), 3)) == records
+        assert (
+            list(itertools.islice((data for _, _, data in events(response) if data and "offset" in data), 3)) == records
+        )
     page = Graphql(services)("query($t: String!) { records(topic: $t) { records { omitted } } }", t=topic)
     assert [it["omitted"] for it in page["records"]["records"]] == [False, True, False]
 
@@ -146,7 +178,9 @@ def test_rest_proxy_can_seek_past_an_undecodable_record(services, topic):
     def read():
         return request("GET", f"{instance}/records", headers={"Accept": "application/vnd.kafka.binary.v2+json"})
 
-    instance = post(f"{services.urls['http']}/consumers/{unique('group')}", **{"auto.offset.reset": "earliest"}).ok()["base_uri"]
+    instance = post(f"{services.urls['http']}/consumers/{unique('group')}", **{"auto.offset.reset": "earliest"}).ok()[
+        "base_uri"
+    ]
     post(f"{instance}/assignments", partitions=[{"topic": topic, "partition": 0}]).ok(204)
     assert [it["offset"] for it in read().ok()] == [0]
     for _ in range(2):
@@ -177,7 +211,14 @@ def test_readers_of_a_compression_bomb_share_limited_memory(broker, cleanup):
 def test_batch_of_tiny_records_is_read_completely(broker, services):
     count, subscriber = 300_000, services.mqtt("tiny/wanted")
     wanted = range(0, count, 997)
-    write_batch(broker, "tiny", [record(it, 0, b"tiny/wanted", b"%d" % it) if it in wanted else record(it, 0, None, None) for it in range(count)])
+    write_batch(
+        broker,
+        "tiny",
+        [
+            record(it, 0, b"tiny/wanted", b"%d" % it) if it in wanted else record(it, 0, None, None)
+            for it in range(count)
+        ],
+    )
     assert [int(subscriber.message().payload) for _ in wanted] == list(wanted)
     with services.redis.client() as client:
         assert client.xlen("tiny") == count and client.xrevrange("tiny", count=1) == [(b"%d-0" % count, {})]
@@ -210,7 +251,12 @@ def test_new_subscribers_get_nothing_from_behind_an_open_transaction(broker, ser
     producer = open_transaction(broker, "open")
     broker.produce("open", ["old"])
     mqtt, stream = services.mqtt("open"), Grpc(services)("Subscribe", topic="open")
-    with services.redis.raw() as channel, services.redis.raw() as blocked, services.amqp() as amqp, Graphql(services).socket() as graphql:
+    with (
+        services.redis.raw() as channel,
+        services.redis.raw() as blocked,
+        services.amqp() as amqp,
+        Graphql(services).socket() as graphql,
+    ):
         next(stream)
         channel.call("SUBSCRIBE open")
         blocked.send("XREAD BLOCK 0 STREAMS open $")

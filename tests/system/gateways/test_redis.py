@@ -1,4 +1,5 @@
 """The Redis gateway's mapping to Kafka, permissions, limits and failures."""
+
 import json
 import resource
 import socket
@@ -6,11 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import redis
-from system.harness.foreground import SMALL
 
 from system.gateways.redis_support import RedisEndpoint, RedisGateway
 from system.harness.cluster import Standalone
 from system.harness.deployment import unique
+from system.harness.foreground import SMALL
 from system.harness.services import SupervisedServices
 
 ROUTES = "sensors/#=sensors,slow/#=slow,gap/#=gap,shrunk/#=shrunk,#=messages"
@@ -56,7 +57,9 @@ def test_entry_is_a_record(broker, client):
     for fields in {"trace": "t", "key": "k", "value": "v"}, {"key": "k"}, {"key": "k", "a": "1"}:
         client.xadd(topic, fields)
     assert [(it.key(), it.value(), it.headers()) for it in broker.consume(topic)] == [
-        (b"k", b"v", [("trace", b"t")]), (b"k", None, None), (b"k", b"", [("a", b"1"), ("redis.layout", b"1,0,")]),
+        (b"k", b"v", [("trace", b"t")]),
+        (b"k", None, None),
+        (b"k", b"", [("a", b"1"), ("redis.layout", b"1,0,")]),
     ]
 
 
@@ -69,12 +72,21 @@ def test_any_record_is_an_entry(broker, client):
 def test_any_record_is_a_message(broker, raw):
     raw.call("PSUBSCRIBE sensors*")
     broker.produce("sensors", [("sensors/a", None), (None, "1"), (b"\xff", "2"), ("sensors-forged", "3")], partition=2)
-    assert [raw.reply().removeprefix("*4 pmessage sensors* ") for _ in range(4)] == ["sensors/a ", "sensors 1", "sensors 2", "sensors 3"]
+    assert [raw.reply().removeprefix("*4 pmessage sensors* ") for _ in range(4)] == [
+        "sensors/a ",
+        "sensors 1",
+        "sensors 2",
+        "sensors 3",
+    ]
 
 
 def test_stream_is_one_partition(broker, raw):
     topic = broker.topic(2)
-    assert [raw.call(it) for it in (f"XADD {topic}/1 * value a", f"XLEN {topic}/0", f"XLEN {topic}/1")] == ["1-0", ":0", ":1"]
+    assert [raw.call(it) for it in (f"XADD {topic}/1 * value a", f"XLEN {topic}/0", f"XLEN {topic}/1")] == [
+        "1-0",
+        ":0",
+        ":1",
+    ]
     for command in f"XLEN {topic}", f"XADD {topic} * a 1", f"XADD {topic}/2 * a 1":
         assert f"from {topic}/0 to {topic}/1" in raw.call(command)
 
@@ -92,7 +104,9 @@ def test_only_committed_records_are_entries(broker, gateway, client, raw):
 
     raw.send(f"XREAD BLOCK 0 STREAMS {topic} $")
     gateway.wait_for_blocked(1)
-    for count, end in [(20, producer.abort_transaction), (1, producer.commit_transaction)] * 2 + [(20, producer.abort_transaction)]:
+    for count, end in [(20, producer.abort_transaction), (1, producer.commit_transaction)] * 2 + [
+        (20, producer.abort_transaction)
+    ]:
         write(count)
         end()
     write(3)
@@ -170,7 +184,12 @@ def test_hostile_pattern_takes_linear_time(client, raw):
 
 
 def test_oversized_requests_close_the_connection(broker, gateway):
-    for user, sent in (None, "*1\r\n$30000"), (None, "*1000"), (broker.root, "*1\r\n$9000000"), (broker.root, "a" * 70_000):
+    for user, sent in (
+        (None, "*1\r\n$30000"),
+        (None, "*1000"),
+        (broker.root, "*1\r\n$9000000"),
+        (broker.root, "a" * 70_000),
+    ):
         with gateway.raw(user) as raw:
             raw.send(sent)
             assert raw.rest().startswith("-ERR Protocol error")
@@ -234,26 +253,69 @@ def test_subscriber_behind_retention_gets_an_error(broker, client, raw):
 
 def test_authentication(broker, gateway):
     with gateway.raw() as raw:
-        commands = ["PING", "HELLO 3", "PUBLISH a b", "MULTI", "AUTH nobody wrong", f"HELLO 3 AUTH {broker.root.replace(':', ' ')}", "SUBSCRIBE a", "AUTH a b", "RESET", "XLEN a"]
+        commands = [
+            "PING",
+            "HELLO 3",
+            "PUBLISH a b",
+            "MULTI",
+            "AUTH nobody wrong",
+            f"HELLO 3 AUTH {broker.root.replace(':', ' ')}",
+            "SUBSCRIBE a",
+            "AUTH a b",
+            "RESET",
+            "XLEN a",
+        ]
         raw.send(*commands)
-        assert [raw.reply().split()[0] for _ in commands] == ["-NOAUTH"] * 4 + ["-WRONGPASS", "%7", ">3", "-ERR", "+RESET", "-NOAUTH"]
+        assert [raw.reply().split()[0] for _ in commands] == ["-NOAUTH"] * 4 + [
+            "-WRONGPASS",
+            "%7",
+            ">3",
+            "-ERR",
+            "+RESET",
+            "-NOAUTH",
+        ]
 
 
 def test_acls_decide_and_denials_are_audited(broker, gateway, client):
     readable, writable, missing, name = broker.topic(), broker.topic(), unique("missing"), unique("user")
-    user = broker.user(name, f"topic:{readable}=read", f"topic:{writable}=write", f"topic:{missing}=write", "topic:sensors=read")
+    user = broker.user(
+        name, f"topic:{readable}=read", f"topic:{writable}=write", f"topic:{missing}=write", "topic:sensors=read"
+    )
     with gateway.raw(user) as raw:
-        assert [raw.call(f"XADD {writable} * a 1"), raw.call(f"XLEN {readable}"), client.xlen(writable)] == ["1-0", ":0", 1]
-        for command in f"XADD {readable} * a 1", f"XLEN {writable}", f"XREAD STREAMS {writable} $", f"XADD {missing} * a 1", "PUBLISH sensors/a 1", "SUBSCRIBE sensors/a b", "PSUBSCRIBE *":
+        assert [raw.call(f"XADD {writable} * a 1"), raw.call(f"XLEN {readable}"), client.xlen(writable)] == [
+            "1-0",
+            ":0",
+            1,
+        ]
+        for command in (
+            f"XADD {readable} * a 1",
+            f"XLEN {writable}",
+            f"XREAD STREAMS {writable} $",
+            f"XADD {missing} * a 1",
+            "PUBLISH sensors/a 1",
+            "SUBSCRIBE sensors/a b",
+            "PSUBSCRIBE *",
+        ):
             assert raw.call(command).startswith("-NOPERM"), command
-        assert [raw.call(it).split()[0] for it in ("MULTI", f"XADD {readable} * a 1", "EXEC")] == ["+OK", "+QUEUED", "-NOPERM"]
+        assert [raw.call(it).split()[0] for it in ("MULTI", f"XADD {readable} * a 1", "EXEC")] == [
+            "+OK",
+            "+QUEUED",
+            "-NOPERM",
+        ]
         assert raw.call("PSUBSCRIBE sensors/*") == "*3 psubscribe sensors/* :1"
 
     def denials():
         entries = map(json.loads, (broker.work / "audit.json").read_text().split("\n")[:-1])
-        return {(it["api"]["operation"], it["resources"][0]["name"]) for it in entries if it["message"] == "denial" and it["actor"]["user"]["name"] == name}
+        return {
+            (it["api"]["operation"], it["resources"][0]["name"])
+            for it in entries
+            if it["message"] == "denial" and it["actor"]["user"]["name"] == name
+        }
 
-    broker.wait("the denials are audited", lambda: denials() >= {("Write", readable), ("Read", writable), ("Create", missing), ("Read", "messages")})
+    broker.wait(
+        "the denials are audited",
+        lambda: denials() >= {("Write", readable), ("Read", writable), ("Create", missing), ("Read", "messages")},
+    )
 
 
 @pytest.mark.slow
@@ -274,7 +336,11 @@ def test_silent_clients_and_deleted_users_are_disconnected(broker, gateway, raw)
         anonymous.send("")
         stalled.send("*1")
         broker.cli.run("users", "remove", name, "-y")
-        assert anonymous.rest().startswith("-NOAUTH") and "in time" in stalled.rest() and deleted.rest().startswith("-WRONGPASS")
+        assert (
+            anonymous.rest().startswith("-NOAUTH")
+            and "in time" in stalled.rest()
+            and deleted.rest().startswith("-WRONGPASS")
+        )
     assert raw.call("PING") == "+PONG"
 
 
@@ -294,15 +360,36 @@ def test_clients_are_listed(broker, gateway):
         client.xadd(topic := broker.topic(), {"a": 1})
         client.xrange(topic)
         [listed] = gateway.get("/clients?search=listed").ok()["clients"]
-    assert (listed["user"], listed["records_in"], listed["records_out"]) == ("root", 1, 1) and listed["details"].startswith("RESP3 redis-py")
+    assert (listed["user"], listed["records_in"], listed["records_out"]) == ("root", 1, 1) and listed[
+        "details"
+    ].startswith("RESP3 redis-py")
 
 
 def test_tls(deploy):
     with deploy("redis-tls", Standalone) as broker:
         services = SupervisedServices(broker.enable_secure_mode(), ["redis"]).start()
-        endpoint, password = RedisEndpoint(services.urls["redis"].rpartition(":")[2]), (broker.secure / "admin.password").read_text().strip()
-        assert endpoint.redis_cli("--tls", "--cacert", broker.ca, "--user", "admin", "--pass", password, "-x", "XADD", "s", "*", "a", stdin=LARGE) == ["1-0"]
-        assert endpoint.client(f"admin:{password}", ssl=True, ssl_ca_certs=broker.ca).xrange("s") == [(b"1-0", {b"a": LARGE.encode()})]
+        endpoint, password = (
+            RedisEndpoint(services.urls["redis"].rpartition(":")[2]),
+            (broker.secure / "admin.password").read_text().strip(),
+        )
+        assert endpoint.redis_cli(
+            "--tls",
+            "--cacert",
+            broker.ca,
+            "--user",
+            "admin",
+            "--pass",
+            password,
+            "-x",
+            "XADD",
+            "s",
+            "*",
+            "a",
+            stdin=LARGE,
+        ) == ["1-0"]
+        assert endpoint.client(f"admin:{password}", ssl=True, ssl_ca_certs=broker.ca).xrange("s") == [
+            (b"1-0", {b"a": LARGE.encode()})
+        ]
 
 
 def test_playground(started):
@@ -320,9 +407,15 @@ def test_nothing_is_acknowledged_while_the_broker_is_down(deploy):
             assert writer.call("XADD s * a 1") == "1-0"
             broker.node.kill()
             writer.send("XADD s * a 2")
-            assert reader.call("XLEN s").startswith("-TRYAGAIN") and writer.reply().startswith(("-TRYAGAIN", "-ERR the write may"))
+            assert reader.call("XLEN s").startswith("-TRYAGAIN") and writer.reply().startswith(
+                ("-TRYAGAIN", "-ERR the write may")
+            )
             broker.start()
-            assert [reader.call("XLEN s"), writer.call("PUBLISH a back"), subscriber.reply()] == [":1", ":1", "*3 message a back"]
+            assert [reader.call("XLEN s"), writer.call("PUBLISH a back"), subscriber.reply()] == [
+                ":1",
+                ":1",
+                "*3 message a back",
+            ]
 
 
 @pytest.mark.slow
@@ -344,4 +437,6 @@ def test_acknowledged_messages_survive_the_loss_of_the_leader(cluster):
         publishing.result()
         stored = [int(it[b"value"]) for _, it in second.client().xrange("messages")]
         received += [subscriber.reply() for _ in stored[20:]]
-    assert acknowledged[-1] == 299 and stored == sorted({*stored, *acknowledged}) == [int(it.split()[-1]) for it in received]
+    assert acknowledged[-1] == 299 and stored == sorted({*stored, *acknowledged}) == [
+        int(it.split()[-1]) for it in received
+    ]

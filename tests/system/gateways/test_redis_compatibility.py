@@ -1,4 +1,5 @@
 """The same scripts against the Redis gateway and against Redis."""
+
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -34,7 +35,9 @@ def name():
 
 
 def test_example_with_default_settings(server):
-    printed = subprocess.check_output([sys.executable, ROOT / "examples/gateways/redis_streams.py", f"redis://127.0.0.1:{server.port}"], text=True)
+    printed = subprocess.check_output(
+        [sys.executable, ROOT / "examples/gateways/redis_streams.py", f"redis://127.0.0.1:{server.port}"], text=True
+    )
     assert printed.endswith("-0 order-1 shipped\nsensors/kitchen 21.5\n")
 
 
@@ -52,7 +55,9 @@ def test_redis_cli(server, name):
 
 
 def test_inline_commands(raw):
-    raw.send("", "*0", "*-1", "  ping", r'ECHO "a b\x41\t\"\xg"', r"ECHO 'it\'s\n'", 'ECHO ""', 'ECHO a"b c"', "QUIT", "PING")
+    raw.send(
+        "", "*0", "*-1", "  ping", r'ECHO "a b\x41\t\"\xg"', r"ECHO 'it\'s\n'", 'ECHO ""', 'ECHO a"b c"', "QUIT", "PING"
+    )
     assert [raw.reply() for _ in range(6)] == ["+PONG", 'a bA\t"xg', r"it's\n", "", "ab c", "+OK"]
     assert raw.rest() == ""
 
@@ -80,7 +85,9 @@ def test_errors_leave_the_connection_usable(raw):
     assert raw.call("PING") == "+PONG"
 
 
-@pytest.mark.parametrize("sent", ["*1\r\n" * 1000, "*99999999999", "*1\r\n$99999999999", "*1\r\n$-1", 'ECHO "a', "ECHO 'a'b"], ids=range(6))
+@pytest.mark.parametrize(
+    "sent", ["*1\r\n" * 1000, "*99999999999", "*1\r\n$99999999999", "*1\r\n$-1", 'ECHO "a', "ECHO 'a'b"], ids=range(6)
+)
 def test_malformed_request_closes_the_connection_after_earlier_replies(raw, name, sent):
     raw.send(f"PUBLISH {name} a", sent)
     assert raw.rest().startswith(":0\r\n-ERR Protocol error")
@@ -109,7 +116,11 @@ def test_messages_are_binary_and_in_order(client, name):
 def test_resp2_subscriber(server, raw, name):
     assert raw.call("UNSUBSCRIBE") == "*3 unsubscribe $-1 :0"
     raw.send(f"SUBSCRIBE {name} {name}", f"PSUBSCRIBE {name}*", "PING", "PING a")
-    assert [raw.reply() for _ in range(5)] == [f"*3 subscribe {name} :1"] * 2 + [f"*3 psubscribe {name}* :2", "*2 pong ", "*2 pong a"]
+    assert [raw.reply() for _ in range(5)] == [f"*3 subscribe {name} :1"] * 2 + [
+        f"*3 psubscribe {name}* :2",
+        "*2 pong ",
+        "*2 pong a",
+    ]
     assert "allowed in this context" in raw.call("XLEN a")
     assert server.client().publish(name, "both") == 2
     assert [raw.reply(), raw.reply()] == [f"*3 message {name} both", f"*4 pmessage {name}* {name} both"]
@@ -133,8 +144,17 @@ def test_resp3_subscriber_gets_pushes_also_while_blocked(server, raw, name):
 def test_patterns(server, raw, name):
     client, channels = server.client(), ["a", "b", "ab", "a/b/b", "*", "]", "é", "+/#"]
     for pattern, expected in {
-        "*": " ".join(channels), "?": "a b * ]", "??": "ab é", "a**b": "ab a/b/b", "[b-a]": "a b", "[^a*]": "b ]",
-        r"\*": "*", r"[\]]": "]", "[ab": "a b", "[]": "", "+/#": "+/#",
+        "*": " ".join(channels),
+        "?": "a b * ]",
+        "??": "ab é",
+        "a**b": "ab a/b/b",
+        "[b-a]": "a b",
+        "[^a*]": "b ]",
+        r"\*": "*",
+        r"[\]]": "]",
+        "[ab": "a b",
+        "[]": "",
+        "+/#": "+/#",
     }.items():
         raw.call(f"PSUBSCRIBE {name}{pattern}")
         assert [it for it in channels if client.publish(name + it, it)] == expected.split(), pattern
@@ -143,7 +163,16 @@ def test_patterns(server, raw, name):
 
 
 def test_entries_keep_order_and_repeated_fields(raw, name):
-    for fields in "a 1", "value v", "key k", "value v key k", "key k a 1", "a 1 value v a 2 value w b 3", "value v redis.layout 1,,0", "redis.layout 1,,":
+    for fields in (
+        "a 1",
+        "value v",
+        "key k",
+        "value v key k",
+        "key k a 1",
+        "a 1 value v a 2 value w b 3",
+        "value v redis.layout 1,,0",
+        "redis.layout 1,,",
+    ):
         entry = raw.call(f"XADD {name} * {fields}")
         assert raw.call(f"XREVRANGE {name} + - COUNT 1") == f"*1 *2 {entry} *{len(fields.split())} {fields}"
 
@@ -157,27 +186,50 @@ def test_binary_fields(client, name):
 def test_range_bounds(server, name):
     client = server.client(decode_responses=True)
     for number in range(1, 6):
-        assert client.xadd(name, {"n": number}, f"{number}-0" if isinstance(server, RedisServer) else "*") == f"{number}-0"
+        assert (
+            client.xadd(name, {"n": number}, f"{number}-0" if isinstance(server, RedisServer) else "*") == f"{number}-0"
+        )
     for bounds, expected in {
-        "- +": "12345", "2 4": "234", "2-0 4-0": "234", "2-1 4-1": "34", "(2-0 (4-0": "3", "(2 (4": "34", "0 (4-1": "1234",
-        "4 2": "", "+ -": "", "6 +": "", "0-0 0": "", "5 18446744073709551615-18446744073709551615": "5",
+        "- +": "12345",
+        "2 4": "234",
+        "2-0 4-0": "234",
+        "2-1 4-1": "34",
+        "(2-0 (4-0": "3",
+        "(2 (4": "34",
+        "0 (4-1": "1234",
+        "4 2": "",
+        "+ -": "",
+        "6 +": "",
+        "0-0 0": "",
+        "5 18446744073709551615-18446744073709551615": "5",
     }.items():
         first, last = bounds.split()
         for count in None, 2:
             assert "".join(it["n"] for _, it in client.xrange(name, first, last, count)) == expected[:count], bounds
-            assert "".join(it["n"] for _, it in client.xrevrange(name, last, first, count)) == expected[::-1][:count], bounds
+            assert "".join(it["n"] for _, it in client.xrevrange(name, last, first, count)) == expected[::-1][:count], (
+                bounds
+            )
 
 
 @pytest.mark.parametrize("protocol, nulls", [(2, ["$-1", "*-1", "*-1"]), (3, ["_"] * 3)])
 def test_missing_stream(raw, name, protocol, nulls):
     raw.call(f"HELLO {protocol}")
-    raw.send(f"XADD {name} NOMKSTREAM * a 1", f"XREAD STREAMS {name} 0", f"XREAD BLOCK 1 STREAMS {name} $", f"XLEN {name}", f"XRANGE {name} - +")
+    raw.send(
+        f"XADD {name} NOMKSTREAM * a 1",
+        f"XREAD STREAMS {name} 0",
+        f"XREAD BLOCK 1 STREAMS {name} $",
+        f"XLEN {name}",
+        f"XRANGE {name} - +",
+    )
     assert [raw.reply() for _ in range(5)] == [*nulls, ":0", "*0"]
 
 
 def test_read_of_several_streams_blocks_later_commands(server, raw, name):
     a, b, c = (raw.call(f"XADD {name}{it} * n 1") for it in "112")
-    assert raw.call(f"XREAD COUNT 1 STREAMS {name}1 {name}2 0 0") == f"*2 *2 {name}1 *1 *2 {a} *2 n 1 *2 {name}2 *1 *2 {c} *2 n 1"
+    assert (
+        raw.call(f"XREAD COUNT 1 STREAMS {name}1 {name}2 0 0")
+        == f"*2 *2 {name}1 *1 *2 {a} *2 n 1 *2 {name}2 *1 *2 {c} *2 n 1"
+    )
     assert raw.call(f"XREAD BLOCK 0 STREAMS {name}1 {name}2 {a} $") == f"*1 *2 {name}1 *1 *2 {b} *2 n 1"
     raw.send(f"XREAD BLOCK 0 STREAMS {name}1 {name}2 {b} $", "PING")
     server.wait_for_blocked(1)
@@ -211,7 +263,9 @@ def test_blocked_readers_get_each_entry_once(server, name, block_ms):
 
 @pytest.mark.parametrize("transaction", [True, False])
 def test_pipeline_sees_exactly_its_earlier_writes(client, name, transaction):
-    pipeline = client.pipeline(transaction).xadd(name, {"a": 0}, nomkstream=True).xlen(name).xadd(name, {"a": 1}).xrange(name)
+    pipeline = (
+        client.pipeline(transaction).xadd(name, {"a": 0}, nomkstream=True).xlen(name).xadd(name, {"a": 1}).xrange(name)
+    )
     replies = pipeline.xadd(name, {"a": 2}, nomkstream=True).xlen(name).execute()
     first, second = client.xrange(name)
     assert replies == [None, 0, first[0], [first], second[0], 2]
@@ -236,7 +290,12 @@ def test_transactions_do_not_interleave(server, name):
 def test_failed_or_discarded_transaction_writes_nothing(server, raw, name):
     with pytest.raises(redis.ResponseError, match="unknown command"):
         server.client().pipeline().xadd(name, {"a": 1}).execute_command("NOSUCH").execute()
-    assert [raw.call(it) for it in ("MULTI", f"XADD {name} * a 1", "DISCARD", f"XLEN {name}")] == ["+OK", "+QUEUED", "+OK", ":0"]
+    assert [raw.call(it) for it in ("MULTI", f"XADD {name} * a 1", "DISCARD", f"XLEN {name}")] == [
+        "+OK",
+        "+QUEUED",
+        "+OK",
+        ":0",
+    ]
 
 
 def test_pipeline_beyond_the_socket_buffers_does_not_deadlock(server):

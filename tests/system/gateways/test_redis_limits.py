@@ -1,4 +1,5 @@
 """The Redis gateway's limits on what one user can take. Without authentication, each address is a user."""
+
 import resource
 
 import pytest

@@ -1,4 +1,5 @@
 """Builds valid and invalid record batches (message format v2)."""
+
 import struct
 
 TABLE = []
@@ -88,8 +89,15 @@ def parsed(data):
         end = at + 12 + head[1]
         attributes, last_delta, _, _, producer_id, epoch, sequence, count = head[5:]
         if attributes & 0x30:
-            own = {"base_offset": head[0], "attributes": attributes, "last_delta": last_delta, "producer_id": producer_id}
-            found.append({**own, "epoch": epoch, "sequence": sequence, "count": count, "values": data[at + HEAD.size : end]})
+            own = {
+                "base_offset": head[0],
+                "attributes": attributes,
+                "last_delta": last_delta,
+                "producer_id": producer_id,
+            }
+            found.append(
+                {**own, "epoch": epoch, "sequence": sequence, "count": count, "values": data[at + HEAD.size : end]}
+            )
         else:
             found.append(data[at:end])
         at = end

@@ -1,4 +1,5 @@
 """Drives headless Chromium through the DevTools protocol, over a pipe."""
+
 import base64
 import json
 import os
@@ -14,11 +15,24 @@ class Browser:
 
     def __enter__(self):
         self.profile = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
-        flags = ["--headless=new", "--disable-gpu", "--hide-scrollbars", "--no-first-run", "--disable-background-networking", "--disable-component-update"]
-        flags += ["--remote-debugging-pipe", f"--user-data-dir={self.profile.name}", *(["--no-sandbox"] if os.geteuid() == 0 else [])]
+        flags = [
+            "--headless=new",
+            "--disable-gpu",
+            "--hide-scrollbars",
+            "--no-first-run",
+            "--disable-background-networking",
+            "--disable-component-update",
+        ]
+        flags += [
+            "--remote-debugging-pipe",
+            f"--user-data-dir={self.profile.name}",
+            *(["--no-sandbox"] if os.geteuid() == 0 else []),
+        ]
         # Chromium reads commands from descriptor 3 and responds on descriptor 4.
         words = ["sh", "-c", 'exec chromium "$@" 3<&0 4>&1 >/dev/null', "sh", *flags, "about:blank"]
-        self.process = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, bufsize=0)
+        self.process = subprocess.Popen(
+            words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, bufsize=0
+        )
         self.received, self.calls, self.session, self.problems = b"", 0, {}, []
         tab = self.call("Target.createTarget", url="about:blank")
         self.session = self.call("Target.attachToTarget", flatten=True, **tab)
@@ -33,7 +47,9 @@ class Browser:
 
     def call(self, method, **params):
         self.calls += 1
-        self.process.stdin.write(json.dumps({"id": self.calls, "method": method, "params": params, **self.session}).encode() + b"\0")
+        self.process.stdin.write(
+            json.dumps({"id": self.calls, "method": method, "params": params, **self.session}).encode() + b"\0"
+        )
         while True:
             while b"\0" not in self.received:
                 assert select.select([self.process.stdout], [], [], 120)[0], f"Chromium did not respond to {method}"
@@ -44,7 +60,10 @@ class Browser:
             message = json.loads(line)
             if message.get("id") == self.calls:
                 return message.get("result", {})
-            if message.get("method") == "Runtime.exceptionThrown" or message.get("params", {}).get("entry", {}).get("source") == "security":
+            if (
+                message.get("method") == "Runtime.exceptionThrown"
+                or message.get("params", {}).get("entry", {}).get("source") == "security"
+            ):
                 self.problems.append(message["params"])
 
     def evaluate(self, expression):
@@ -52,7 +71,9 @@ class Browser:
         return self.call("Runtime.evaluate", expression=expression, returnByValue=True).get("result", {}).get("value")
 
     def text(self, selector="body"):
-        return self.evaluate(f"document.readyState == 'complete' && document.querySelector({selector!r}).innerText") or ""
+        return (
+            self.evaluate(f"document.readyState == 'complete' && document.querySelector({selector!r}).innerText") or ""
+        )
 
     def wait_for(self, text, selector="body"):
         try:
@@ -65,7 +86,9 @@ class Browser:
         return wait_until(f"{url} has loaded", self.text)
 
     def click(self, selector):
-        wait_until(f"{selector} can be clicked", lambda: self.evaluate(f"document.querySelector({selector!r}).click(), true"))
+        wait_until(
+            f"{selector} can be clicked", lambda: self.evaluate(f"document.querySelector({selector!r}).click(), true")
+        )
 
     def submit(self, selector, **values):
         """Fills in a form and presses its last button."""

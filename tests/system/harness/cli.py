@@ -1,4 +1,5 @@
 """Runs commands of the binary under test."""
+
 import json
 import os
 import re
@@ -14,7 +15,12 @@ class Cli:
 
     def __init__(self, name, address, home):
         self.name, self.address = name, address
-        self.environment = {**os.environ, "TAILWATER_BOOTSTRAP": address, "XDG_CONFIG_HOME": home, "XDG_STATE_HOME": home}
+        self.environment = {
+            **os.environ,
+            "TAILWATER_BOOTSTRAP": address,
+            "XDG_CONFIG_HOME": home,
+            "XDG_STATE_HOME": home,
+        }
 
     def start(self, *words, **options):
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE, **options}

@@ -1,4 +1,5 @@
 """Deployments of Tailwater, and the commands and tools that inspect them."""
+
 import os
 import subprocess
 
@@ -75,7 +76,9 @@ class Cluster(Deployment):
         def is_replicated(node):
             metadata = node.metadata()
             states = [state for topic in metadata["topics"] for state in topic["partitions"]]
-            return {broker["node_id"] for broker in metadata["brokers"]} == {each.id for each in self.running()} and all(
+            return {broker["node_id"] for broker in metadata["brokers"]} == {
+                each.id for each in self.running()
+            } and all(
                 state["leader_id"] >= 0 and set(state["isr_nodes"]) == set(state["replica_nodes"]) for state in states
             )
 
@@ -83,12 +86,18 @@ class Cluster(Deployment):
             self.wait("all replicas are in sync", lambda: all(map(is_replicated, self.running())))
         except TimeoutError:
             for node in self.running():
-                incomplete = {key: state for key, state in node.partitions().items() if set(state["isr_nodes"]) != set(state["replica_nodes"])}
+                incomplete = {
+                    key: state
+                    for key, state in node.partitions().items()
+                    if set(state["isr_nodes"]) != set(state["replica_nodes"])
+                }
                 self.say(f"{node} reports these incomplete ISRs: {incomplete}")
             raise
 
     def controller(self):
-        return self.wait("there is a controller", lambda: self.nodes.get((self.running()[0].quorum() or {}).get("leader_id")))
+        return self.wait(
+            "there is a controller", lambda: self.nodes.get((self.running()[0].quorum() or {}).get("leader_id"))
+        )
 
     def leader(self, topic, index):
         def find():
@@ -101,7 +110,10 @@ class Cluster(Deployment):
 
         def attempt():
             state = node.partitions(topic)[topic, index]
-            moved = {"partition_index": index, "replicas": sorted(state["replica_nodes"], key=lambda replica: replica != node.id)}
+            moved = {
+                "partition_index": index,
+                "replicas": sorted(state["replica_nodes"], key=lambda replica: replica != node.id),
+            }
             node.call(45, 0, {"timeout_ms": 10_000, "topics": [{"name": topic, "partitions": [moved]}]})
             node.call(43, 1, {"timeout_ms": 10_000, "topic_partitions": [{"topic": topic, "partitions": [index]}]})
             return state["leader_id"] == node.id
@@ -114,11 +126,15 @@ class Cluster(Deployment):
         topic = {"name": name, "num_partitions": partitions, "replication_factor": factor, "configs": configs}
         request = {"topics": [topic], "timeout_ms": 10_000}
         # TOPIC_ALREADY_EXISTS follows an attempt that timed out.
-        self.wait(f"{name} is created", lambda: self.running()[0].call(19, 5, request)["topics"][0]["error_code"] in (0, 36))
+        self.wait(
+            f"{name} is created", lambda: self.running()[0].call(19, 5, request)["topics"][0]["error_code"] in (0, 36)
+        )
         self.wait(f"all nodes know {name}", lambda: all(node.partitions(name) for node in self.running()))
 
     def _run(self, words, stdin):
-        done = subprocess.run(list(map(str, words)), input=stdin, capture_output=True, text=True, timeout=2 * TIMEOUT_S, check=False)
+        done = subprocess.run(
+            list(map(str, words)), input=stdin, capture_output=True, text=True, timeout=2 * TIMEOUT_S, check=False
+        )
         with (self.work / "tools.log").open("a") as log:
             log.write(f"$ {' '.join(map(str, words))}\n{done.stdout}{done.stderr}")
         assert done.returncode == 0, f"{words} exited with status {done.returncode}: {done.stdout}{done.stderr}"
@@ -131,7 +147,9 @@ class Cluster(Deployment):
     def tool(self, name, *words):
         """Runs one of Kafka's tools, and returns its output."""
         package = "kafka.admin" if name == "ConfigCommand" else "org.apache.kafka.tools"
-        return self._run([*JAVA, "-cp", CLASSPATH, f"{package}.{name}", "--bootstrap-server", self.bootstrap, *words], "")
+        return self._run(
+            [*JAVA, "-cp", CLASSPATH, f"{package}.{name}", "--bootstrap-server", self.bootstrap, *words], ""
+        )
 
 
 class NamespaceCluster(Cluster):
@@ -147,7 +165,13 @@ class StableCluster(Cluster):
 
     def __init__(self, work):
         super().__init__(work)
-        self.configure({"broker.session.timeout.ms": 30_000, "controller.quorum.election.timeout.ms": 3000, "replica.stall.time.max.ms": 30_000})
+        self.configure(
+            {
+                "broker.session.timeout.ms": 30_000,
+                "controller.quorum.election.timeout.ms": 3000,
+                "replica.stall.time.max.ms": 30_000,
+            }
+        )
 
 
 class Standalone(Cluster):

@@ -1,4 +1,5 @@
 """What a test can do with any brokers: Tailwater or Apache Kafka, one node or several."""
+
 import contextlib
 import functools
 import json
@@ -121,7 +122,9 @@ class Deployment:
     @functools.cached_property
     def root(self):
         """The NAME:PASSWORD of a user who may do everything, or None without `enable_acls`."""
-        return self.sasl_bootstrap and self.user("root", "cluster=all", "topic:*=all", "group:*=all", "transactional-id:*=all")
+        return self.sasl_bootstrap and self.user(
+            "root", "cluster=all", "topic:*=all", "group:*=all", "transactional-id:*=all"
+        )
 
     def user(self, name, *grants):
         """Creates a user with grants of the form RESOURCE=OPERATIONS. Returns NAME:PASSWORD."""
@@ -136,7 +139,9 @@ class Deployment:
         name, password = user.split(":")
         path = path or self.work / f"{name}.properties"
         security = f"SASL_SSL\nssl.ca.location={self.ca}" if self.secure else "SASL_PLAINTEXT"
-        path.write_text(f"security.protocol={security}\nsasl.mechanism=SCRAM-SHA-256\nsasl.username={name}\nsasl.password={password}\n")
+        path.write_text(
+            f"security.protocol={security}\nsasl.mechanism=SCRAM-SHA-256\nsasl.username={name}\nsasl.password={password}\n"
+        )
         path.chmod(0o600)
         return path
 
@@ -158,7 +163,15 @@ class Deployment:
             deleted.result()
 
     def producer(self, configs=None):
-        return Producer({"bootstrap.servers": self.bootstrap, "enable.idempotence": True, "queue.buffering.max.messages": 0, "log_level": 0, **(configs or {})})
+        return Producer(
+            {
+                "bootstrap.servers": self.bootstrap,
+                "enable.idempotence": True,
+                "queue.buffering.max.messages": 0,
+                "log_level": 0,
+                **(configs or {}),
+            }
+        )
 
     def produce(self, topic, values, **options):
         """Sends values, or (key, value) pairs, as JSON unless they are text, bytes or None. `options` apply to each record."""
@@ -167,12 +180,24 @@ class Deployment:
         producer.list_topics(topic, timeout=60)
         for item in values:
             key, value = item if isinstance(item, tuple) else (None, item)
-            producer.produce(topic, encoded(value), encoded(key), on_delivery=lambda error, _: error and errors.append(error), **options)
+            producer.produce(
+                topic,
+                encoded(value),
+                encoded(key),
+                on_delivery=lambda error, _: error and errors.append(error),
+                **options,
+            )
         assert producer.flush(120) == 0 and not errors, errors
 
     def consume(self, topic, partition=0):
         """Returns all committed messages of a partition."""
-        configs = {"bootstrap.servers": self.bootstrap, "group.id": "unused", "enable.auto.commit": False, "enable.partition.eof": True, "fetch.wait.max.ms": 10}
+        configs = {
+            "bootstrap.servers": self.bootstrap,
+            "group.id": "unused",
+            "enable.auto.commit": False,
+            "enable.partition.eof": True,
+            "fetch.wait.max.ms": 10,
+        }
         with contextlib.closing(Consumer({**configs, "auto.offset.reset": "earliest"})) as consumer:
             consumer.assign([TopicPartition(topic, partition, 0)])
             messages = []

@@ -2,6 +2,7 @@
 
 Tests that only need a broker use a `Deployment`, which chooses the arguments itself.
 """
+
 import json
 import re
 import subprocess

@@ -12,6 +12,7 @@ All members of a group write whole lines atomically to one pipe, so events arriv
 a line. Invariants: offsets are contiguous within an assignment; the first record of an assignment is not below the
 offset committed at that time; each record equals the one that was acknowledged at its offset.
 """
+
 import os
 import signal
 import subprocess

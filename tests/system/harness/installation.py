@@ -1,8 +1,9 @@
 """Installs what the system tests need into a cache that is kept between runs, and prints the virtual environment.
 
-  python3 -m system.harness.installation         everything
-  python3 -m system.harness.installation base    only pytest and the Kafka clients
+python3 -m system.harness.installation         everything
+python3 -m system.harness.installation base    only pytest and the Kafka clients
 """
+
 import hashlib
 import os
 import shutil
@@ -13,7 +14,10 @@ from pathlib import Path
 from system import TESTS
 from system.harness.stores import Azurite, SeaweedFs
 
-SCRATCH = Path(os.environ.get("CLIENTS_DIR") or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tailwater-clients")
+SCRATCH = Path(
+    os.environ.get("CLIENTS_DIR")
+    or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tailwater-clients"
+)
 # Kafka's jars, and the same with the compiled programs of tests/clients/java.
 JARS = f"{SCRATCH}/java/jars/*"
 CLASSPATH = f"{SCRATCH}/classes/java:{JARS}"
@@ -65,12 +69,33 @@ def go(directory):
 
 
 def guests(directory):
-    run("env", "GOOS=wasip1", "GOARCH=wasm", "go", "build", "-buildvcs=false", "-o", directory / "guest.wasm", ".", cwd=GUESTS)
+    run(
+        "env",
+        "GOOS=wasip1",
+        "GOARCH=wasm",
+        "go",
+        "build",
+        "-buildvcs=false",
+        "-o",
+        directory / "guest.wasm",
+        ".",
+        cwd=GUESTS,
+    )
 
 
 def rust_wasm(directory):
     if shutil.which("micromamba"):
-        run("micromamba", "create", "-qy", "-p", directory / "env", "-c", "conda-forge", "rust=1.96", "rust-std-wasm32-unknown-unknown=1.96")
+        run(
+            "micromamba",
+            "create",
+            "-qy",
+            "-p",
+            directory / "env",
+            "-c",
+            "conda-forge",
+            "rust=1.96",
+            "rust-std-wasm32-unknown-unknown=1.96",
+        )
     else:
         run("rustup", "target", "add", "wasm32-unknown-unknown", cwd=directory)
 
@@ -85,7 +110,13 @@ def grpcurl(directory):
     if shutil.which("micromamba"):
         run("micromamba", "create", "-qy", "-p", directory / "env", "-c", "conda-forge", "grpcurl=1.9.3")
     else:
-        run("env", f"GOBIN={directory / 'env/bin'}", "go", "install", "github.com/fullstorydev/grpcurl/cmd/grpcurl@v1.9.3")
+        run(
+            "env",
+            f"GOBIN={directory / 'env/bin'}",
+            "go",
+            "install",
+            "github.com/fullstorydev/grpcurl/cmd/grpcurl@v1.9.3",
+        )
 
 
 def rabbitmq(directory):
@@ -95,7 +126,9 @@ def rabbitmq(directory):
 
 
 def jar(artifact):
-    return lambda directory: run("mvn", "-q", "-B", "dependency:copy", f"-Dartifact={artifact}", f"-DoutputDirectory={directory}")
+    return lambda directory: run(
+        "mvn", "-q", "-B", "dependency:copy", f"-Dartifact={artifact}", f"-DoutputDirectory={directory}"
+    )
 
 
 def install_base():
@@ -107,7 +140,21 @@ def install_base():
 
 def install_rest():
     """Installs the object stores, databases and clients that the services are tested with."""
-    run(TESTS / "tools", "psql", "postgresql", "mariadb-install-db", "my_print_defaults", "mosquitto", "mosquitto_pub", "redis-server", "cc", "pkg-config", "libssl-dev", "python3-dev", "unshare")
+    run(
+        TESTS / "tools",
+        "psql",
+        "postgresql",
+        "mariadb-install-db",
+        "my_print_defaults",
+        "mosquitto",
+        "mosquitto_pub",
+        "redis-server",
+        "cc",
+        "pkg-config",
+        "libssl-dev",
+        "python3-dev",
+        "unshare",
+    )
     once(VENV.name, [REQUIREMENTS], python(REQUIREMENTS))
     once("node", [SERVICES / "node/package-lock.json"], node)
     once("go", (SERVICES / "go").rglob("*.*"), go)

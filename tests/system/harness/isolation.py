@@ -1,4 +1,5 @@
 """Runs a test in its own network, mount and PID namespaces, so that no traffic or process can leave them."""
+
 import os
 import subprocess
 import sys
@@ -26,7 +27,9 @@ def isolated(item):
         options = ["--quiet", "--capture=no", "--numprocesses=0", f"--timeout={timeout_s}", f"--basetemp={tmp_path}"]
         options += [f"--set={each}" for each in config.getoption("set")]
         words = [*network.isolate(), sys.executable, "-m", "pytest", *options, item.nodeid]
-        if status := subprocess.run(words, cwd=config.rootpath, env={**os.environ, VARIABLE: "1"}, check=False).returncode:
+        if status := subprocess.run(
+            words, cwd=config.rootpath, env={**os.environ, VARIABLE: "1"}, check=False
+        ).returncode:
             pytest.fail(f"the isolated test exited with status {status}; see its output", pytrace=False)
 
     # The inner pytest also exits with 0 if it skips the test.

@@ -1,4 +1,5 @@
 """Apache Kafka from the Maven jars, for tests of what must work with any broker."""
+
 import os
 import subprocess
 
@@ -66,7 +67,10 @@ class DefaultKafka(Deployment):
     def start(self):
         self.bootstrap = free_address()
         controller = free_address()
-        settings = {"controller.quorum.voters": f"1@{controller}", "listeners": f"{self.listener_list()},CONTROLLER://{controller}"}
+        settings = {
+            "controller.quorum.voters": f"1@{controller}",
+            "listeners": f"{self.listener_list()},CONTROLLER://{controller}",
+        }
         if self.sasl_bootstrap:
             settings |= SASL_SETTINGS
         self.node = KafkaNode(self, 1, settings)
@@ -96,8 +100,12 @@ class KafkaCluster(Deployment):
     def start(self):
         clients, controllers = ({node_id: free_address() for node_id in (1, 2, 3)} for _ in range(2))
         self.bootstrap, self.nodes = ",".join(clients.values()), {}
-        self.configure({f"{prefix}.replication.factor": 3 for prefix in ("default", "offsets.topic", "transaction.state.log")})
-        self.configure({"controller.quorum.voters": ",".join(f"{node_id}@{address}" for node_id, address in controllers.items())})
+        self.configure(
+            {f"{prefix}.replication.factor": 3 for prefix in ("default", "offsets.topic", "transaction.state.log")}
+        )
+        self.configure(
+            {"controller.quorum.voters": ",".join(f"{node_id}@{address}" for node_id, address in controllers.items())}
+        )
         for node_id, address in clients.items():
             listeners = f"PLAINTEXT://{address},CONTROLLER://{controllers[node_id]}"
             self.nodes[node_id] = KafkaNode(self, node_id, {"listeners": listeners})

@@ -1,6 +1,7 @@
 """Command lines for each client's group member. The arguments are: BOOTSTRAP TOPIC GROUP PROTOCOL NAME SESSION_MS
 [INSTANCE].
 """
+
 import re
 import sys
 

@@ -1,4 +1,5 @@
 """A parser for the Prometheus text format."""
+
 import re
 import urllib.request
 

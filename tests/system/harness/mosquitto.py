@@ -1,4 +1,5 @@
 """Mosquitto, the counterpart of the MQTT gateway and of MQTT pipelines."""
+
 import getpass
 import os
 import shutil
@@ -30,11 +31,21 @@ class Mosquitto(Process):
         directory.mkdir()
         self.ca, key = self_signed_certificate(directory)
         self.urls, self.database = {}, directory / "mosquitto.db"
-        lines = [f"user {getpass.getuser()}", f"allow_anonymous {str(not users).lower()}", "set_tcp_nodelay true", "persistence true", f"persistence_location {directory}/"]
+        lines = [
+            f"user {getpass.getuser()}",
+            f"allow_anonymous {str(not users).lower()}",
+            "set_tcp_nodelay true",
+            "persistence true",
+            f"persistence_location {directory}/",
+        ]
         for scheme in ("ws", "wss", "mqtt", "mqtts"):
             port = free_port()
             self.urls[scheme] = f"{scheme}://127.0.0.1:{port}"
-            lines += [f"listener {port} 127.0.0.1", "socket_domain ipv4", f"protocol {'websockets' if 'ws' in scheme else 'mqtt'}"]
+            lines += [
+                f"listener {port} 127.0.0.1",
+                "socket_domain ipv4",
+                f"protocol {'websockets' if 'ws' in scheme else 'mqtt'}",
+            ]
             if scheme in ("wss", "mqtts"):
                 lines += [f"certfile {self.ca}", f"keyfile {key}"]
         self.url = self.urls["mqtt"]
@@ -49,8 +60,14 @@ class Mosquitto(Process):
 
     def start(self):
         startups = self.log.read_bytes().count(b" running\n")
-        self.spawn(shutil.which("mosquitto", path=f"{os.environ['PATH']}:/usr/sbin"), "-c", self.directory / "mosquitto.conf")
-        wait_until("Mosquitto is running", lambda: self.check_alive() or self.log.read_bytes().count(b" running\n") > startups, TIMEOUT_S)
+        self.spawn(
+            shutil.which("mosquitto", path=f"{os.environ['PATH']}:/usr/sbin"), "-c", self.directory / "mosquitto.conf"
+        )
+        wait_until(
+            "Mosquitto is running",
+            lambda: self.check_alive() or self.log.read_bytes().count(b" running\n") > startups,
+            TIMEOUT_S,
+        )
         return self
 
     def __enter__(self):

@@ -2,6 +2,7 @@
 
 Call `create` only in a process that was started with `isolate`.
 """
+
 import contextlib
 import os
 import subprocess

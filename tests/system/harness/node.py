@@ -1,4 +1,5 @@
 """A Tailwater broker process, and the requests that inspect it."""
+
 import base64
 import contextlib
 import hashlib
@@ -16,7 +17,9 @@ from system.harness.process import Process
 
 APIS = protocol.definitions()
 # The default log filter, without the event loop stalls that processes cause each other by sharing CPUs.
-LOG_FILTER = os.environ.get("TAILWATER_LOG", "warn,tailwater::state=info,tailwater_cluster=info,tailwater_shards::engine::stall=off")
+LOG_FILTER = os.environ.get(
+    "TAILWATER_LOG", "warn,tailwater::state=info,tailwater_cluster=info,tailwater_shards::engine::stall=off"
+)
 
 
 class AuthenticationFailed(Exception):
@@ -91,7 +94,9 @@ class Node(Process):
             if self.cluster.secure:
                 context = ssl.create_default_context(cafile=self.cluster.ca)
                 connection.socket = context.wrap_socket(connection.socket, server_hostname=self.address.split(":")[0])
-                (login or Login("admin", (self.cluster.secure / "admin.password").read_text().strip())).authenticate(connection)
+                (login or Login("admin", (self.cluster.secure / "admin.password").read_text().strip())).authenticate(
+                    connection
+                )
             return connection.call(key, version, request)
 
     def metadata(self):

@@ -1,4 +1,5 @@
 """Free ports on loopback, and a wait for a server to listen on one."""
+
 import contextlib
 import random
 import socket

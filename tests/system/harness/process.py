@@ -1,4 +1,5 @@
 """A server process with a log, which a test can kill, pause and restart."""
+
 import contextlib
 import os
 import re
@@ -36,7 +37,9 @@ class Process:
         """Starts a program. Its standard output also goes to the log, unless `stdout` is an open file."""
         with self.log.open("a") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": stdout or log, "stderr": log}
-            self.process = subprocess.Popen([*CHILD, *map(str, words)], cwd=cwd, env={**os.environ, **self.environment}, **streams)
+            self.process = subprocess.Popen(
+                [*CHILD, *map(str, words)], cwd=cwd, env={**os.environ, **self.environment}, **streams
+            )
 
     def wait_for_exit(self):
         status, self.process = self.process.wait(TIMEOUT_S), None
@@ -77,7 +80,9 @@ class Process:
         """Fails if the process has exited unexpectedly."""
         process = self.process
         status = process and process.poll()
-        assert status is None or process is not self.process, f"{self} exited with status {status}: {self.log.read_text()[-2000:]}"
+        assert status is None or process is not self.process, (
+            f"{self} exited with status {status}: {self.log.read_text()[-2000:]}"
+        )
 
     def check_log(self):
         text = self.log.read_text(errors="replace")

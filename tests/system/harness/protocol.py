@@ -1,6 +1,7 @@
 """A schema-driven Kafka protocol codec that encodes requests from dictionaries and decodes responses into them. The
 schemas are in messages.txt, whose header explains the notation.
 """
+
 import re
 import socket
 import struct

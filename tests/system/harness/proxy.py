@@ -1,4 +1,5 @@
 """A proxy with which a test acts while a request is in flight."""
+
 import contextlib
 import select
 import socket

@@ -1,4 +1,5 @@
 """RabbitMQ, the counterpart of the AMQP gateway."""
+
 import contextlib
 import os
 
@@ -25,8 +26,15 @@ class RabbitMq(Process):
     def __init__(self, work, port=None):
         directory, port = work / unique("rabbitmq"), port or free_port()
         directory.mkdir()
-        (directory / "rabbitmq.conf").write_text(f"listeners.tcp.default = 127.0.0.1:{port}\ndistribution.listener.interface = 127.0.0.1\n")
-        files = {"CONFIG_FILE": "rabbitmq.conf", "MNESIA_BASE": "data", "LOG_BASE": "logs", "ENABLED_PLUGINS_FILE": "plugins"}
+        (directory / "rabbitmq.conf").write_text(
+            f"listeners.tcp.default = 127.0.0.1:{port}\ndistribution.listener.interface = 127.0.0.1\n"
+        )
+        files = {
+            "CONFIG_FILE": "rabbitmq.conf",
+            "MNESIA_BASE": "data",
+            "LOG_BASE": "logs",
+            "ENABLED_PLUGINS_FILE": "plugins",
+        }
         environment = {f"RABBITMQ_{name}": str(directory / file) for name, file in files.items()} | {
             "PATH": f"{RABBITMQ}/env/lib/rabbitmq/sbin:{RABBITMQ}/env/bin:{os.environ['PATH']}",
             "HOME": str(directory),
@@ -49,7 +57,11 @@ class RabbitMq(Process):
         startups = self.log.read_bytes().count(ready)
         self.epmd.spawn("epmd")
         self.spawn("rabbitmq-server")
-        wait_until("RabbitMQ is running", lambda: self.check_alive() or self.log.read_bytes().count(ready) > startups, TIMEOUT_S)
+        wait_until(
+            "RabbitMQ is running",
+            lambda: self.check_alive() or self.log.read_bytes().count(ready) > startups,
+            TIMEOUT_S,
+        )
         return self
 
     def kill(self):
@@ -58,11 +70,25 @@ class RabbitMq(Process):
 
     def queue(self, kind="quorum", name=None):
         """Declares a durable queue of the type `quorum` or `stream`, and returns its address."""
-        address, options = f"/queues/{name or unique(kind)}", {"name": "management", "options": [ManagementLink(), AtMostOnce()]}
+        address, options = (
+            f"/queues/{name or unique(kind)}",
+            {"name": "management", "options": [ManagementLink(), AtMostOnce()]},
+        )
         with contextlib.closing(BlockingConnection(self.url, timeout=TIMEOUT_S)) as connection:
-            requests, responses = connection.create_sender("/management", **options), connection.create_receiver("/management", credit=1, **options)
+            requests, responses = (
+                connection.create_sender("/management", **options),
+                connection.create_receiver("/management", credit=1, **options),
+            )
             connection.wait(lambda: requests.credit and not connection.conn.transport.pending())
-            requests.send(Message({"durable": True, "arguments": {"x-queue-type": kind}}, id="1", address=address, subject="PUT", reply_to="$me"))
+            requests.send(
+                Message(
+                    {"durable": True, "arguments": {"x-queue-type": kind}},
+                    id="1",
+                    address=address,
+                    subject="PUT",
+                    reply_to="$me",
+                )
+            )
             response = responses.receive()
             assert response.subject == "201", response
         return address

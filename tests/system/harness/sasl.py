@@ -1,4 +1,5 @@
 """A minimal Kafka client that sends SASL messages which no stock client would."""
+
 import base64
 import hashlib
 import hmac
@@ -93,7 +94,9 @@ class Connection:
 
     def create_token(self, renewers=()):
         """Returns the error code, the owner's name, and the token's id and password."""
-        response = self.call(CREATE_TOKEN, 1, array([string(kind) + string(name) for kind, name in renewers]) + struct.pack(">q", -1))
+        response = self.call(
+            CREATE_TOKEN, 1, array([string(kind) + string(name) for kind, name in renewers]) + struct.pack(">q", -1)
+        )
         code, _, owner, _ = response.number(2), response.string(), response.string(), response.take(24)
         return code, owner, response.string(), base64.b64encode(response.bytes()).decode()
 

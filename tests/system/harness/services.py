@@ -1,4 +1,5 @@
 """The services, supervised by a broker or in their own processes."""
+
 import contextlib
 import os
 import signal
@@ -12,16 +13,27 @@ from system.harness.web import authority, local_url, request
 
 # The documented permissions of the services that have their own user.
 GRANTS = {
-    "registry": ["topic:_schemas=create,read,write,describe-configs", "transactional-id:tailwater-registry-_schemas=write"],
+    "registry": [
+        "topic:_schemas=create,read,write,describe-configs",
+        "transactional-id:tailwater-registry-_schemas=write",
+    ],
     "analytics": ["topic:_tailwater_jobs=create,read,write,describe-configs", "user:*=create-tokens"],
-    "mqtt": ["topic:_tailwater_mqtt=create,read,write,describe-configs", "topic:messages=create,read,write,describe-configs", "transactional-id:tailwater-mqtt.*=write",
-             "group:tailwater-mqtt.*=read,delete,alter-configs"],
+    "mqtt": [
+        "topic:_tailwater_mqtt=create,read,write,describe-configs",
+        "topic:messages=create,read,write,describe-configs",
+        "transactional-id:tailwater-mqtt.*=write",
+        "group:tailwater-mqtt.*=read,delete,alter-configs",
+    ],
 }
 
 
 def create_service_users(broker, names):
     """Creates the users that these services need, and returns the flags with their credentials."""
-    return [f"--{name}-client-config={broker.properties(broker.user(name, *GRANTS[name]))}" for name in names if name in GRANTS]
+    return [
+        f"--{name}-client-config={broker.properties(broker.user(name, *GRANTS[name]))}"
+        for name in names
+        if name in GRANTS
+    ]
 
 
 def services_process(parent, other_than=None):
@@ -48,7 +60,10 @@ class Endpoints:
 
     def wait_until_ready(self):
         urls = [url for name, url in self.urls.items() if name != "console"]
-        self.broker.wait("the services are ready", lambda: all(request("GET", f"{url}/ready", ca=self.ca).status == 200 for url in urls))
+        self.broker.wait(
+            "the services are ready",
+            lambda: all(request("GET", f"{url}/ready", ca=self.ca).status == 200 for url in urls),
+        )
 
 
 class SupervisedServices(Endpoints):
@@ -58,7 +73,14 @@ class SupervisedServices(Endpoints):
         super().__init__(broker, names, broker.ca)
         self.flags += flags
         if secure := broker.secure:
-            self.flags += ["--services-tls-cert", secure / "server.pem", "--services-tls-key", secure / "server-key.pem", "--services-ca", self.ca]
+            self.flags += [
+                "--services-tls-cert",
+                secure / "server.pem",
+                "--services-tls-key",
+                secure / "server-key.pem",
+                "--services-ca",
+                self.ca,
+            ]
 
     def start(self):
         """Starts the broker with its services."""

@@ -2,6 +2,7 @@
 
 Writing needs credentials. Reading does not, so that a bucket can be inspected without the broker's client.
 """
+
 import base64
 import contextlib
 import email.utils
@@ -23,7 +24,9 @@ BUCKET, USER, SECRET = "tiered", "tailwater", "dGFpbHdhdGVy"
 
 
 def http(url, method="GET", headers=None):
-    with urllib.request.urlopen(urllib.request.Request(url, method=method, headers=headers or {}), timeout=60) as response:
+    with urllib.request.urlopen(
+        urllib.request.Request(url, method=method, headers=headers or {}), timeout=60
+    ) as response:
         return response.read()
 
 
@@ -103,13 +106,30 @@ class SeaweedFs(Server):
     def __init__(self, work):
         super().__init__(work, "seaweedfs")
         self.filer_port, self.bucket_url = free_port(), f"http://127.0.0.1:{self.port}/{BUCKET}"
-        writer = {"name": USER, "credentials": [{"accessKey": USER, "secretKey": SECRET}], "actions": ["Read", "List", "Write"]}
-        (self.data / "s3.json").write_text(json.dumps({"identities": [writer, {"name": "anonymous", "actions": ["Read", "List"]}]}))
+        writer = {
+            "name": USER,
+            "credentials": [{"accessKey": USER, "secretKey": SECRET}],
+            "actions": ["Read", "List", "Write"],
+        }
+        (self.data / "s3.json").write_text(
+            json.dumps({"identities": [writer, {"name": "anonymous", "actions": ["Read", "List"]}]})
+        )
         self.words = [self.install(), "-logtostderr", "server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"]
         self.words += ["-master.telemetry=false", "-master.peers=none", "-volume.max=100", "-volume.preStopSeconds=0"]
-        self.words += ["-s3", "-s3.config=s3.json", "-s3.port.iceberg=0", "-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock"]
+        self.words += [
+            "-s3",
+            "-s3.config=s3.json",
+            "-s3.port.iceberg=0",
+            "-s3.localSocket=s3.sock",
+            "-filer.localSocket=filer.sock",
+        ]
         self.sockets = []
-        for part, port in {"master": free_port(), "volume": free_port(), "filer": self.filer_port, "s3": self.port}.items():
+        for part, port in {
+            "master": free_port(),
+            "volume": free_port(),
+            "filer": self.filer_port,
+            "s3": self.port,
+        }.items():
             grpc_port = free_port()
             self.words += [f"-{part}.port={port}", f"-{part}.port.grpc={grpc_port}"]
             self.sockets.append(Path(f"/tmp/seaweedfs-{part}-grpc-{grpc_port}.sock"))
@@ -131,7 +151,11 @@ class SeaweedFs(Server):
         return f"s3://{BUCKET}/{prefix}"
 
     def client_environment(self, secret=SECRET):
-        endpoint = {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.port}", "AWS_ALLOW_HTTP": "true", "AWS_REGION": "us-east-1"}
+        endpoint = {
+            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.port}",
+            "AWS_ALLOW_HTTP": "true",
+            "AWS_REGION": "us-east-1",
+        }
         return {**endpoint, "AWS_ACCESS_KEY_ID": USER, "AWS_SECRET_ACCESS_KEY": secret}
 
     def list_page(self, prefix, token):
@@ -144,7 +168,14 @@ class Azurite(Server):
         super().__init__(work, "azurite", {"AZURITE_ACCOUNTS": f"{USER}:{SECRET}"})
         self.endpoint = f"http://127.0.0.1:{self.port}/{USER}"
         self.bucket_url = f"{self.endpoint}/{BUCKET}"
-        self.words = [self.install(), "--disableTelemetry", "--skipApiVersionCheck", "--silent", "--location", self.data]
+        self.words = [
+            self.install(),
+            "--disableTelemetry",
+            "--skipApiVersionCheck",
+            "--silent",
+            "--location",
+            self.data,
+        ]
         self.words += ["--blobHost", "127.0.0.1", "--blobPort", self.port]
         self.start()
 
@@ -153,15 +184,32 @@ class Azurite(Server):
         prefix = tools.CACHE / f"azurite-{AZURITE_VERSION}"
         path = prefix / "node_modules/.bin/azurite-blob"
         if not path.exists():
-            tools.run("npm", "install", "--prefix", prefix, "--ignore-scripts", "--no-audit", "--no-fund", f"azurite@{AZURITE_VERSION}")
+            tools.run(
+                "npm",
+                "install",
+                "--prefix",
+                prefix,
+                "--ignore-scripts",
+                "--no-audit",
+                "--no-fund",
+                f"azurite@{AZURITE_VERSION}",
+            )
         return path
 
     def create_bucket(self):
         """Sends Create Container with Shared Key authorization, in which the eleven standard headers are empty."""
-        headers = {"x-ms-blob-public-access": "container", "x-ms-date": email.utils.formatdate(usegmt=True), "x-ms-version": "2023-11-03"}
+        headers = {
+            "x-ms-blob-public-access": "container",
+            "x-ms-date": email.utils.formatdate(usegmt=True),
+            "x-ms-version": "2023-11-03",
+        }
         signed = ["PUT", *[""] * 11, *map(":".join, headers.items()), f"/{USER}/{USER}/{BUCKET}", "restype:container"]
-        signature = base64.b64encode(hmac.digest(base64.b64decode(SECRET), "\n".join(signed).encode(), "sha256")).decode()
-        http(f"{self.bucket_url}?restype=container", "PUT", {**headers, "Authorization": f"SharedKey {USER}:{signature}"})
+        signature = base64.b64encode(
+            hmac.digest(base64.b64decode(SECRET), "\n".join(signed).encode(), "sha256")
+        ).decode()
+        http(
+            f"{self.bucket_url}?restype=container", "PUT", {**headers, "Authorization": f"SharedKey {USER}:{signature}"}
+        )
 
     def url(self, prefix):
         return f"az://{BUCKET}/{prefix}"

@@ -2,6 +2,7 @@
 
 As a program, `python3 -m system.harness.tools NAME` prints the path of the named program.
 """
+
 import functools
 import os
 import shutil
@@ -27,7 +28,9 @@ CONDA_PACKAGES = {
 
 def run(*command, **options):
     """Runs a command and returns its output. Raises an error with the output if it fails."""
-    done = subprocess.run([str(each) for each in command], capture_output=True, text=True, timeout=600, check=False, **options)
+    done = subprocess.run(
+        [str(each) for each in command], capture_output=True, text=True, timeout=600, check=False, **options
+    )
     if done.returncode != 0:
         raise RuntimeError(f"{' '.join(map(str, command))} exited with {done.returncode}:\n{done.stdout}{done.stderr}")
     return done.stdout

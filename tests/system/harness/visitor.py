@@ -1,4 +1,5 @@
 """Uses the web console over plain HTTP."""
+
 import http.client
 import re
 import ssl

@@ -1,4 +1,5 @@
 """The polling helper that all these tests use to wait for a condition."""
+
 import time
 
 

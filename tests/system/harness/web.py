@@ -38,7 +38,9 @@ def send_request(method, url, body=None, headers=None, user=None, ca=None):
     """Sends a request, and returns its connection. A body that is not bytes is sent as JSON."""
     parts, headers = urllib.parse.urlsplit(url), dict(headers or {})
     if parts.scheme == "https":
-        connection = http.client.HTTPSConnection(parts.netloc, timeout=90, context=ssl.create_default_context(cafile=ca))
+        connection = http.client.HTTPSConnection(
+            parts.netloc, timeout=90, context=ssl.create_default_context(cafile=ca)
+        )
     else:
         connection = http.client.HTTPConnection(parts.netloc, timeout=90)
     if body is not None and not isinstance(body, bytes):
@@ -46,7 +48,7 @@ def send_request(method, url, body=None, headers=None, user=None, ca=None):
         headers.setdefault("Content-Type", "application/json")
     if user:
         headers["Authorization"] = "Basic " + base64.b64encode(user.encode()).decode()
-    connection.request(method, url[len(f"{parts.scheme}://{parts.netloc}"):], body, headers)
+    connection.request(method, url[len(f"{parts.scheme}://{parts.netloc}") :], body, headers)
     return connection
 
 

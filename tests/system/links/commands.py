@@ -10,7 +10,9 @@ def links(side, command, *flags, link=LINK, **expected):
 
 
 def mirror(destination, source, *flags, topics="orders.*", **options):
-    return links(destination, "create", "--from", source.bootstrap, "--topics", topics, "--refresh", "200ms", *flags, **options)
+    return links(
+        destination, "create", "--from", source.bootstrap, "--topics", topics, "--refresh", "200ms", *flags, **options
+    )
 
 
 def status(side, topic="orders", **options):
@@ -27,4 +29,7 @@ def assert_read_only(side):
 
 
 def wait_for_records(side, *values):
-    side.wait(f"the records are {values}", lambda: side.cli.text("consume", "orders", *side.admin_flags).split() == list(values))
+    side.wait(
+        f"the records are {values}",
+        lambda: side.cli.text("consume", "orders", *side.admin_flags).split() == list(values),
+    )

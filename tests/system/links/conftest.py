@@ -2,7 +2,11 @@ import pytest
 
 from system.harness.cluster import Standalone
 
-SETTINGS = {"offsets.topic.num.partitions": 3, "transaction.state.log.num.partitions": 3, "group.initial.rebalance.delay.ms": 0}
+SETTINGS = {
+    "offsets.topic.num.partitions": 3,
+    "transaction.state.log.num.partitions": 3,
+    "group.initial.rebalance.delay.ms": 0,
+}
 
 
 @pytest.fixture

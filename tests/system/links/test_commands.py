@@ -1,9 +1,9 @@
 """Managing links with the command line, `apply` and the console."""
+
 import json
 
 import pytest
-from confluent_kafka.admin import ConfigResource, ConfigSource
-from confluent_kafka.admin import NewTopic
+from confluent_kafka.admin import ConfigResource, ConfigSource, NewTopic
 
 from system.harness.cluster import StableCluster
 from system.harness.services import ServicesProcess
@@ -15,7 +15,10 @@ def test_dry_run_lists_topics_and_conflicts(east, west):
     for side, name in ((east, "other"), (east, "orders.local"), (west, "orders.local")):
         side.topic(name=name)
     rows = mirror(west, east, "--dry-run", topics="orders.*,misspelt", says="misspelt does not exist")
-    assert [(row["topic"], row["offsets"], bool(row["message"])) for row in rows] == [("orders", 1, False), ("orders.local", 0, True)]
+    assert [(row["topic"], row["offsets"], bool(row["message"])) for row in rows] == [
+        ("orders", 1, False),
+        ("orders.local", 0, True),
+    ]
     mirror(west, west, "--dry-run", status=1, says="same cluster")
     mirror(west, east, "--dry-run", topics="order*", says="no topic matches")
     mirror(west, east, "--dry-run", "--acls", status=1, says="omit --acls")
@@ -29,7 +32,18 @@ def test_dry_run_lists_topics_and_conflicts(east, west):
 
 @pytest.mark.slow
 def test_link_is_corrected_paused_and_deleted(east, west):
-    links(west, "create", "--from", "127.0.0.1:1", "--topics", "orders", "--timeout", "100ms", status=3, says="does not work yet")
+    links(
+        west,
+        "create",
+        "--from",
+        "127.0.0.1:1",
+        "--topics",
+        "orders",
+        "--timeout",
+        "100ms",
+        status=3,
+        says="does not work yet",
+    )
     assert "127.0.0.1:1" in status(west, None)["message"]
     assert [row["state"] for row in west.cli.rows("links", "list")] == ["failing"]
     mirror(west, east, status=1, says="already exists")
@@ -61,7 +75,10 @@ def test_verify_accepts_later_records_on_a_source_that_mirrors_them(east, west):
 
 
 def test_min_insync_replicas_is_copied_only_from_a_topic(new):
-    east, west = new("east").configure({"min.insync.replicas": 3, "message.max.bytes": 5000}).start(), new("west").start()
+    east, west = (
+        new("east").configure({"min.insync.replicas": 3, "message.max.bytes": 5000}).start(),
+        new("west").start(),
+    )
     east.topic(name="orders")
     east.topic(name="orders.own", configs={"min.insync.replicas": "2"})
     mirror(west, east)
@@ -69,7 +86,11 @@ def test_min_insync_replicas_is_copied_only_from_a_topic(new):
 
     def overrides(topic):
         resource = ConfigResource("topic", topic)
-        return {name: it.value for name, it in west.admin.describe_configs([resource])[resource].result().items() if it.source == ConfigSource.DYNAMIC_TOPIC_CONFIG.value}
+        return {
+            name: it.value
+            for name, it in west.admin.describe_configs([resource])[resource].result().items()
+            if it.source == ConfigSource.DYNAMIC_TOPIC_CONFIG.value
+        }
 
     assert "min.insync.replicas" not in overrides("orders") and overrides("orders")["max.message.bytes"] == "5000"
     assert overrides("orders.own")["min.insync.replicas"] == "2"
@@ -127,11 +148,23 @@ def test_switchover_with_tls_and_sasl(new):
     for side in sides:
         side.start("--link-secrets-dir", side.work)
     for side, other in (sides, sides[::-1]):
-        other.properties(other.user("link", "topic:orders=read,describe-configs", "group:*=describe"), side.work / "peer")
+        other.properties(
+            other.user("link", "topic:orders=read,describe-configs", "group:*=describe"), side.work / "peer"
+        )
     east.create_topic("orders", 1)
     write(east, "first")
     mirror(west, east, "--secret", "peer")
-    west.cli.run("links", "failover", LINK, "-b", west.bootstrap, "-F", east.work / "peer", status=1, says="CLUSTER_AUTHORIZATION_FAILED")
+    west.cli.run(
+        "links",
+        "failover",
+        LINK,
+        "-b",
+        west.bootstrap,
+        "-F",
+        east.work / "peer",
+        status=1,
+        says="CLUSTER_AUTHORIZATION_FAILED",
+    )
     links(west, "switchover", "--from-config", west.work / "peer", status=1, says="CLUSTER_AUTHORIZATION_FAILED")
     as_admin = ["--from-config", east.secure / "client.properties"]
     links(west, "switchover", *as_admin, "--timeout", "1s", status=3, says="--reverse-secret")

@@ -1,4 +1,5 @@
 """Interrupted switchovers, failovers, and sources that lose records."""
+
 import contextlib
 import json
 import shutil

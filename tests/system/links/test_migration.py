@@ -1,4 +1,5 @@
 """Applications move between clusters of three nodes, with leader changes in between, and see every record once."""
+
 import contextlib
 import itertools
 import signal
@@ -42,20 +43,36 @@ class Applications:
     @contextlib.contextmanager
     def consume(self, side, group, topic, count):
         """Yields a member of a group, its next `count` values, and the offsets to commit."""
-        config = {"bootstrap.servers": side.bootstrap, "group.id": group, "auto.offset.reset": "earliest", "enable.auto.commit": False, "log_level": 0}
+        config = {
+            "bootstrap.servers": side.bootstrap,
+            "group.id": group,
+            "auto.offset.reset": "earliest",
+            "enable.auto.commit": False,
+            "log_level": 0,
+        }
         with contextlib.closing(Consumer(config)) as consumer:
             consumer.subscribe([topic])
             messages = []
-            side.wait(f"{group} has read {count} records", lambda: messages.extend(consumer.consume(count - len(messages), 1)) or len(messages) == count)
+            side.wait(
+                f"{group} has read {count} records",
+                lambda: messages.extend(consumer.consume(count - len(messages), 1)) or len(messages) == count,
+            )
             last = {each.partition(): each for each in messages}
-            offsets = [TopicPartition(topic, index, each.offset() + 1, leader_epoch=each.leader_epoch()) for index, each in last.items()]
+            offsets = [
+                TopicPartition(topic, index, each.offset() + 1, leader_epoch=each.leader_epoch())
+                for index, each in last.items()
+            ]
             yield consumer, [each.value() for each in messages], offsets
 
     def process(self, side, backlog):
         """Runs both groups until each has `backlog` records left."""
         producer = side.producer({"transactional.id": "billing"})
         producer.init_transactions(TIMEOUT_S)
-        with self.consume(side, "billing", "orders", len(self.acknowledged) - self.invoiced - backlog) as (consumer, values, offsets):
+        with self.consume(side, "billing", "orders", len(self.acknowledged) - self.invoiced - backlog) as (
+            consumer,
+            values,
+            offsets,
+        ):
             for end_transaction in (producer.abort_transaction, producer.commit_transaction):
                 producer.begin_transaction()
                 for value in values:
@@ -64,7 +81,11 @@ class Applications:
                 producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), TIMEOUT_S)
                 end_transaction(TIMEOUT_S)
             self.invoiced += len(values)
-        with self.consume(side, "audit", "invoices", self.invoiced - len(self.seen) - backlog) as (consumer, values, offsets):
+        with self.consume(side, "audit", "invoices", self.invoiced - len(self.seen) - backlog) as (
+            consumer,
+            values,
+            offsets,
+        ):
             consumer.commit(offsets=offsets, asynchronous=False)
             self.seen += map(int, values)
         assert len(set(self.seen)) == len(self.seen)
@@ -78,7 +99,10 @@ class Applications:
 @contextlib.contextmanager
 def killed(cluster, node):
     node.kill()
-    cluster.wait("its partitions have new leaders", lambda: all(each["leader_id"] not in (node.id, -1) for each in cluster.running()[0].partitions().values()))
+    cluster.wait(
+        "its partitions have new leaders",
+        lambda: all(each["leader_id"] not in (node.id, -1) for each in cluster.running()[0].partitions().values()),
+    )
     yield
     node.start()
     cluster.wait_until_replicated()
@@ -142,5 +166,7 @@ def test_applications_migrate_switch_over_and_return(new, origin):
     assert sorted(applications.seen) == expected
     west.wait("the mirrors have caught up", lambda: all(row["lag"] == 0 for row in links(west, "verify")))
     for side, topic in itertools.product((east, west), TOPICS.split(",")):
-        assert sorted(int(each.value()) for index in range(PARTITIONS) for each in side.consume(topic, index)) == expected
+        assert (
+            sorted(int(each.value()) for index in range(PARTITIONS) for each in side.consume(topic, index)) == expected
+        )
         assert all(len(each["replica_nodes"]) == 3 for each in side.nodes[1].partitions(topic).values())

@@ -1,4 +1,5 @@
 """Changes on the source that a link did not see happen."""
+
 import shutil
 import time
 
@@ -13,7 +14,9 @@ COMPACTED = {"cleanup.policy": "compact", "segment.ms": "100", "min.cleanable.di
 
 def compacting(new, retention_ms):
     """Returns a source whose `delete.retention.ms` is a default of the broker, and whose topic has the key `deleted`."""
-    east = new("east").configure({"log.cleaner.backoff.ms": 100, "log.cleaner.delete.retention.ms": retention_ms}).start()
+    east = (
+        new("east").configure({"log.cleaner.backoff.ms": 100, "log.cleaner.delete.retention.ms": retention_ms}).start()
+    )
     east.topic(name="orders", configs=COMPACTED)
     east.cli.run("produce", "orders", "-k", "deleted", "first")
     return east
@@ -90,7 +93,9 @@ def test_last_batch_that_the_source_has_compacted_is_reported(new, west):
 
 def test_restored_source_is_compared_with_the_bucket(east, new):
     west = new("west")
-    west.start(f"--remote-storage=file://{west.work}/bucket", "--remote-task-interval=200ms", "--remote-roll-interval=1s")
+    west.start(
+        f"--remote-storage=file://{west.work}/bucket", "--remote-task-interval=200ms", "--remote-roll-interval=1s"
+    )
     east.node.stop()
     shutil.copytree(east.node.data, east.work / "backup")
     write(east.start(), "second")
@@ -124,7 +129,10 @@ def test_acls_and_quotas_that_were_removed_during_a_restart_are_removed(new):
         listings = [west.cli.text(kind, "list") for kind in ("acls", "quotas")]
         return all((user in text) == (user in expected) for text in listings for user in ("local", "kept", "revoked"))
 
-    settings = {"authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer", "super.users": "User:ANONYMOUS"}
+    settings = {
+        "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+        "super.users": "User:ANONYMOUS",
+    }
     east, west = (new(name).configure(settings).start() for name in ("east", "west"))
     write(east, "first")
     for side, user in ((west, "local"), (east, "kept"), (east, "revoked")):

@@ -1,4 +1,5 @@
 """The schema registry and jobs move between clusters with their topics."""
+
 import json
 
 import pytest
@@ -19,7 +20,11 @@ def test_registry_continues_its_ids_after_each_switchover(east, west):
     urls = {side: ServicesProcess(side, ["registry"]).start().urls["registry"] for side in (east, west)}
 
     def register(side, size):
-        return request("POST", f"{urls[side]}/subjects/s{size}/versions", {"schema": json.dumps({"type": "fixed", "name": "f", "size": size})})
+        return request(
+            "POST",
+            f"{urls[side]}/subjects/s{size}/versions",
+            {"schema": json.dumps({"type": "fixed", "name": "f", "size": size})},
+        )
 
     assert register(east, 1).ok()["id"] == 1
     mirror(west, east)
@@ -27,7 +32,9 @@ def test_registry_continues_its_ids_after_each_switchover(east, west):
         links(active, "switchover")
         register(standby, 100).rejected(42205, "read-only")
         assert register(active, number).ok()["id"] == number
-        standby.wait("the schema is mirrored", lambda: request("GET", f"{urls[standby]}/schemas/ids/{number}").status == 200)
+        standby.wait(
+            "the schema is mirrored", lambda: request("GET", f"{urls[standby]}/schemas/ids/{number}").status == 200
+        )
 
 
 def test_sink_continues_its_table_through_a_switchover_and_a_failover(east, west, new, cleanup):
@@ -140,7 +147,9 @@ def test_job_starts_over_on_a_moved_topic_only_on_request(east, west, cleanup):
     for side in (west, east):
         links(side, "switchover")
         service = AnalyticsService(side).start()
-        transforms, pipelines, views = (Processors(kind, service, cleanup) for kind in ("transform", "pipeline", "view"))
+        transforms, pipelines, views = (
+            Processors(kind, service, cleanup) for kind in ("transform", "pipeline", "view")
+        )
         assert_needs_consent(transforms, topic=topic, jq=".")
         pipelines.post(source={"generator": {"value": "{}"}}, output={"topic": topic}).rejected(40002, "--start-over")
         assert_needs_consent(views, sql=f'SELECT count(*) FROM "{topic}"', start="latest")

@@ -1,4 +1,5 @@
 """Migration test: producers and a consumer group move from the source cluster to its mirror, which is promoted."""
+
 import itertools
 from concurrent.futures import ThreadPoolExecutor
 
@@ -19,7 +20,12 @@ class Producers:
     """
 
     def __init__(self, address, counts):
-        settings = lambda codec: {"bootstrap.servers": address, "transactional.id": codec, "compression.type": codec, **QUIET}  # noqa: E731
+        settings = lambda codec: {
+            "bootstrap.servers": address,
+            "transactional.id": codec,
+            "compression.type": codec,
+            **QUIET,
+        }
         self.producers, self.counts = [Producer(settings(codec)) for codec in CODECS], counts
         for producer in self.producers:
             producer.list_topics(TOPIC, 60)
@@ -39,7 +45,12 @@ class Producers:
 
 def read(address, seen, records):
     """Consumes `records` more records in the group, and commits."""
-    settings = {"group.id": "movers", "auto.offset.reset": "earliest", "enable.auto.commit": False, "fetch.queue.backoff.ms": 10}
+    settings = {
+        "group.id": "movers",
+        "auto.offset.reset": "earliest",
+        "enable.auto.commit": False,
+        "fetch.queue.backoff.ms": 10,
+    }
     consumer = Consumer({"bootstrap.servers": address, **settings, **QUIET})
     consumer.subscribe([TOPIC])
     while records:
@@ -58,20 +69,28 @@ def move(source, mirror, records):
     with ThreadPoolExecutor() as pool:
         for shards in (1, 2):
             writing = pool.submit(writers.write, records // 2)
-            wait_until("half of the records are written", lambda: writing.done() or len(counts) >= records * (2 * shards - 1) // 4, 600)
+            wait_until(
+                "half of the records are written",
+                lambda: writing.done() or len(counts) >= records * (2 * shards - 1) // 4,
+                600,
+            )
             mirror.node.kill()
             mirror.up(shards)
             writing.result()
         batches = mirror.same_segments(source, TOPIC)
         switchover = ["links", "switchover", LINK, "--topics", TOPIC]
-        refused = pool.submit(mirror.run, *switchover, status=1, says="nothing was promoted.*(still receiving writes|open transaction)")
+        refused = pool.submit(
+            mirror.run, *switchover, status=1, says="nothing was promoted.*(still receiving writes|open transaction)"
+        )
         reading = pool.submit(read, source.address, seen, sum(counts) // 2)
         while not (reading.done() and refused.done()):
             writers.write(TRANSACTION)
         reading.result()
         refused.result()
     mirror.wait_in_sync(TOPIC)
-    assert [row["offset"] for row in mirror.rows(*switchover)] == [row["to"] + row["lag"] for row in mirror.rows("links", "verify", LINK, "--topics", TOPIC)]
+    assert [row["offset"] for row in mirror.rows(*switchover)] == [
+        row["to"] + row["lag"] for row in mirror.rows("links", "verify", LINK, "--topics", TOPIC)
+    ]
     Producers(mirror.address, counts).write(10 * TRANSACTION)
     read(mirror.address, seen, sum(counts) - len(seen))
     assert sorted(seen) == list(itertools.compress(itertools.count(), counts)), "the group missed or duplicated records"

@@ -1,4 +1,5 @@
 """The two clusters in the mirror tests: Apache Kafka (a controller and up to two brokers) and its Tailwater mirror."""
+
 import re
 import signal
 import subprocess
@@ -18,7 +19,18 @@ CONTROLLER = 9
 LINK = "old"
 QUIET = {"log_level": 0}
 # Small internal topics, and short intervals for elections, compaction and retention.
-SOURCE_SETTINGS = {"auto.create.topics.enable": "false", "offsets.topic.num.partitions": 2, "transaction.state.log.num.partitions": 2, "broker.heartbeat.interval.ms": 500, "broker.session.timeout.ms": 5000, "unclean.leader.election.interval.ms": 500, "log.cleaner.backoff.ms": 300, "log.cleaner.dedupe.buffer.size": 8_000_000, "log.retention.check.interval.ms": 300, "log.initial.task.delay.ms": 0}
+SOURCE_SETTINGS = {
+    "auto.create.topics.enable": "false",
+    "offsets.topic.num.partitions": 2,
+    "transaction.state.log.num.partitions": 2,
+    "broker.heartbeat.interval.ms": 500,
+    "broker.session.timeout.ms": 5000,
+    "unclean.leader.election.interval.ms": 500,
+    "log.cleaner.backoff.ms": 300,
+    "log.cleaner.dedupe.buffer.size": 8_000_000,
+    "log.retention.check.interval.ms": 300,
+    "log.initial.task.delay.ms": 0,
+}
 
 
 def java(*words):
@@ -39,7 +51,14 @@ class Source(Cli):
         self.sasl_address = f"localhost:{free_port()}"
         super().__init__("Kafka", f"{self.at[1]},{self.at[2]}", str(deployment.work))
         self.admin = AdminClient({"bootstrap.servers": self.address, **QUIET})
-        deployment.configure({**ACL_SETTINGS, **SASL_SETTINGS, **SOURCE_SETTINGS, "controller.quorum.voters": f"{CONTROLLER}@{self.at[CONTROLLER]}"})
+        deployment.configure(
+            {
+                **ACL_SETTINGS,
+                **SASL_SETTINGS,
+                **SOURCE_SETTINGS,
+                "controller.quorum.voters": f"{CONTROLLER}@{self.at[CONTROLLER]}",
+            }
+        )
 
     def settings(self, node_id):
         if node_id == CONTROLLER:
@@ -58,7 +77,11 @@ class Source(Cli):
             if not self.nodes[node_id].process:
                 self.nodes[node_id].start()
         for node_id in self.running_brokers():
-            wait_until(f"broker {node_id} is ready", lambda at=self.at[node_id]: at.encode() in self.start("info", "-b", at).communicate()[0], 180)
+            wait_until(
+                f"broker {node_id} is ready",
+                lambda at=self.at[node_id]: at.encode() in self.start("info", "-b", at).communicate()[0],
+                180,
+            )
 
     def down(self, node_id, how=signal.SIGKILL):
         self.nodes[node_id].process.send_signal(how)
@@ -89,7 +112,9 @@ class Mirror(Cli):
         broker.wal_size = "128MiB"
         broker.start("--link-secrets-dir", secrets or broker.work)
         # The command fails if the link does not work yet, which some tests expect.
-        self.start("links", "create", LINK, *flags, "--refresh", "500ms", "--on-source-loss", "follow", "--timeout", "1s").communicate()
+        self.start(
+            "links", "create", LINK, *flags, "--refresh", "500ms", "--on-source-loss", "follow", "--timeout", "1s"
+        ).communicate()
 
     def up(self, shards=2):
         self.node.shards = shards
@@ -99,14 +124,18 @@ class Mirror(Cli):
         return next((row for row in self.rows("links", "status", LINK) if row["topic"] == topic), {})
 
     def wait_for_message(self, topic, words):
-        wait_until(f"the status of {topic} contains {words!r}", lambda: words in (self.status(topic).get("message") or ""))
+        wait_until(
+            f"the status of {topic} contains {words!r}", lambda: words in (self.status(topic).get("message") or "")
+        )
 
     def wait_in_sync(self, topic, *flags):
         """Waits until `links verify` reports that the topic is fully mirrored. Returns its rows."""
 
         def rows():
             try:
-                found = self.status(topic).get("lag") == 0 and self.rows("links", "verify", LINK, "--topics", topic, *flags)
+                found = self.status(topic).get("lag") == 0 and self.rows(
+                    "links", "verify", LINK, "--topics", topic, *flags
+                )
             except AssertionError:
                 return None
             return found and all(row["lag"] == 0 for row in found) and found
@@ -122,8 +151,13 @@ class Mirror(Cli):
         for topic in topics:
             rows = self.wait_in_sync(topic)
             own = admin.describe_topics(TopicCollection([topic]))[topic].result(60).topic_id
-            own = uuid.UUID(int=own.get_most_significant_bits() % 2**64 << 64 | own.get_least_significant_bits() % 2**64)
-            places += [(row["from"], source.segments(topic, row["partition"]), self.node.data / f"{own}/{row['partition']}") for row in rows]
+            own = uuid.UUID(
+                int=own.get_most_significant_bits() % 2**64 << 64 | own.get_least_significant_bits() % 2**64
+            )
+            places += [
+                (row["from"], source.segments(topic, row["partition"]), self.node.data / f"{own}/{row['partition']}")
+                for row in rows
+            ]
         theirs = dump([(start, files) for start, files, _ in places])
 
         def is_same():

@@ -1,4 +1,5 @@
 """Tests mirroring an Apache Kafka cluster, first with one source broker and then with two."""
+
 import contextlib
 import signal
 import time
@@ -64,8 +65,10 @@ def test_topics(source, mirror):
     mirror.wait_in_sync("orders")
     assert not mirror.status("other") and configs(mirror, "orders")["retention.ms"] == "7200000"
     mirror.run("produce", "orders", "x", status=1, says="POLICY_VIOLATION.*mirror")
-    metrics = lambda: urllib.request.urlopen(f"http://{mirror.node.admin}/metrics").read().decode()  # noqa: E731
-    wait_until("the lag metric is 0", lambda: 'tailwater_link_lag_records{link="old",topic="orders"} 0.0\n' in metrics())
+    metrics = lambda: urllib.request.urlopen(f"http://{mirror.node.admin}/metrics").read().decode()
+    wait_until(
+        "the lag metric is 0", lambda: 'tailwater_link_lag_records{link="old",topic="orders"} 0.0\n' in metrics()
+    )
     source.run("topics", "add-partitions", "orders", 1)
     source.run("topics", "alter", "orders", "-c", "max.message.bytes=3000000")
     wait_until("the config change is mirrored", lambda: configs(mirror, "orders").get("max.message.bytes") == "3000000")
@@ -85,7 +88,12 @@ def test_topics(source, mirror):
 def test_deletions(source, mirror, mirrored):
     """DeleteRecords, retention and compaction are mirrored both by a running mirror and by one started afterwards."""
     names = trimmed, aged, compacted = "orders.trimmed", "orders.aged", "orders.compacted"
-    cleans = {"cleanup.policy": "compact", "segment.ms": "100", "min.cleanable.dirty.ratio": "0", "min.compaction.lag.ms": "3600000"}
+    cleans = {
+        "cleanup.policy": "compact",
+        "segment.ms": "100",
+        "min.cleanable.dirty.ratio": "0",
+        "min.compaction.lag.ms": "3600000",
+    }
     for name, config in zip(names, ({}, {"segment.ms": "100"}, cleans)):
         source.create(NewTopic(name, 1, 1, config=config))
     producer = Producer({"bootstrap.servers": source.address, "transactional.id": "keys", **QUIET})
@@ -94,7 +102,12 @@ def test_deletions(source, mirror, mirrored):
         producer.begin_transaction()
         for name in names:
             for key in range(turn, turn + 20):
-                producer.produce(name, None if key % 9 == 0 else b"%d" % turn, b"%d" % key, timestamp=int(time.time() * 1000) - (12 - turn) * 1000)
+                producer.produce(
+                    name,
+                    None if key % 9 == 0 else b"%d" % turn,
+                    b"%d" % key,
+                    timestamp=int(time.time() * 1000) - (12 - turn) * 1000,
+                )
         producer.flush(60)
         (producer.abort_transaction if turn % 4 == 1 else producer.commit_transaction)(60)
     for name in names:
@@ -103,7 +116,10 @@ def test_deletions(source, mirror, mirrored):
     source.run("topics", "alter", aged, "-c", "retention.bytes=1000")
     source.run("topics", "alter", compacted, "-c", "min.compaction.lag.ms=0")
     wait_until("the source has compacted", lambda: len(source.text("consume", compacted, "-f", "%o ").split()) < 100)
-    wait_until("the log start offsets have advanced", lambda: first_offset(mirror, trimmed) == 50 and first_offset(mirror, aged) > 0)
+    wait_until(
+        "the log start offsets have advanced",
+        lambda: first_offset(mirror, trimmed) == 50 and first_offset(mirror, aged) > 0,
+    )
     source.run("topics", "alter", compacted, "-c", "min.compaction.lag.ms=3600000")
     mirror.wait_in_sync(compacted)
     mirror.same_segments(source, trimmed, aged)
@@ -125,15 +141,39 @@ def test_authorization(source, mirror, mirrored):
             acl = AclBinding("TOPIC", topic, "LITERAL", "User:reader", "*", operation, "ALLOW")
             source.admin.create_acls([acl])[acl].result(60)
     login = mirror.work / "login"
-    login.write_text("security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\nsasl.username=reader\nsasl.password=only for this test\n")
-    with mirrored("reader", "--from", source.sasl_address, "--topics", "readable,listed,hidden,misspelt", "--secret", login.name, secrets=login.parent) as reader:
+    login.write_text(
+        "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\nsasl.username=reader\nsasl.password=only for this test\n"
+    )
+    with mirrored(
+        "reader",
+        "--from",
+        source.sasl_address,
+        "--topics",
+        "readable,listed,hidden,misspelt",
+        "--secret",
+        login.name,
+        secrets=login.parent,
+    ) as reader:
         reader.wait_in_sync("readable", "--from-config", login)
-        for topic, words in (("readable", "DESCRIBE_CONFIGS"), ("listed", "READ permission"), ("hidden", "READ permission"), ("misspelt", "does not exist on the source")):
+        for topic, words in (
+            ("readable", "DESCRIBE_CONFIGS"),
+            ("listed", "READ permission"),
+            ("hidden", "READ permission"),
+            ("misspelt", "does not exist on the source"),
+        ):
             reader.wait_for_message(topic, words)
-    for number, (address, words) in enumerate(((mirror.node.admin, "not a plaintext Kafka listener"), ("127.0.0.1:1", "cannot connect to broker"), (source.address, "no source topic matches"))):
+    for number, (address, words) in enumerate(
+        (
+            (mirror.node.admin, "not a plaintext Kafka listener"),
+            ("127.0.0.1:1", "cannot connect to broker"),
+            (source.address, "no source topic matches"),
+        )
+    ):
         with mirrored(f"lost-{number}", "--from", address, "--topics", "none.*") as lost:
             wait_until(words, lambda: words in lost.text("links", "status", LINK))
-    mirror.run("links", "create", "other", "--from", source.address, "--topics", "*", status=2, says="to match all names")
+    mirror.run(
+        "links", "create", "other", "--from", source.address, "--topics", "*", status=2, says="to match all names"
+    )
     mirror.run("links", "failover", LINK, "--topics", "none", status=1, says="has no topic none")
     source.run("links", "status", LINK, status=1, says="not its source")
 
@@ -144,7 +184,9 @@ def test_encrypted(deploy, mirrored):
         source.enable_secure_mode().start()
         [login] = source.secure.glob("kcat*")
         write(source.cli, "secret", "s", 5000, "-F", login)
-        with mirrored("tls", "--from", source.bootstrap, "--topics", "secret", "--secret", login.name, secrets=login.parent) as own:
+        with mirrored(
+            "tls", "--from", source.bootstrap, "--topics", "secret", "--secret", login.name, secrets=login.parent
+        ) as own:
             own.wait_in_sync("secret", "--from-config", login)
 
 
@@ -187,10 +229,19 @@ def test_election(source, mirror, mirrored):
     mirror.same_segments(source, topic)
     assert "source log was truncated" in mirror.node.log.read_text()
     group = ["--topic", topic, "--group", "java", "--from-beginning", "--timeout-ms", 120_000]
-    read = lambda side, count: tool("org.apache.kafka.tools.consumer.ConsoleConsumer", "--bootstrap-server", side.address, *group, "--max-messages", count)  # noqa: E731
+    read = lambda side, count: tool(
+        "org.apache.kafka.tools.consumer.ConsoleConsumer",
+        "--bootstrap-server",
+        side.address,
+        *group,
+        "--max-messages",
+        count,
+    )
     seen = read(source, 120)
     wait_until("the group is mirrored", lambda: "java" in mirror.text("groups", "list"))
-    wait_until("the group's offset is mirrored", lambda: [row["lag"] for row in mirror.rows("groups", "lag", "java")] == [130])
+    wait_until(
+        "the group's offset is mirrored", lambda: [row["lag"] for row in mirror.rows("groups", "lag", "java")] == [130]
+    )
     seen += read(mirror, 60)
     mirror.run("links", "switchover", LINK, "--topics", topic)
     write(mirror, topic, "own", 10)

@@ -1,4 +1,5 @@
 """Share groups on one broker: deliveries, dead letters, and the kinds of topics. Each group has the name of its topic."""
+
 import contextlib
 import itertools
 import os
@@ -6,9 +7,9 @@ import signal
 import time
 
 import pytest
-from system.harness import protocol
 from confluent_kafka import ShareConsumer
 
+from system.harness import protocol
 from system.harness.cluster import StableCluster
 from system.harness.node import APIS, Login
 from system.tiered.tiered_cluster import TieredCluster
@@ -18,7 +19,12 @@ DEAD_LETTER_TOPIC = "errors.deadletterqueue.topic.name"
 
 @pytest.fixture(scope="module")
 def broker(unstarted_broker):
-    settings = {"group.share.max.share.sessions": 20, "group.share.min.record.lock.duration.ms": 1000, "log.retention.check.interval.ms": 200, "log.cleaner.backoff.ms": 200}
+    settings = {
+        "group.share.max.share.sessions": 20,
+        "group.share.min.record.lock.duration.ms": 1000,
+        "log.retention.check.interval.ms": 200,
+        "log.cleaner.backoff.ms": 200,
+    }
     return unstarted_broker.enable_acls().configure(settings).start()
 
 
@@ -57,7 +63,9 @@ def test_accepted_records_return_only_after_a_reset(broker):
 
 def test_an_expired_lock_frees_its_record(broker):
     topic = queue(broker, "a", "share.record.lock.duration.ms=1000")
-    with ShareConsumer({"bootstrap.servers": broker.bootstrap, "group.id": topic, "share.acknowledgement.mode": "explicit"}) as stuck:
+    with ShareConsumer(
+        {"bootstrap.servers": broker.bootstrap, "group.id": topic, "share.acknowledgement.mode": "explicit"}
+    ) as stuck:
         stuck.subscribe([topic])
         broker.wait("a member holds the record", lambda: len(stuck.poll(1)))
         assert take(broker, topic, 1) == ["a"]
@@ -68,7 +76,10 @@ def test_dead_letters_have_their_origin_and_can_be_replayed(broker):
     topic = queue(broker, "ab", f"{DEAD_LETTER_TOPIC}={target}", "share.delivery.count.limit=2")
     assert [take(broker, topic, 1, flag) for flag in ("--reject", "--release", "--release")] == [["a"], ["b"], ["b"]]
     wait_until_finished(broker, topic)
-    letters = {it.value(): {key.removeprefix("__dlq.errors."): value.decode() for key, value in it.headers()} for it in broker.consume(target)}
+    letters = {
+        it.value(): {key.removeprefix("__dlq.errors."): value.decode() for key, value in it.headers()}
+        for it in broker.consume(target)
+    }
     origin = {"topic": topic, "partition": "0", "group": topic}
     assert letters == {
         b"a": {**origin, "offset": "0", "delivery.count": "1", "message": "rejected by a consumer"},
@@ -93,7 +104,12 @@ def test_a_record_waits_for_its_dead_letter_topic(broker):
 
 def test_a_refused_dead_letter_does_not_hold_up_others(broker):
     target = broker.topic(configs={"max.message.bytes": "5000"})
-    topic = queue(broker, [os.urandom(9000).hex(), *"a" * 300], f"{DEAD_LETTER_TOPIC}={target}", "share.partition.max.record.locks=100")
+    topic = queue(
+        broker,
+        [os.urandom(9000).hex(), *"a" * 300],
+        f"{DEAD_LETTER_TOPIC}={target}",
+        "share.partition.max.record.locks=100",
+    )
     take(broker, topic, 301, "--reject")
     broker.wait("only the large record is left", lambda: status(broker, topic)["lag"] == 1)
     assert "offset 0" in status(broker, topic)["error"]
@@ -117,10 +133,17 @@ def test_one_user_cannot_take_all_sessions(broker, is_anonymous):
 def test_a_session_sees_a_reset(broker, epoch_step):
     topic = queue(broker, "a")
     take(broker, topic, 1)
-    topics = [{"topic_id": it["topic_id"], "partitions": [{}]} for it in broker.node.metadata()["topics"] if it["name"] == topic]
+    topics = [
+        {"topic_id": it["topic_id"], "partitions": [{}]}
+        for it in broker.node.metadata()["topics"]
+        if it["name"] == topic
+    ]
     request = {"group_id": topic, "member_id": "a", "max_wait_ms": 300, "max_records": 1, "topics": topics}
     with contextlib.closing(protocol.Connection(broker.bootstrap, APIS)) as connection:
-        responses = (connection.call(78, 2, {**request, "share_session_epoch": epoch}) for epoch in itertools.count(0, epoch_step))
+        responses = (
+            connection.call(78, 2, {**request, "share_session_epoch": epoch})
+            for epoch in itertools.count(0, epoch_step)
+        )
         next(responses)
         broker.cli.run("groups", "reset", topic, "--to", "start", "--yes")
         broker.wait("the record returns", lambda: next(responses)["responses"][0]["partitions"][0]["acquired_records"])
@@ -163,7 +186,9 @@ def test_a_slow_member_reads_all_partitions_of_a_leader(deploy):
         cluster.wait("all nodes know the topic", lambda: all(it.partitions("jobs") for it in cluster.running()))
         for partition in [*unread] * 10:
             cluster.produce("jobs", "a", partition=partition)
-        with ShareConsumer({"bootstrap.servers": cluster.bootstrap, "group.id": "jobs", "max.poll.records": 1}) as member:
+        with ShareConsumer(
+            {"bootstrap.servers": cluster.bootstrap, "group.id": "jobs", "max.poll.records": 1}
+        ) as member:
             member.subscribe(["jobs"])
             for _ in range(5):
                 unread -= {*cluster.wait("a record arrives", lambda: [it.partition() for it in member.poll(1)])}
@@ -174,7 +199,9 @@ def test_a_slow_member_reads_all_partitions_of_a_leader(deploy):
 
 def test_a_topic_cannot_take_its_own_dead_letters(broker):
     topic = queue(broker, "ab")
-    broker.cli.run("consume", topic, "--share-group", topic, "--follow", "-n", 1, "--reject", says="rejected records are skipped")
+    broker.cli.run(
+        "consume", topic, "--share-group", topic, "--follow", "-n", 1, "--reject", says="rejected records are skipped"
+    )
     broker.cli.run("configs", "set", "--group", topic, f"{DEAD_LETTER_TOPIC}={topic}")
     take(broker, topic, 1, "--reject")
     broker.wait("the status has the error", lambda: "would fail again" in (status(broker, topic)["error"] or ""))
@@ -194,7 +221,9 @@ def test_dead_letters_need_their_owners_permissions(broker):
     broker.wait("the status has the error", lambda: "User:operator" in (status(broker, topic)["error"] or ""))
     assert broker.consume(target) == []
     broker.cli.run(*setting, status=1, says="read")
-    broker.cli.run("configs", "unset", "--group", topic, "errors.deadletterqueue.copy.record.enable", *login, status=1, says="read")
+    broker.cli.run(
+        "configs", "unset", "--group", topic, "errors.deadletterqueue.copy.record.enable", *login, status=1, says="read"
+    )
     broker.cli.run("acls", "allow", "operator", "read", f"topic:{topic}")
     wait_until_finished(broker, topic)
 
@@ -214,8 +243,15 @@ def test_read_committed_skips_aborted_records(broker):
 
 
 def test_compacted_and_deleted_records_are_skipped(broker):
-    configs = {"cleanup.policy": "compact,delete", "segment.ms": "200", "max.compaction.lag.ms": "200", "min.cleanable.dirty.ratio": "0"}
-    topic = queue(broker, [("first", "a"), ("second", "b"), *(("key", str(n)) for n in range(5000))], topic_configs=configs)
+    configs = {
+        "cleanup.policy": "compact,delete",
+        "segment.ms": "200",
+        "max.compaction.lag.ms": "200",
+        "min.cleanable.dirty.ratio": "0",
+    }
+    topic = queue(
+        broker, [("first", "a"), ("second", "b"), *(("key", str(n)) for n in range(5000))], topic_configs=configs
+    )
     assert take(broker, topic, 1, "--release") == ["a"]
 
     def is_compacted():

@@ -1,18 +1,29 @@
 """The metrics that clients push (KIP-714)."""
+
 import subprocess
 import uuid
 
-from system.harness.installation import JAVA
-
-from system.harness.installation import CLASSPATH
+from system.harness.installation import CLASSPATH, JAVA
 
 METRIC = "client_metric"
 
 
 def test_selected_clients_report_their_metrics(broker, cleanup):
-    broker.cli.run("configs", "set", "--client-metrics", "all", "metrics=org.apache.kafka.producer.", "interval.ms=200", "match=client_id=shop|producer-1")
+    broker.cli.run(
+        "configs",
+        "set",
+        "--client-metrics",
+        "all",
+        "metrics=org.apache.kafka.producer.",
+        "interval.ms=200",
+        "match=client_id=shop|producer-1",
+    )
     topic, producers = broker.topic(), [broker.producer({"client.id": name}) for name in ("other", "shop")]
-    java = cleanup.enter_context(subprocess.Popen([*JAVA, "-cp", CLASSPATH, "Sequence", broker.bootstrap, topic, "1", "java"], stdout=subprocess.DEVNULL))
+    java = cleanup.enter_context(
+        subprocess.Popen(
+            [*JAVA, "-cp", CLASSPATH, "Sequence", broker.bootstrap, topic, "1", "java"], stdout=subprocess.DEVNULL
+        )
+    )
     cleanup.callback(java.kill)
 
     def have_reported():

@@ -11,6 +11,7 @@ Output that ends with the line `...` varies, and may have further tables. Any ot
 lasts until the end of its page, and so does a broker that is started with `&`. The ports of 127.0.0.1
 are replaced with free ones, and /tmp/tutorial with a temporary directory.
 """
+
 import collections
 import contextlib
 import difflib
@@ -35,7 +36,9 @@ from system.harness.foreground import Foreground
 from system.harness.ports import free_address, free_port, wait_for_port
 from system.harness.waiting import wait_until
 
-BLOCK = re.compile(r"^(?:<!-- test: (?P<marker>[^\n]*) -->\n)? *```(?P<language>[^\n]*)\n(?P<body>.*?)^ *```$", re.M | re.S)
+BLOCK = re.compile(
+    r"^(?:<!-- test: (?P<marker>[^\n]*) -->\n)? *```(?P<language>[^\n]*)\n(?P<body>.*?)^ *```$", re.M | re.S
+)
 # A busy test machine must not cause fencing. A killed process is still noticed at once.
 LONG_SESSION = ["--set", "broker.session.timeout.ms=5000"]
 TABLE_HEADER = re.compile(r"[A-Z][A-Z0-9_]*( +[A-Z][A-Z0-9_]*)+")
@@ -65,7 +68,9 @@ def run(command, environment):
     streams = {"stdin": subprocess.DEVNULL, "stdout": child_side, "stderr": child_side}
     # A dumb terminal gets no progress bars, which would appear only on a slow machine.
     environment = {**environment, "TERM": "dumb"}
-    process = subprocess.Popen(["bash", "-o", "pipefail", "-c", command], cwd=ROOT, env=environment, start_new_session=True, **streams)
+    process = subprocess.Popen(
+        ["bash", "-o", "pipefail", "-c", command], cwd=ROOT, env=environment, start_new_session=True, **streams
+    )
     os.close(child_side)
     with ThreadPoolExecutor(1) as reader:
         output = reader.submit(read_all, terminal)
@@ -166,17 +171,42 @@ def playground(work_dir):
         ports = {9092: free_port(), 8082: free_port()}
         admin, registry, analytics = (free_address() for _ in range(3))
         cli = Cli("Tailwater", f"127.0.0.1:{ports[9092]}", f"{work}/config")
-        cli.environment |= {"TAILWATER_LOG": "error", "TAILWATER_REGISTRY_URL": f"http://{registry}", "TAILWATER_ANALYTICS_URL": f"http://{analytics}"}
+        cli.environment |= {
+            "TAILWATER_LOG": "error",
+            "TAILWATER_REGISTRY_URL": f"http://{registry}",
+            "TAILWATER_ANALYTICS_URL": f"http://{analytics}",
+        }
         # The examples' `python3` is this one, which has confluent-kafka.
         path = os.pathsep.join([str(work), str(Path(sys.executable).parent), os.environ["PATH"]])
-        environment = {**cli.environment, "TAILWATER_ADMIN_URL": admin, "PATH": path, "NO_COLOR": "1", "TMPDIR": str(work)}
+        environment = {
+            **cli.environment,
+            "TAILWATER_ADMIN_URL": admin,
+            "PATH": path,
+            "NO_COLOR": "1",
+            "TMPDIR": str(work),
+        }
 
-        words = ["serve", "--playground", "--disk-reserve", "64MiB", "--shards", "2", "--listen", cli.address, "--admin", admin]
+        words = [
+            "serve",
+            "--playground",
+            "--disk-reserve",
+            "64MiB",
+            "--shards",
+            "2",
+            "--listen",
+            cli.address,
+            "--admin",
+            admin,
+        ]
         words += ["--registry", registry, "--http", f"127.0.0.1:{ports[8082]}", "--analytics", analytics]
         with Foreground(work / "playground.log", words, environment=cli.environment) as broker:
             wait_for_port(broker.process, cli.address)
-            wait_until("the demo topic has records", lambda: cli.start("consume", "orders").communicate()[0].count(b"\n") >= 5)
-            wait_until("the demo topic is indexed", lambda: cli.start("indexes", "status", "demo", "--wait").wait() == 0)
+            wait_until(
+                "the demo topic has records", lambda: cli.start("consume", "orders").communicate()[0].count(b"\n") >= 5
+            )
+            wait_until(
+                "the demo topic is indexed", lambda: cli.start("indexes", "status", "demo", "--wait").wait() == 0
+            )
             wait_until("the demo view has rows", lambda: cli.start("views", "get", "sales", "lamp").wait() == 0)
             yield Playground(environment, ports)
 

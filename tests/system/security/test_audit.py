@@ -1,4 +1,5 @@
 """The audit log and the broker's log under hostile input. Kafka has no counterpart."""
+
 import json
 import os
 import struct
@@ -15,7 +16,14 @@ PASSWORD, BEARER = "password-hunter2", "aGVhZGVy.Y2xhaW1z.aHVudGVyMg"
 FLOOD = 10_001
 OFFSET_COMMIT, FIND_COORDINATOR, DELETE_RECORDS, ALTER_CONFIGS, CREATE_PARTITIONS = 8, 10, 21, 33, 37
 DELETE_GROUPS, INCREMENTAL_ALTER_CONFIGS, OFFSET_DELETE = 42, 44, 47
-ELECT_LEADERS, ALTER_PARTITION_REASSIGNMENTS, UPDATE_FEATURES, UNREGISTER_BROKER, ADD_VOTER, REMOVE_VOTER = 43, 45, 57, 64, 80, 81
+ELECT_LEADERS, ALTER_PARTITION_REASSIGNMENTS, UPDATE_FEATURES, UNREGISTER_BROKER, ADD_VOTER, REMOVE_VOTER = (
+    43,
+    45,
+    57,
+    64,
+    80,
+    81,
+)
 
 
 @pytest.fixture
@@ -26,7 +34,10 @@ def broker(request, deploy):
         broker.node.flags += ["--audit-log", broker.work / "audit"]
         jwks = broker.work / "jwks.json"
         jwks.write_text('{"keys":[]}')
-        settings = {"sasl.enabled.mechanisms": "SCRAM-SHA-256,PLAIN,OAUTHBEARER", "sasl.oauthbearer.jwks.endpoint.url": f"file://{jwks}"}
+        settings = {
+            "sasl.enabled.mechanisms": "SCRAM-SHA-256,PLAIN,OAUTHBEARER",
+            "sasl.oauthbearer.jwks.endpoint.url": f"file://{jwks}",
+        }
         yield broker.enable_acls().configure(settings)
 
 
@@ -50,8 +61,14 @@ def change_topic_and_group(address):
     """Changes the configs, partitions and records of `orders`, and deletes an offset and a group."""
     topic, timeout = string("orders"), struct.pack(">i", 60_000)
     with Connection(address) as admin:
-        admin.call(ALTER_CONFIGS, 1, array([b"\2" + topic + array([string("retention.bytes") + string("1000")])]) + b"\0")
-        admin.call(INCREMENTAL_ALTER_CONFIGS, 0, array([b"\2" + topic + array([string("segment.ms") + b"\0" + string("600000")])]) + b"\0")
+        admin.call(
+            ALTER_CONFIGS, 1, array([b"\2" + topic + array([string("retention.bytes") + string("1000")])]) + b"\0"
+        )
+        admin.call(
+            INCREMENTAL_ALTER_CONFIGS,
+            0,
+            array([b"\2" + topic + array([string("segment.ms") + b"\0" + string("600000")])]) + b"\0",
+        )
         admin.call(CREATE_PARTITIONS, 1, array([topic + struct.pack(">ii", 7, -1)]) + timeout + b"\0")
         admin.call(DELETE_RECORDS, 1, array([topic + array([struct.pack(">iq", 0, -1)])]) + timeout)
         offsets = array([topic + array([struct.pack(">iq", partition, 0) + string("") for partition in (0, 1)])])
@@ -70,7 +87,9 @@ def change_replicas_and_quorum(address):
     connection = protocol.Connection(address, apis)
     common = {"timeout_ms": 60_000, "broker_id": 1, "voter_id": 1}
     for key, request in {
-        ALTER_PARTITION_REASSIGNMENTS: {"topics": [{"name": "orders", "partitions": [{"partition_index": 0, "replicas": [1]}]}]},
+        ALTER_PARTITION_REASSIGNMENTS: {
+            "topics": [{"name": "orders", "partitions": [{"partition_index": 0, "replicas": [1]}]}]
+        },
         UPDATE_FEATURES: {"feature_updates": [{"feature": "group.version", "max_version_level": 1}]},
         ELECT_LEADERS: {"topic_partitions": [{"topic": "orders", "partitions": [0]}]},
         UNREGISTER_BROKER: {},
@@ -105,7 +124,12 @@ def administer(cli, sasl):
 
 
 def login_options():
-    settings = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=SCRAM-SHA-256", "sasl.username=bob", f"sasl.password={PASSWORD}"]
+    settings = [
+        "security.protocol=SASL_PLAINTEXT",
+        "sasl.mechanism=SCRAM-SHA-256",
+        "sasl.username=bob",
+        f"sasl.password={PASSWORD}",
+    ]
     return [word for setting in settings for word in ("-X", setting)]
 
 
@@ -134,7 +158,11 @@ def check_changes(report, lines, token):
         ("CreateDelegationToken", "Create", token, {"owner": "User:bob"}),
         ("ExpireDelegationToken", "Update", token, {}),
     ]:
-        found = [line["resources"][0] for line in changes if (line["api"]["operation"], line["activity_name"]) == (api, activity)]
+        found = [
+            line["resources"][0]
+            for line in changes
+            if (line["api"]["operation"], line["activity_name"]) == (api, activity)
+        ]
         passed = any(of["name"] == name and data.items() <= of["data"].items() for of in found)
         report(f"audit: {api} records its change ({activity})", passed, str(found))
     unchanged = {"ElectLeaders", "UnregisterBroker", "AddRaftVoter", "RemoveRaftVoter"}
@@ -147,7 +175,9 @@ def check_events(report, lines, token):
         return sum(line["count"] for line in lines if fields.items() <= line.items())
 
     denied, dropped = count(message="denial"), count(message="dropped", status_detail="denial")
-    report("audit: denials over the limit are counted", dropped > 0 and denied + dropped == FLOOD, f"{denied} + {dropped}")
+    report(
+        "audit: denials over the limit are counted", dropped > 0 and denied + dropped == FLOOD, f"{denied} + {dropped}"
+    )
     failed = count(status="Failure", auth_protocol="OAUTHBEARER")
     report("audit: each failed OAuth authentication is recorded once", failed == 2, str(failed))
     by_token = count(status="Success", user={"name": "bob", "credential_uid": token})
@@ -162,7 +192,9 @@ def test_stalled_sink(report, broker):
     with ThreadPoolExecutor() as threads:
         try:
             with Connection(broker.bootstrap) as admin, Connection(broker.sasl_bootstrap) as bob:
-                acls = [b"\2" + string(f"t{n}") + b"\3" + string("User:bob") + string("*") + b"\3\3" for n in range(1500)]
+                acls = [
+                    b"\2" + string(f"t{n}") + b"\3" + string("User:bob") + string("*") + b"\3\3" for n in range(1500)
+                ]
                 admin.call(CREATE_ACLS, 1, array(acls))
                 waiting = threads.submit(admin.call, CREATE_TOPICS, 2, create_topic("late", 60_000))
                 served = bob.scram("bob", "secret") == 0 and "late" not in cli.text("topics", "list")
@@ -172,8 +204,16 @@ def test_stalled_sink(report, broker):
         finally:
             # The reader of the pipe finishes only when the broker has closed it.
             broker.node.stop()
-        apis = [line["api"]["operation"] for line in map(json.loads, written.result().splitlines()) if line.get("message") == "change"]
-        report("audit: a stalled sink loses no change", (apis.count("CreateAcls"), apis.count("CreateTopics")) == (1500, 1), str(len(apis)))
+        apis = [
+            line["api"]["operation"]
+            for line in map(json.loads, written.result().splitlines())
+            if line.get("message") == "change"
+        ]
+        report(
+            "audit: a stalled sink loses no change",
+            (apis.count("CreateAcls"), apis.count("CreateTopics")) == (1500, 1),
+            str(len(apis)),
+        )
 
 
 def test_logs_record_changes_and_failures(report, broker):

@@ -2,6 +2,7 @@
 
 Each case names the principal that it must yield, or None if authentication must fail with error 58.
 """
+
 import base64
 import json
 import os
@@ -16,8 +17,14 @@ from system.harness.waiting import wait_until
 
 PACKAGE = "org.apache.kafka.common.security.oauthbearer"
 MODULE = f"{PACKAGE}.OAuthBearerLoginModule required"
-SIGNED = {"oauthbearer.sasl.server.callback.handler.class": f"{PACKAGE}.OAuthBearerValidatorCallbackHandler", "oauthbearer.sasl.jaas.config": f"{MODULE};"}
-UNSECURED = {**SIGNED, "oauthbearer.sasl.server.callback.handler.class": f"{PACKAGE}.internals.unsecured.OAuthBearerUnsecuredValidatorCallbackHandler"}
+SIGNED = {
+    "oauthbearer.sasl.server.callback.handler.class": f"{PACKAGE}.OAuthBearerValidatorCallbackHandler",
+    "oauthbearer.sasl.jaas.config": f"{MODULE};",
+}
+UNSECURED = {
+    **SIGNED,
+    "oauthbearer.sasl.server.callback.handler.class": f"{PACKAGE}.internals.unsecured.OAuthBearerUnsecuredValidatorCallbackHandler",
+}
 OPTIONS = 'unsecuredValidatorRequiredScope="read write" unsecuredValidatorPrincipalClaimName=email unsecuredValidatorScopeClaimName="scp"'
 LISTENERS = {
     "defaults": {**SIGNED, "sasl.enabled.mechanisms": "OAUTHBEARER,SCRAM-SHA-256",
@@ -53,7 +60,10 @@ class Provider:
         n = bytes.fromhex(openssl("rsa", "-in", work / "rsa", "-noout", "-modulus").decode().split("=")[1].strip())
         point, ed = (openssl("pkey", "-in", work / key, "-pubout", "-outform", "DER") for key in ("ec", "ed"))
         x, y = point[-64:-32], point[-32:]
-        rsa, ec = {"kty": "RSA", "n": url64(n), "e": "AQAB"}, {"kty": "EC", "crv": "P-256", "x": url64(x), "y": url64(y)}
+        rsa, ec = (
+            {"kty": "RSA", "n": url64(n), "e": "AQAB"},
+            {"kty": "EC", "crv": "P-256", "x": url64(x), "y": url64(y)},
+        )
         keys = {
             "unknown-type": {"kty": "future"}, "incomplete": {"kty": "RSA"}, "unknown-curve": {**ec, "crv": "future"},
             "rsa": {**rsa, "alg": "RS256", "use": "sig"}, "bare": rsa, "unknown-alg": {**rsa, "alg": "future"},
@@ -73,7 +83,9 @@ class Provider:
             (self.work / "message").write_bytes(message)
             return openssl("pkeyutl", "-sign", "-rawin", "-inkey", self.work / "ed", "-in", self.work / "message")
         pss = ["-sigopt", "rsa_padding_mode:pss", "-sigopt", "rsa_pss_saltlen:digest"] if alg[0] == "P" else []
-        signature = openssl("dgst", f"-sha{alg[2:]}", "-sign", self.work / ("ec" if alg[0] == "E" else "rsa"), *pss, data=message)
+        signature = openssl(
+            "dgst", f"-sha{alg[2:]}", "-sign", self.work / ("ec" if alg[0] == "E" else "rsa"), *pss, data=message
+        )
         if alg[0] != "E":
             return signature
         r_end = 4 + signature[3]
@@ -83,7 +95,9 @@ class Provider:
         """Returns a valid token with these changes. None removes a field; `raw` is inserted into the claims' JSON."""
         header = {"alg": "RS256", "kid": "rsa", **(header or {})}
         claims = {"sub": "alice", "iat": self.now - 7200, "exp": self.now + 7200, **claims}
-        texts = [json.dumps({name: value for name, value in part.items() if value is not None}) for part in (header, claims)]
+        texts = [
+            json.dumps({name: value for name, value in part.items() if value is not None}) for part in (header, claims)
+        ]
         message = f"{url64(texts[0].encode())}.{url64((texts[1][:-1] + raw + '}').encode())}"
         return f"{message}.{url64(self.sign(header['alg'], message.encode()))}"
 
@@ -161,13 +175,22 @@ def broker(unstarted_broker, provider):
     if broker.is_tailwater:
         broker.node.shards = 2
         broker.memory = "512MiB"
-        settings |= {"roles": "limited=Group:contractors", "authorizer.class.name": AUTHORIZER_CLASS, "super.users": "User:ANONYMOUS;User:alice"}
+        settings |= {
+            "roles": "limited=Group:contractors",
+            "authorizer.class.name": AUTHORIZER_CLASS,
+            "super.users": "User:ANONYMOUS;User:alice",
+        }
     else:
-        broker.environment["JAVA_TOOL_OPTIONS"] = f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls=file://{provider.jwks}"
+        broker.environment["JAVA_TOOL_OPTIONS"] = (
+            f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls=file://{provider.jwks}"
+        )
     broker.configure(settings).start()
 
     token = provider.token(email="a")
-    wait_until("the JWKS is loaded", lambda: outcome(broker.listeners["RENAMED"], lambda connection: connection.oauth(token)) == "a")
+    wait_until(
+        "the JWKS is loaded",
+        lambda: outcome(broker.listeners["RENAMED"], lambda connection: connection.oauth(token)) == "a",
+    )
     return broker
 
 
@@ -187,12 +210,20 @@ def test_tokens(check, broker, address, provider):
         token = provider.token(**changes)
         if expected and changes.get("exp", provider.now) < provider.now:
             expected = "expired"
-        check(f"{listener} {changes}", outcome(broker.listeners[listener.upper()], lambda c, token=token: c.oauth(token)), expected)
+        check(
+            f"{listener} {changes}",
+            outcome(broker.listeners[listener.upper()], lambda c, token=token: c.oauth(token)),
+            expected,
+        )
     alice = provider.token()
     check("a forged signature", outcome(address, lambda c: c.oauth(alice[:-20] + "A" * 20)), None)
     check("OAuth with its own authzid", outcome(address, lambda c: c.oauth(alice, "alice")), "alice")
     check("OAuth with another authzid", outcome(address, lambda c: c.oauth(alice, "admin")), None)
-    check("re-authentication as another user", outcome(address, lambda c: c.oauth(alice) or c.oauth(provider.token(sub="bob"))), None)
+    check(
+        "re-authentication as another user",
+        outcome(address, lambda c: c.oauth(alice) or c.oauth(provider.token(sub="bob"))),
+        None,
+    )
     with Connection(address) as connection:
         connection.oauth(alice)
         check("the session ends with the token", 0 < connection.session_lifetime_ms <= 7_200_000, True)
@@ -223,7 +254,9 @@ def test_scram(check, broker, address):
 @pytest.mark.brokers("standalone")
 def test_stricter_than_kafka(check, broker, address, provider):
     for name in ("*", "ANONYMOUS"):
-        check(f"the reserved name {name}", outcome(address, lambda c, name=name: c.oauth(provider.token(sub=name))), None)
+        check(
+            f"the reserved name {name}", outcome(address, lambda c, name=name: c.oauth(provider.token(sub=name))), None
+        )
     with Connection(address) as connection:
         connection.oauth(provider.token())
         for owner in (("Role", "admins"), ("User", "*")):
@@ -233,5 +266,8 @@ def test_stricter_than_kafka(check, broker, address, provider):
             connection.oauth(provider.token(groups=groups))
             check(f"a delegation token for a member of {groups!r}", connection.create_token()[0], expected)
     broker.cli.run("users", "add", "carol", stdin=b"secret\n")
-    removed = outcome(address, lambda c: c.scram("carol", "secret", before_proof=lambda: broker.cli.run("users", "remove", "carol", "-y")))
+    removed = outcome(
+        address,
+        lambda c: c.scram("carol", "secret", before_proof=lambda: broker.cli.run("users", "remove", "carol", "-y")),
+    )
     check("a user who is removed during the exchange", removed, None)

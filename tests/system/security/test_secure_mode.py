@@ -4,6 +4,7 @@ Covers every client with every SASL mechanism that it supports; Kafka's tools fo
 tokens; and certificate rotation under load.
 The tests share the broker, and the last one stops it to check the audit log of all of them.
 """
+
 import base64
 import functools
 import http.server
@@ -53,7 +54,9 @@ def make_provider(work):
     claims = {"sub": "admin", "iss": ISSUER, "aud": AUDIENCE, "iat": now, "exp": now + 3600}
     head = {"alg": "RS256", "kid": "one", "typ": "JWT"}
     signed = ".".join(url64(json.dumps(part).encode()) for part in (head, claims))
-    (work / "token").write_text(f"{signed}.{url64(openssl('dgst', '-sha256', '-sign', str(key), data=signed.encode()))}")
+    (work / "token").write_text(
+        f"{signed}.{url64(openssl('dgst', '-sha256', '-sign', str(key), data=signed.encode()))}"
+    )
 
 
 def publish(work):
@@ -108,7 +111,12 @@ def secure(broker):
 
 
 # kcat cannot supply an OAuth token.
-LOGINS = [(mechanism, client) for mechanism in MECHANISMS for client in matrix.RECORDS if (mechanism, client) != ("OAUTHBEARER", "kcat")]
+LOGINS = [
+    (mechanism, client)
+    for mechanism in MECHANISMS
+    for client in matrix.RECORDS
+    if (mechanism, client) != ("OAUTHBEARER", "kcat")
+]
 
 
 @pytest.mark.parametrize(("mechanism", "client"), LOGINS)
@@ -121,7 +129,14 @@ def test_client_authenticates(broker, secure, subtests, mechanism, client):
         ca=secure / "ca.pem",
         java_config=java_config(secure, broker.work, mechanism),
     )
-    target = Target(broker.bootstrap, broker.work, prefix=mechanism.lower(), codecs=("none",), acks=("all",), credentials=credentials)
+    target = Target(
+        broker.bootstrap,
+        broker.work,
+        prefix=mechanism.lower(),
+        codecs=("none",),
+        acks=("all",),
+        credentials=credentials,
+    )
     matrix.RECORDS[client](target, subtests)
 
 
@@ -129,11 +144,34 @@ def test_key_updates(report, address, secure, work):
     """Makes the Java client send a TLS KeyUpdate after every megabyte."""
     limits = work / "java.security"
     limits.write_text("jdk.tls.keyLimits=AES/GCM/NoPadding KeyUpdate 2^20\n")
-    line = ["java", "-Xmx256m", f"-Djava.security.properties={limits}", "-cp", JARS, "org.apache.kafka.tools.ProducerPerformance"]
-    line += ["--topic", "keys", "--num-records", "30000", "--record-size", "1000", "--throughput", "-1", "--producer.config"]
-    done = subprocess.run([*line, str(secure / "client.properties")], capture_output=True, text=True, check=False, timeout=60)
+    line = [
+        "java",
+        "-Xmx256m",
+        f"-Djava.security.properties={limits}",
+        "-cp",
+        JARS,
+        "org.apache.kafka.tools.ProducerPerformance",
+    ]
+    line += [
+        "--topic",
+        "keys",
+        "--num-records",
+        "30000",
+        "--record-size",
+        "1000",
+        "--throughput",
+        "-1",
+        "--producer.config",
+    ]
+    done = subprocess.run(
+        [*line, str(secure / "client.properties")], capture_output=True, text=True, check=False, timeout=60
+    )
     last = (done.stdout.strip().splitlines() or [""])[-1]
-    report("30 MB over a connection with a TLS key update every megabyte", last.startswith("30000 records sent") and "Exception" not in done.stdout, done.stdout[-300:] + done.stderr[-300:])
+    report(
+        "30 MB over a connection with a TLS key update every megabyte",
+        last.startswith("30000 records sent") and "Exception" not in done.stdout,
+        done.stdout[-300:] + done.stderr[-300:],
+    )
 
 
 def test_own_commands(report, broker, secure, work):
@@ -142,7 +180,15 @@ def test_own_commands(report, broker, secure, work):
     home = {**os.environ, "HOME": str(work), "XDG_CONFIG_HOME": str(work), "PASSWORD": "wonderland"}
 
     def ours(*words, file=secure / "client.properties", stdin=None):
-        done = subprocess.run([BINARY, *words, "-F", str(file)], input=stdin, env=home, capture_output=True, text=True, check=False, timeout=30)
+        done = subprocess.run(
+            [BINARY, *words, "-F", str(file)],
+            input=stdin,
+            env=home,
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=30,
+        )
         return done.stdout + done.stderr
 
     output = ours("users", "add", "bob", stdin="secret\n") + ours("users", "list")
@@ -162,7 +208,9 @@ def test_own_commands(report, broker, secure, work):
     report("acls remove", "keys" not in output, output)
     output = ours("quotas", "set", "--user", "bob", "produce=1MB") + ours("quotas", "list")
     report("quotas set, list", "user=bob" in output, output)
-    output = ours("tokens", "create", "--to", str(work / "token.properties")) + ours("info", file=work / "token.properties")
+    output = ours("tokens", "create", "--to", str(work / "token.properties")) + ours(
+        "info", file=work / "token.properties"
+    )
     report("tokens create, and authentication with the token", "CONTROLLER" in output, output)
     output = ours("users", "remove", "bob", "-y") + ours("users", "list")
     report("users remove", "bob " not in output, output)
@@ -203,31 +251,50 @@ P12 = "openssl pkcs12 -export -inkey fresh-key.pem -in fresh.pem -passout pass: 
 
 
 def test_rotate_certificate(report, address, secure):
-    done = subprocess.run([sys.executable, "-c", ROTATE, str(secure), address], input=RENEW, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", ROTATE, str(secure), address], input=RENEW, capture_output=True, text=True, check=False
+    )
     result = json.loads(done.stdout) if done.returncode == 0 else {}
     works = result.get("is_new") and not result["failed"] and not result["errors"]
-    report(f"certificate rotation under load causes no errors for {result.get('sent')} records", bool(works), done.stdout + done.stderr[-500:])
+    report(
+        f"certificate rotation under load causes no errors for {result.get('sent')} records",
+        bool(works),
+        done.stdout + done.stderr[-500:],
+    )
 
 
 def rotate_by_configuration(report, address, secure, tool):
     """Switches to a PKCS#12 keystore through AlterConfigs, and checks that an invalid keystore is rejected."""
     host, port = address.split(":")
     before = ssl.get_server_certificate((host, int(port)))
-    subprocess.run(["sh", "-c", RENEW.replace("mv fresh-key.pem server-key.pem; mv fresh.pem server.pem", P12)], check=True, cwd=secure, capture_output=True)
+    subprocess.run(
+        ["sh", "-c", RENEW.replace("mv fresh-key.pem server-key.pem; mv fresh.pem server.pem", P12)],
+        check=True,
+        cwd=secure,
+        capture_output=True,
+    )
     words = ["--entity-type", "brokers", "--entity-name", "1", "--alter", "--add-config"]
     output = tool("kafka.admin.ConfigCommand", *words, "listener.name.sasl_ssl.ssl.keystore.location=/etc/passwd")
     report("an invalid keystore is rejected", "no certificate" in output or "InvalidConfiguration" in output, output)
-    output = tool("kafka.admin.ConfigCommand", *words, f"listener.name.sasl_ssl.ssl.keystore.location={secure}/other.p12")
-    report("a PKCS#12 keystore takes effect immediately", ssl.get_server_certificate((host, int(port))) != before, output)
+    output = tool(
+        "kafka.admin.ConfigCommand", *words, f"listener.name.sasl_ssl.ssl.keystore.location={secure}/other.p12"
+    )
+    report(
+        "a PKCS#12 keystore takes effect immediately", ssl.get_server_certificate((host, int(port))) != before, output
+    )
 
 
 def test_unusual_tls_records(report, address, secure):
     """Sends TLS records that no stock client would."""
     host, port = address.split(":")
-    with ssl.create_default_context(cafile=secure / "ca.pem").wrap_socket(socket.create_connection((host, port), 30), server_hostname=host) as peer:
+    with ssl.create_default_context(cafile=secure / "ca.pem").wrap_socket(
+        socket.create_connection((host, port), 30), server_hostname=host
+    ) as peer:
         for byte in bytes.fromhex("0000000a 0012 0000 00000007 ffff"):
             peer.send(bytes([byte]))
-        report("a request split into one-byte TLS records gets a response", peer.makefile("rb").read(8)[4:] == b"\0\0\0\7")
+        report(
+            "a request split into one-byte TLS records gets a response", peer.makefile("rb").read(8)[4:] == b"\0\0\0\7"
+        )
     with socket.create_connection((host, port), 30) as peer:
         peer.sendall(b"\x16\x03\x01\xff\xff")
         report("an oversized TLS record gets at most an alert", peer.makefile("rb").read()[:1] in (b"", b"\x15"))
@@ -241,35 +308,83 @@ def test_unusual_tls_records(report, address, secure):
 def test_multiple_listeners(report, secure, work, started):
     """Tests a plaintext and a TLS listener, each with a port per shard, and mutual TLS on the admin API."""
     plain, encrypted, admin_address = (free_address() for _ in range(3))
-    flags = ["--set", f"listeners=PLAINTEXT://{plain},SSL://{encrypted}", "--tls-cert", secure / "server.pem", "--tls-key", secure / "server-key.pem"]
-    flags += ["--shard-direct", "--shard-port-base", 0, "--admin", admin_address, "--admin-tls", "--admin-client-ca", secure / "ca.pem"]
+    flags = [
+        "--set",
+        f"listeners=PLAINTEXT://{plain},SSL://{encrypted}",
+        "--tls-cert",
+        secure / "server.pem",
+        "--tls-key",
+        secure / "server-key.pem",
+    ]
+    flags += [
+        "--shard-direct",
+        "--shard-port-base",
+        0,
+        "--admin",
+        admin_address,
+        "--admin-tls",
+        "--admin-client-ca",
+        secure / "ca.pem",
+    ]
     with started("serve", "--data-dir", work / "data", "--disk-reserve", "64MiB", "--shards", 2, *flags) as broker:
         wait_for_port(broker.process, plain)
-        cli, tls = Cli("ours", plain, str(work)), ["-b", encrypted, "-X", "security.protocol=SSL", "-X", f"ssl.ca.location={secure}/ca.pem"]
+        cli, tls = (
+            Cli("ours", plain, str(work)),
+            ["-b", encrypted, "-X", "security.protocol=SSL", "-X", f"ssl.ca.location={secure}/ca.pem"],
+        )
         cli.run("topics", "create", "both", "-p", 2)
         for partition in (0, 1):
             cli.run("produce", "both", "x", "-p", partition, *tls)
         ports = {row["address"] for row in cli.rows("info") + cli.rows("info", *tls)}
-        report("each shard has a port for each listener", len(ports) == 4 and cli.text("consume", "both") == "x\nx\n", str(ports))
+        report(
+            "each shard has a port for each listener",
+            len(ports) == 4 and cli.text("consume", "both") == "x\nx\n",
+            str(ports),
+        )
         context = ssl.create_default_context(cafile=secure / "ca.pem")
 
         def is_accepted():
             try:
-                return b"tailwater_info" in urllib.request.urlopen(f"https://{admin_address}/metrics", timeout=30, context=context).read()
+                return (
+                    b"tailwater_info"
+                    in urllib.request.urlopen(f"https://{admin_address}/metrics", timeout=30, context=context).read()
+                )
             except OSError:
                 return False
 
         without = is_accepted()
         context.load_cert_chain(secure / "server.pem", secure / "server-key.pem")
         report("the admin API requires a client certificate", is_accepted() and not without)
-        cli.run("latency", *tls, "-X", f"ssl.certificate.location={secure}/server.pem", "-X", f"ssl.key.location={secure}/server-key.pem")
+        cli.run(
+            "latency",
+            *tls,
+            "-X",
+            f"ssl.certificate.location={secure}/server.pem",
+            "-X",
+            f"ssl.key.location={secure}/server-key.pem",
+        )
         (secure / "ca-key.pem").chmod(0o644)
-        output = cli.text("doctor", "--secure", "--listen", "0.0.0.0:9092", "--advertise", "h:9092", "--data-dir", secure.parent, status=1)
-        report("doctor reports a world-readable private key", "chmod 600" in output and "accepts unauthenticated clients" not in output, output)
+        output = cli.text(
+            "doctor",
+            "--secure",
+            "--listen",
+            "0.0.0.0:9092",
+            "--advertise",
+            "h:9092",
+            "--data-dir",
+            secure.parent,
+            status=1,
+        )
+        report(
+            "doctor reports a world-readable private key",
+            "chmod 600" in output and "accepts unauthenticated clients" not in output,
+            output,
+        )
 
 
 def test_tools(report, broker, address, secure, work):
     """Runs Kafka's admin tools as an administrator would."""
+
     def tool(name, *words, config=secure / "client.properties"):
         line = [*JAVA, "-Xmx256m", "-cp", JARS, name, "--bootstrap-server", address, "--command-config", str(config)]
         done = subprocess.run([*line, *words], capture_output=True, text=True, check=False, timeout=60)
@@ -277,13 +392,42 @@ def test_tools(report, broker, address, secure, work):
 
     acls, configs = "org.apache.kafka.tools.AclCommand", "kafka.admin.ConfigCommand"
     tokens = "org.apache.kafka.tools.DelegationTokenCommand"
-    tool(acls, "--add", "--allow-principal", "User:alice", "--operation", "read", "--topic", "orders", "--resource-pattern-type", "prefixed")
+    tool(
+        acls,
+        "--add",
+        "--allow-principal",
+        "User:alice",
+        "--operation",
+        "read",
+        "--topic",
+        "orders",
+        "--resource-pattern-type",
+        "prefixed",
+    )
     listed = tool(acls, "--list", "--principal", "User:alice")
     report("kafka-acls", "name=orders, patternType=PREFIXED" in listed and "operation=READ" in listed, listed)
-    output = tool(configs, "--alter", "--add-config", "SCRAM-SHA-256=[password=wonderland]", "--entity-type", "users", "--entity-name", "alice")
+    output = tool(
+        configs,
+        "--alter",
+        "--add-config",
+        "SCRAM-SHA-256=[password=wonderland]",
+        "--entity-type",
+        "users",
+        "--entity-name",
+        "alice",
+    )
     listed = tool(configs, "--describe", "--entity-type", "users", "--entity-name", "alice")
     report("kafka-configs: a user", "SCRAM-SHA-256=iterations=4096" in listed, output + listed)
-    tool(configs, "--alter", "--add-config", "producer_byte_rate=1048576", "--entity-type", "users", "--entity-name", "alice")
+    tool(
+        configs,
+        "--alter",
+        "--add-config",
+        "producer_byte_rate=1048576",
+        "--entity-type",
+        "users",
+        "--entity-name",
+        "alice",
+    )
     listed = tool(configs, "--describe", "--entity-type", "users", "--entity-name", "alice")
     report("kafka-configs: a quota", "producer_byte_rate=1048576" in listed, listed)
     made = tool(tokens, "--create", "--max-life-time-period", "-1")
@@ -293,7 +437,7 @@ def test_tools(report, broker, address, secure, work):
         file = work / "by-token.properties"
         text = (secure / "client.properties").read_text()
         login = f'username="{found[1]}" password="{found[2]}" tokenauth="true";'
-        file.write_text(re.sub(r'username=.*', lambda _: login, text))
+        file.write_text(re.sub(r"username=.*", lambda _: login, text))
         broker.command("topics", "create", "listed-by-token")
         listed = tool("org.apache.kafka.tools.TopicCommand", "--list", config=file)
         report("authentication with a delegation token", "listed-by-token" in listed, listed)
@@ -321,7 +465,19 @@ def test_audit_log_after_shutdown(report, broker):
     mechanisms = {line["auth_protocol"] for line in logins if line["status"] == "Success"}
     report("the audit log records every SASL mechanism", mechanisms >= set(MECHANISMS), str(mechanisms))
     rejected = [line for line in logins if line["status"] == "Failure"]
-    report("the audit log records failed authentications", any(line["user"]["name"] == "admin" for line in rejected), str(rejected[:2]))
+    report(
+        "the audit log records failed authentications",
+        any(line["user"]["name"] == "admin" for line in rejected),
+        str(rejected[:2]),
+    )
     made = [line for line in lines if line["class_uid"] == 6003 and line["api"]["operation"] == "CreateTopics"]
-    report("the audit log records who created topics", all(line["actor"]["user"]["name"] == "admin" for line in made) and bool(made), str(made[:2]))
-    report("the audit log includes changes made just before shutdown", any(line["resources"][0]["name"] == "last" for line in made), str(made[-2:]))
+    report(
+        "the audit log records who created topics",
+        all(line["actor"]["user"]["name"] == "admin" for line in made) and bool(made),
+        str(made[:2]),
+    )
+    report(
+        "the audit log includes changes made just before shutdown",
+        any(line["resources"][0]["name"] == "last" for line in made),
+        str(made[-2:]),
+    )

@@ -3,6 +3,7 @@
 Each broker starts once, with one listener per configuration. A client learns its principal from the owner of a
 delegation token that it creates.
 """
+
 import json
 import os
 import re
@@ -98,7 +99,9 @@ def inline(material, *files):
 
 def inline_stores(material, key, chain, trust):
     values = {"ssl.keystore.key": key, "ssl.keystore.certificate.chain": chain, "ssl.truststore.certificates": trust}
-    return {"ssl.keystore.type": "PEM", "ssl.truststore.type": "PEM"} | {name: inline(material, file) for name, file in values.items()}
+    return {"ssl.keystore.type": "PEM", "ssl.truststore.type": "PEM"} | {
+        name: inline(material, file) for name, file in values.items()
+    }
 
 
 def listeners(material):
@@ -134,7 +137,9 @@ def listeners(material):
 
 
 # Material that Kafka on Java 17 does not read.
-OURS_ONLY = {name: (keystore(f"{name}.pem", KEY_PASSWORD), {None: ANONYMOUS}) for name in ("aes", "pbes2-3des", "pkcs1", "sec1")}
+OURS_ONLY = {
+    name: (keystore(f"{name}.pem", KEY_PASSWORD), {None: ANONYMOUS}) for name in ("aes", "pbes2-3des", "pkcs1", "sec1")
+}
 VERSIONS = {"TLSv1.2": ssl.TLSVersion.TLSv1_2, "TLSv1.3": ssl.TLSVersion.TLSv1_3}
 DISABLED_VERSIONS = {"tls12": "TLSv1.3", "tls13": "TLSv1.2"}
 
@@ -145,7 +150,9 @@ def lines(material, settings, prefix=""):
 
 def listener_lines(material, cases):
     """Returns the settings of a broker with these TLS listeners."""
-    config = [line for name, (settings, _) in cases.items() for line in lines(material, settings, f"listener.name.{name}.")]
+    config = [
+        line for name, (settings, _) in cases.items() for line in lines(material, settings, f"listener.name.{name}.")
+    ]
     protocols = "".join(f",{name.upper()}:SSL" for name in cases)
     config.append(f"listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT{protocols}")
     config.append(f"delegation.token.secret.key={os.urandom(16).hex()}")
@@ -223,12 +230,23 @@ def command_line(material, address, settings):
     file = material / "client.properties"
     file.write_text("\n".join(["security.protocol=SSL", *lines(material, settings)]))
     env = {**os.environ, "HOME": str(material), "XDG_CONFIG_HOME": str(material)}
-    done = subprocess.run([BINARY, "topics", "list", "-b", address, "-F", file], env=env, capture_output=True, text=True, check=False, timeout=120)
+    done = subprocess.run(
+        [BINARY, "topics", "list", "-b", address, "-F", file],
+        env=env,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=120,
+    )
     return done.stderr if done.returncode else None
 
 
 def pem_client(key):
-    return store("truststore", "x.crt") | {"ssl.certificate.location": "$MATERIAL/of-y.crt", "ssl.key.location": f"$MATERIAL/{key}", "ssl.key.password": KEY_PASSWORD}
+    return store("truststore", "x.crt") | {
+        "ssl.certificate.location": "$MATERIAL/of-y.crt",
+        "ssl.key.location": f"$MATERIAL/{key}",
+        "ssl.key.password": KEY_PASSWORD,
+    }
 
 
 @pytest.mark.brokers("standalone", "kafka")
@@ -238,16 +256,31 @@ def test_command_line(report, material, addresses):
         ("JKS truststore", "jks", store("truststore", "x.jks"), None),
         ("JKS truststore without its password", "jks", store("truststore", "x.jks", None), None),
         ("truststore with a key trusts that key's certificate", "jks", store("truststore", "both.p12"), None),
-        ("truststore with a key does not trust that key's CA", "chain", store("truststore", "both.p12"), "UnknownIssuer"),
+        (
+            "truststore with a key does not trust that key's CA",
+            "chain",
+            store("truststore", "both.p12"),
+            "UnknownIssuer",
+        ),
         ("legacy PKCS#12 keystore", "pem", trusts_x | keystore("client.p12", STORE_PASSWORD), None),
         ("JKS keystore with a key password", "leaf", trusts_x | keystore("both.jks", KEY_PASSWORD), None),
         ("encrypted PKCS#8", "pem", pem_client("client-aes.key"), None),
-        ("inline PEM", "pem", inline_stores(material, "client-aes.key", "of-y.crt", "x.crt") | {"ssl.key.password": KEY_PASSWORD}, None),
+        (
+            "inline PEM",
+            "pem",
+            inline_stores(material, "client-aes.key", "of-y.crt", "x.crt") | {"ssl.key.password": KEY_PASSWORD},
+            None,
+        ),
         ("v1 client certificate", "pem", trusts_x | keystore("v1.pem"), None),
         ("v1 broker without verification", "v1", {"enable.ssl.certificate.verification": "false"}, None),
         ("v1 broker without host name check", "v1", trusts_x | any_host, None),
         ("the host name is checked by default", "v1", trusts_x, "not valid for name"),
-        ("the chain is checked without host name check", "v1", store("truststore", "y.crt") | any_host, "UnknownIssuer"),
+        (
+            "the chain is checked without host name check",
+            "v1",
+            store("truststore", "y.crt") | any_host,
+            "UnknownIssuer",
+        ),
         ("PKCS#12 with an empty password", "pem", trusts_x | store("keystore", "open.p12", None), None),
         ("ssl.enabled.protocols", "tls12", trusts_x | {"ssl.enabled.protocols": "TLSv1.3"}, "TLS"),
     ]:
@@ -259,7 +292,16 @@ def shell(material, script, typed=()):
     """Runs a script without a terminal, so that password prompts read the lines in `typed`."""
     env = {**os.environ, "STORE": STORE_PASSWORD, "KEY": KEY_PASSWORD}
     typed = "".join(f"{line}\n" for line in typed)
-    done = subprocess.run(["bash", "-ec", script], cwd=material, env=env, input=typed, text=True, capture_output=True, check=False, start_new_session=True)
+    done = subprocess.run(
+        ["bash", "-ec", script],
+        cwd=material,
+        env=env,
+        input=typed,
+        text=True,
+        capture_output=True,
+        check=False,
+        start_new_session=True,
+    )
     assert done.returncode == 0, done.stderr[-2000:]
 
 
@@ -287,7 +329,9 @@ def test_conversions(report, material, addresses):
 
 def test_startup_errors(subtests, material, work):
     key = (material / "broker.key").read_text()
-    (material / "truncated.pem").write_text((material / "broker.crt").read_text() + key.replace("\n", " ").split("-----END")[0])
+    (material / "truncated.pem").write_text(
+        (material / "broker.crt").read_text() + key.replace("\n", " ").split("-----END")[0]
+    )
     secrets = [key.splitlines()[3], json.dumps(list(key.splitlines()[3].encode()))[1:-1], "hunter2"]
     for reason, settings in [
         ("malformed PEM", keystore("truncated.pem")),
@@ -319,7 +363,9 @@ def serve_with_jwks(work, endpoint, truststore):
         f"sasl.oauthbearer.jwks.endpoint.url=https://127.0.0.1:{endpoint.getsockname()[1]}/",
     ]
     module = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule"
-    (work / "jwks.properties").write_text(f"listener.name.sasl_plaintext.oauthbearer.sasl.jaas.config={module} required {options};")
+    (work / "jwks.properties").write_text(
+        f"listener.name.sasl_plaintext.oauthbearer.sasl.jaas.config={module} required {options};"
+    )
     flags = ["--config", work / "jwks.properties", *(word for one in settings for word in ("--set", one))]
     return serve(work, "--listen", f"SASL_PLAINTEXT://{free_address()}", *flags)
 

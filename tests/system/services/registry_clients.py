@@ -3,6 +3,7 @@
 Each client gets {"url", "jobs"} and returns a result for each job. A job with "bytes" is decoded to {"value"}. Any other
 registers "reference" and "schema" and encodes "value" to {"bytes"}, or fails with {"status", "error"}.
 """
+
 import base64
 import json
 import subprocess
@@ -36,11 +37,22 @@ def protobuf(more="", id_type="int32"):
 def json_schema(more=None, id_type="integer"):
     properties = {"id": {"type": id_type}, "address": {"$ref": "address.json"}, **(more or {})}
     dialect = "http://json-schema.org/draft-07/schema#"
-    return json.dumps({"$schema": dialect, "title": "Order", "type": "object", "properties": properties, "additionalProperties": False})
+    return json.dumps(
+        {
+            "$schema": dialect,
+            "title": "Order",
+            "type": "object",
+            "properties": properties,
+            "additionalProperties": False,
+        }
+    )
 
 
 ADDRESSES = {
-    "AVRO": ("shop.Address", '{"type":"record","name":"Address","namespace":"shop","fields":[{"name":"city","type":"string"}]}'),
+    "AVRO": (
+        "shop.Address",
+        '{"type":"record","name":"Address","namespace":"shop","fields":[{"name":"city","type":"string"}]}',
+    ),
     "PROTOBUF": ("shop/address.proto", 'syntax = "proto3"; package shop; message Address { string city = 1; }'),
     "JSON": ("address.json", '{"type":"object","properties":{"city":{"type":"string"}}}'),
 }
@@ -50,7 +62,11 @@ ORDERS = {
     "PROTOBUF": [protobuf(), protobuf("string note = 3;"), protobuf(id_type="string")],
     "JSON": [json_schema(), json_schema({"note": {"type": "string"}}), json_schema(id_type="string")],
 }
-VALUES = [{"id": 7, "address": {"city": "Tromsø"}}, {"id": 8, "address": {"city": "Oslo"}, "note": "fragile"}, {"id": "9", "address": {"city": "Bergen"}}]
+VALUES = [
+    {"id": 7, "address": {"city": "Tromsø"}},
+    {"id": 8, "address": {"city": "Oslo"}, "note": "fragile"},
+    {"id": "9", "address": {"city": "Bergen"}},
+]
 
 
 def descriptors(text):
@@ -77,7 +93,9 @@ def python_write(client, job, context):
         return ProtobufSerializer(order, client)(json_format.ParseDict(job["value"], order()), context)
     target = job["reference"]
     client.register_schema(target["subject"], sr.Schema(target["schema"], job["type"]))
-    reference = sr.SchemaReference(target["name"], target["subject"], client.get_latest_version(target["subject"]).version)
+    reference = sr.SchemaReference(
+        target["name"], target["subject"], client.get_latest_version(target["subject"]).version
+    )
     schema = sr.Schema(job["schema"], job["type"], [reference])
     serializer = AvroSerializer(client, schema) if job["type"] == "AVRO" else JSONSerializer(schema, client)
     return serializer(job["value"], context)
@@ -87,7 +105,9 @@ def python_read(client, job, context):
     data = base64.b64decode(job["bytes"])
     if job["type"] == "PROTOBUF":
         return json_format.MessageToDict(ProtobufDeserializer(message_class(job), None, client)(data, context))
-    return (AvroDeserializer(client) if job["type"] == "AVRO" else JSONDeserializer(None, schema_registry_client=client))(data, context)
+    return (
+        AvroDeserializer(client) if job["type"] == "AVRO" else JSONDeserializer(None, schema_registry_client=client)
+    )(data, context)
 
 
 def python_client(url, jobs):
@@ -106,13 +126,17 @@ def python_client(url, jobs):
 def external_client(*words):
     def call(url, jobs):
         given = json.dumps({"url": url, "jobs": jobs})
-        return json.loads(subprocess.run(words, input=given, stdout=subprocess.PIPE, text=True, timeout=300, check=True).stdout)
+        return json.loads(
+            subprocess.run(words, input=given, stdout=subprocess.PIPE, text=True, timeout=300, check=True).stdout
+        )
 
     return call
 
 
 CLIENTS = {
     "python": python_client,
-    "javascript": external_client("env", f"NODE_PATH={CACHE}/node/node_modules", "node", Path(__file__).parent / "node/client.js"),
+    "javascript": external_client(
+        "env", f"NODE_PATH={CACHE}/node/node_modules", "node", Path(__file__).parent / "node/client.js"
+    ),
     "go": external_client(CACHE / "go/client"),
 }

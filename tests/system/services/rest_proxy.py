@@ -1,11 +1,11 @@
 """A client of the REST Proxy v2 API."""
+
 import base64
 import contextlib
 import json
 
-from system.harness.waiting import wait_until
-
 from system.harness.deployment import unique
+from system.harness.waiting import wait_until
 from system.harness.web import send_request
 
 V2 = "application/vnd.kafka.v2+json"
@@ -48,7 +48,9 @@ def create_topic(http_url, partitions=1, name=None, configs=None):
 
 
 def produce(http_url, topic, records, format="json", **schemas):
-    response = call("POST", f"{http_url}/topics/{topic}", {"records": records, **schemas}, content_type=media_type(format))
+    response = call(
+        "POST", f"{http_url}/topics/{topic}", {"records": records, **schemas}, content_type=media_type(format)
+    )
     assert [it["error"] for it in response["offsets"]] == [None] * len(records), response
     return response
 

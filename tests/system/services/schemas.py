@@ -1,4 +1,5 @@
 """Requests for the registry."""
+
 import json
 
 from system.harness.deployment import unique
@@ -7,7 +8,9 @@ from system.harness.web import request
 
 def record(*fields, name="Order"):
     """Returns a request with an Avro record of `int` fields. Those that end in `?` have a default."""
-    fields = [{"name": each.rstrip("?"), "type": "int", **({"default": 0} if each.endswith("?") else {})} for each in fields]
+    fields = [
+        {"name": each.rstrip("?"), "type": "int", **({"default": 0} if each.endswith("?") else {})} for each in fields
+    ]
     return {"schema": json.dumps({"type": "record", "name": name, "fields": fields})}
 
 

@@ -1,9 +1,9 @@
 """Brokers with the registry and the HTTP API."""
-from system.harness.waiting import wait_until
 
 from system.harness.cluster import Standalone
 from system.harness.deployment import unique
 from system.harness.services import ServicesProcess, SupervisedServices
+from system.harness.waiting import wait_until
 from system.harness.web import local_url, request
 
 
@@ -15,7 +15,9 @@ class Stack:
         self.origin = local_url()
         names, flags = ["registry", "http"], ["--http-origins", self.origin]
         if isinstance(broker, Standalone):
-            self.instances = [SupervisedServices(broker, ["console", *names], *flags, "--console-messages", "true").start()]
+            self.instances = [
+                SupervisedServices(broker, ["console", *names], *flags, "--console-messages", "true").start()
+            ]
         else:
             broker.start()
             self.instances = [ServicesProcess(broker, names, *flags).start() for _ in range(2)]
@@ -26,6 +28,10 @@ class Stack:
     def topic(self, partitions=1, configs=None):
         """Creates a topic through the HTTP API."""
         name = unique("orders")
-        request("POST", f"{self.api}/v1/topics", {"name": name, "partitions": partitions, "configs": configs or {}}).ok(201)
-        wait_until("the topic has leaders", lambda: request("GET", f"{self.api}/v1/topics/{name}/records").status == 200)
+        request("POST", f"{self.api}/v1/topics", {"name": name, "partitions": partitions, "configs": configs or {}}).ok(
+            201
+        )
+        wait_until(
+            "the topic has leaders", lambda: request("GET", f"{self.api}/v1/topics/{name}/records").status == 200
+        )
         return name

@@ -1,4 +1,5 @@
 """The section `users` of `apply`, and `apply` over HTTP."""
+
 import json
 from concurrent.futures import ThreadPoolExecutor, as_completed
 
@@ -73,11 +74,23 @@ def test_literal_passwords_are_rejected_without_being_printed(broker):
 
 
 def test_http_shows_a_diff_and_then_applies_it(broker, post):
-    file = {"topics": {"orders": {"partitions": 2}}, "schemas": {"orders-value": SCHEMA}, "users": {"carol": {"password": "env:PASSWORD"}}}
+    file = {
+        "topics": {"orders": {"partitions": 2}},
+        "schemas": {"orders-value": SCHEMA},
+        "users": {"carol": {"password": "env:PASSWORD"}},
+    }
     secrets = {"env:PASSWORD": "hunter5"}
-    for query, status, outcomes in ("diff=true", "differs", ["not_applied"] * 3), ("", "applied", ["applied"] * 3), ("", "in_sync", []):
+    for query, status, outcomes in (
+        ("diff=true", "differs", ["not_applied"] * 3),
+        ("", "applied", ["applied"] * 3),
+        ("", "in_sync", []),
+    ):
         report = post(file, query, secrets=secrets).ok()
-        assert (report["status"], [it["outcome"] for it in report["changes"]], report["warnings"]) == (status, outcomes, [])
+        assert (report["status"], [it["outcome"] for it in report["changes"]], report["warnings"]) == (
+            status,
+            outcomes,
+            [],
+        )
         assert ("+ topic orders\n    partitions: 2\n" in report["diff"]) == bool(outcomes)
     broker.cli.run("topics", "list", *login(broker, "carol:hunter5"))
     post("topics: {}", "prune=true").rejected(42201, "destructive")
@@ -90,14 +103,20 @@ def test_http_shows_a_diff_and_then_applies_it(broker, post):
 
 
 def test_http_callers_have_only_their_own_permissions(broker, post):
-    reader, topic = broker.user("reader", "cluster=describe", "topic:own=all", "topic:kept=describe"), broker.topic(name="kept")
+    reader, topic = (
+        broker.user("reader", "cluster=describe", "topic:own=all", "topic:kept=describe"),
+        broker.topic(name="kept"),
+    )
     post("topics: {a: {}}", user=None).rejected(40101)
     users, secrets = {"users": {"root": {"password": "env:P"}}}, {"env:P": broker.root.split(":")[1]}
     for file in ({"topics": {"other": {}}}, {"schemas": {"other-value": SCHEMA}}, users):
         post(file, user=reader, secrets=secrets).rejected(40301)
     assert "cannot be compared" in post(users, "diff=true", reader, secrets=secrets).ok()["diff"]
     report = post("topics: {own: {}}", "prune=true&allow_destructive=true", reader).ok(403)
-    assert [(it["resource"], it["outcome"]) for it in report["changes"]] == [("topic own", "applied"), (f"topic {topic}", "failed")]
+    assert [(it["resource"], it["outcome"]) for it in report["changes"]] == [
+        ("topic own", "applied"),
+        (f"topic {topic}", "failed"),
+    ]
 
 
 def test_remote_files_cannot_read_the_host(broker, post):

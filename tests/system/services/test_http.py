@@ -1,4 +1,5 @@
 """The stateless HTTP API and live streams."""
+
 import contextlib
 import functools
 import http.server
@@ -9,13 +10,13 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from system.harness.browser import Browser
-from system.harness.waiting import wait_until
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
 from system import ROOT
+from system.harness.browser import Browser
 from system.harness.deployment import unique
+from system.harness.waiting import wait_until
 from system.harness.web import authority, events, open_request, request
 from system.services.schemas import record
 
@@ -26,12 +27,20 @@ any_broker = pytest.mark.brokers("standalone", "cluster", "kafka")
 def test_records_are_read_by_offset_and_time(stack):
     url = f"{stack.api}/v1/topics/{stack.topic()}/records"
     now = 4_000_000_000_000
-    assert request("POST", f"{url}?key=k", b'{"a":1}', {"Kafka-Header-Trace": "x"}).ok() == {"partition": 0, "offset": 0}
-    results = request("POST", f"{url}/batch", [{"value": "text"}, {"value": "/wE=", "value_encoding": "base64"}, {}]).ok()["results"]
+    assert request("POST", f"{url}?key=k", b'{"a":1}', {"Kafka-Header-Trace": "x"}).ok() == {
+        "partition": 0,
+        "offset": 0,
+    }
+    results = request(
+        "POST", f"{url}/batch", [{"value": "text"}, {"value": "/wE=", "value_encoding": "base64"}, {}]
+    ).ok()["results"]
     assert [each["offset"] for each in results] == [1, 2, 3]
     read = request("GET", url).ok()
     values = [(each["value"], each["value_encoding"]) for each in read["records"]]
-    assert values == [({"a": 1}, "json"), ("text", "text"), ("/wE=", "base64"), (None, "none")] and read["next_offset"] == 4
+    assert (
+        values == [({"a": 1}, "json"), ("text", "text"), ("/wE=", "base64"), (None, "none")]
+        and read["next_offset"] == 4
+    )
     first = read["records"][0]
     assert (first["key"], first["headers"][0]["key"]) == ("k", "trace")
     assert [each["offset"] for each in request("GET", f"{url}?offset=2&limit=1").ok()["records"]] == [2]
@@ -64,7 +73,7 @@ def test_topics_and_groups_are_managed(stack):
     assert request("GET", group).ok()["lag"] == 2
     request("DELETE", group).ok(204)
     request("PATCH", url, {"partitions": 2, "configs": {"retention.ms": "600000"}}).ok(204)
-    changed = lambda it: len(it.get("partitions", [])) == 2 and it["configs"]["retention.ms"] == "600000"  # noqa: E731
+    changed = lambda it: len(it.get("partitions", [])) == 2 and it["configs"]["retention.ms"] == "600000"
     wait_until("the topic has changed", lambda: changed(request("GET", url).json))
     request("DELETE", url).ok(204)
     wait_until("the topic is gone", lambda: request("GET", url).status == 404)
@@ -90,7 +99,11 @@ def test_streams_resume_on_any_instance(stack):
     with open_request("GET", f"{stack.apis[-1]}{path}/events", headers={"Last-Event-ID": position}) as stream:
         first = list(itertools.islice((each for each in events(stream) if each[0] == "message"), 14))
     values = [data["value"] for _, _, data in first]
-    with connect(f"ws://{authority(stack.api)}{path}/websocket?position={first[-1][1]}", subprotocols=["tailwater.v1"], proxy=None) as stream:
+    with connect(
+        f"ws://{authority(stack.api)}{path}/websocket?position={first[-1][1]}",
+        subprotocols=["tailwater.v1"],
+        proxy=None,
+    ) as stream:
         request("POST", f"{stack.api}{path}/records", b"30").ok()
         while len(values) < 31:
             message = json.loads(stream.recv(60))
@@ -134,7 +147,10 @@ def test_stream_ends_when_retention_has_passed_its_position(stack):
     stack.broker.delete_records(topic, 2)
     # With another encoding, it does not join the shared fetch that may still have the records.
     with open_request("GET", f"{url}/events?position={position}&value_encoding=text") as stream:
-        assert [(kind, data.get("error_code")) for kind, _, data in events(stream)] == [("position", None), ("error", 41002)]
+        assert [(kind, data.get("error_code")) for kind, _, data in events(stream)] == [
+            ("position", None),
+            ("error", 41002),
+        ]
 
 
 def metric(stack, name):
@@ -144,7 +160,12 @@ def metric(stack, name):
 
 def test_shared_fetches_are_limited(stack):
     topics, encodings = [stack.topic() for _ in range(8)], ["auto", "text", "base64"]
-    urls = [f"{stack.api}/v1/topics/{t}/events?key_encoding={k}&value_encoding={v}" for t in topics for k in encodings for v in encodings]
+    urls = [
+        f"{stack.api}/v1/topics/{t}/events?key_encoding={k}&value_encoding={v}"
+        for t in topics
+        for k in encodings
+        for v in encodings
+    ]
     wait_until("earlier fetches have ended", lambda: metric(stack, "shared_fetches") == 0)
     with contextlib.ExitStack() as streams:
         assert {streams.enter_context(open_request("GET", url)).status for url in urls[:64] + urls[:1]} == {200}
@@ -157,7 +178,9 @@ def test_unread_responses_count_as_reads(stack):
     # JSON takes six bytes for each of these, so that the response exceeds the sockets' buffers.
     request("POST", url, b"\1" * 1_000_000).ok()
     with contextlib.ExitStack() as unread:
-        assert {unread.enter_context(open_request("GET", f"{url}?value_encoding=text")).status for _ in range(4)} == {200}
+        assert {unread.enter_context(open_request("GET", f"{url}?value_encoding=text")).status for _ in range(4)} == {
+            200
+        }
         with ThreadPoolExecutor(61) as pool:
             waiting = [pool.submit(request, "GET", f"{url}?offset=1&wait_ms=20000") for _ in range(61)]
             wait_until("a read is rejected", lambda: any(each.done() for each in waiting))
@@ -172,13 +195,20 @@ def test_other_origins_and_large_bodies_are_rejected(stack):
     assert request("GET", f"{stack.registry}/subjects", headers={"Origin": stack.origin}).status == 403
     assert request("GET", f"{stack.api}/v1/topics", headers={"Host": "rebound.example"}).status == 403
     with pytest.raises(InvalidStatus) as raised:
-        connect(f"ws://{authority(stack.api)}{path}/websocket", origin=other["Origin"], subprotocols=["tailwater.v1"], proxy=None)
+        connect(
+            f"ws://{authority(stack.api)}{path}/websocket",
+            origin=other["Origin"],
+            subprotocols=["tailwater.v1"],
+            proxy=None,
+        )
     assert raised.value.response.status_code == 403
     allowed = request("GET", f"{stack.api}{path}/records", headers={"Origin": stack.origin})
     assert allowed.ok()["records"] == [] and allowed.headers["Access-Control-Allow-Origin"] == stack.origin
     for url in (stack.api, stack.registry):
         with socket.create_connection(authority(url).split(":"), 60) as raw:
-            raw.sendall(f"POST {path}/records HTTP/1.1\r\nHost: localhost\r\nContent-Length: {1 << 30}\r\n\r\n".encode())
+            raw.sendall(
+                f"POST {path}/records HTTP/1.1\r\nHost: localhost\r\nContent-Length: {1 << 30}\r\n\r\n".encode()
+            )
             assert raw.recv(12) == b"HTTP/1.1 413"
 
 
@@ -203,5 +233,8 @@ def test_browser_resumes_after_restarts(stack):
         browser.submit("#form", text="third")
         browser.wait_for("third", "#records")
         shown = [line.split()[1] for line in browser.text("#records").splitlines()]
-        assert shown == ['{"text":"third"}', '"second"', '{"text":"first"}'] and not browser.problems, (shown, browser.problems)
+        assert shown == ['{"text":"third"}', '"second"', '{"text":"first"}'] and not browser.problems, (
+            shown,
+            browser.problems,
+        )
         pages.shutdown()

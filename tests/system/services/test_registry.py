@@ -1,13 +1,14 @@
 """The registry's REST API and its clients, and the broker's validation of schema IDs."""
+
 import base64
 import json
 
 import confluent_kafka
 import pytest
-from system.harness.waiting import wait_until
 
 from system.harness.deployment import unique
 from system.harness.services import Endpoints
+from system.harness.waiting import wait_until
 from system.harness.web import request
 from system.services.registry_clients import ADDRESSES, CLIENTS, ORDERS, VALUES, descriptors
 from system.services.schemas import caller, record, unique_record
@@ -17,11 +18,16 @@ any_broker = pytest.mark.brokers("standalone", "cluster", "kafka")
 
 def through_kafka(stack, topic, values):
     """Produces the values, and returns them as a consumer gets them."""
-    producer, errors = confluent_kafka.Producer({"bootstrap.servers": stack.broker.bootstrap, "enable.idempotence": True}), []
+    producer, errors = (
+        confluent_kafka.Producer({"bootstrap.servers": stack.broker.bootstrap, "enable.idempotence": True}),
+        [],
+    )
     for value in values:
         producer.produce(topic, value, partition=0, on_delivery=lambda error, _: errors.append(error))
     assert producer.flush(60) == 0 and not any(errors), errors
-    consumer = confluent_kafka.Consumer({"bootstrap.servers": stack.broker.bootstrap, "group.id": topic, "enable.auto.commit": False})
+    consumer = confluent_kafka.Consumer(
+        {"bootstrap.servers": stack.broker.bootstrap, "group.id": topic, "enable.auto.commit": False}
+    )
     consumer.assign([confluent_kafka.TopicPartition(topic, 0, 0)])
     try:
         return [message.value() for message in consumer.consume(len(values), 60)]
@@ -39,7 +45,16 @@ def test_clients_round_trip_every_format(stack):
         reference = {"name": name, "subject": name if kind == "PROTOBUF" else unique("address"), "schema": address}
         for schema, value in zip(schemas, VALUES):
             compiled = descriptors(schema) if kind == "PROTOBUF" else None
-            jobs.append({"type": kind, "topic": topic, "reference": reference, "schema": schema, "value": value, "descriptors": compiled})
+            jobs.append(
+                {
+                    "type": kind,
+                    "topic": topic,
+                    "reference": reference,
+                    "schema": schema,
+                    "value": value,
+                    "descriptors": compiled,
+                }
+            )
     written = {name: client(stack.registry, jobs) for name, client in CLIENTS.items()}
     reads = {}
     for index, job in enumerate(jobs):
@@ -69,8 +84,13 @@ def test_versions_are_deleted_in_two_steps(stack):
     first = unique_record()
     first_id = call("POST", f"{subject}/versions", first).ok()["id"]
     # Any instance knows it at once.
-    assert json.loads(caller(stack.registries[-1])("GET", f"/schemas/ids/{first_id}").ok()["schema"]) == json.loads(first["schema"])
-    assert call("POST", f"{subject}/versions", {"schema": json.dumps(json.loads(first["schema"]), indent=2)}).ok()["id"] == first_id
+    assert json.loads(caller(stack.registries[-1])("GET", f"/schemas/ids/{first_id}").ok()["schema"]) == json.loads(
+        first["schema"]
+    )
+    assert (
+        call("POST", f"{subject}/versions", {"schema": json.dumps(json.loads(first["schema"]), indent=2)}).ok()["id"]
+        == first_id
+    )
     assert call("POST", subject, first).ok()["version"] == 1
     call("POST", subject, record("other")).rejected(40403)
     call("GET", f"{subject}/versions/2").rejected(40402)
@@ -97,11 +117,16 @@ def test_each_level_checks_its_directions_and_versions(stack):
         subject = unique("s")
         for fields in history:
             call("POST", f"/subjects/{subject}/versions", record(*fields)).ok()
-        for level in ["NONE", *(base + suffix for base in ("BACKWARD", "FORWARD", "FULL") for suffix in ("", "_TRANSITIVE"))]:
+        for level in [
+            "NONE",
+            *(base + suffix for base in ("BACKWARD", "FORWARD", "FULL") for suffix in ("", "_TRANSITIVE")),
+        ]:
             assert call("PUT", f"/config/{subject}", {"compatibility": level}).ok()["compatibility"] == level
             checked = call("POST", f"/compatibility/subjects/{subject}/versions?verbose=true", record(*candidate)).ok()
             assert checked["is_compatible"] == (level in {"NONE", *accepted_by}), (level, candidate, checked)
-    call("POST", f"/subjects/{subject}/versions", record("a", "c")).rejected(409, "READER_FIELD_MISSING_DEFAULT_VALUE at /fields/1")
+    call("POST", f"/subjects/{subject}/versions", record("a", "c")).rejected(
+        409, "READER_FIELD_MISSING_DEFAULT_VALUE at /fields/1"
+    )
     call("PUT", f"/config/{subject}", {"compatibility": "SIDEWAYS"}).rejected(42203)
 
 
@@ -170,25 +195,36 @@ def test_bad_schemas_are_rejected(stack):
     ]:
         response = call("POST", path, {"schemaType": kind, "schema": schema})
         assert (response.status, response.json["error_code"]) == (422, 42201), (kind, schema[:60], response.body[:500])
-    assert request("POST", stack.registry + path, b"[" * deep, {"Content-Type": "application/json"}).status in (400, 422)
+    assert request("POST", stack.registry + path, b"[" * deep, {"Content-Type": "application/json"}).status in (
+        400,
+        422,
+    )
     call("GET", path).rejected(40401)
 
 
 @pytest.mark.brokers("standalone", "cluster")
 def test_broker_rejects_unregistered_ids(stack):
     call, topic = caller(stack.registry), stack.topic(3, {"confluent.value.schema.validation": "true"})
-    producer = confluent_kafka.Producer({"bootstrap.servers": stack.broker.bootstrap, "compression.type": "zstd", "linger.ms": 0})
+    producer = confluent_kafka.Producer(
+        {"bootstrap.servers": stack.broker.bootstrap, "compression.type": "zstd", "linger.ms": 0}
+    )
 
     def is_accepted(value, partition=0):
         errors = []
         producer.produce(topic, value, partition=partition, on_delivery=lambda error, _: errors.append(error))
-        assert producer.flush(60) == 0 and (not errors[0] or errors[0].code() == confluent_kafka.KafkaError.INVALID_RECORD), errors
+        assert producer.flush(60) == 0 and (
+            not errors[0] or errors[0].code() == confluent_kafka.KafkaError.INVALID_RECORD
+        ), errors
         return not errors[0]
 
     def registered(subject, body):
         return b"\0" + call("POST", f"/subjects/{subject}/versions", body).ok()["id"].to_bytes(4, "big") + b"\2" * 1000
 
-    assert is_accepted(None) and not is_accepted(b"plain text") and not is_accepted(registered(f"{topic}-key", unique_record()))
+    assert (
+        is_accepted(None)
+        and not is_accepted(b"plain text")
+        and not is_accepted(registered(f"{topic}-key", unique_record()))
+    )
     # Each ID is used at once, on each broker in turn.
     for index in range(6):
         value = registered(f"{topic}-value", record("a", f"field{index}?"))

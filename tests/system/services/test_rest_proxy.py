@@ -1,13 +1,14 @@
 """The REST Proxy v2 API, through HTTP only."""
+
 import base64
 import concurrent.futures
 import contextlib
 import json
 
 import pytest
-from system.harness.waiting import wait_until
 
 from system.harness.deployment import unique
+from system.harness.waiting import wait_until
 from system.services.rest_proxy import (
     V2,
     Consumer,
@@ -81,7 +82,7 @@ def test_metadata(http_url):
 def test_binary_and_json_round_trip(http_url):
     cases = {
         "binary": [(b64(b"k"), b64(bytes(range(256)))), (None, ""), (b64(b"k"), None)],
-        "json": [({"id": 1}, {"a": [1.5, "é \" "]}), (None, 2**70), ("k", None)],
+        "json": [({"id": 1}, {"a": [1.5, 'é " ']}), (None, 2**70), ("k", None)],
     }
     for format, pairs in cases.items():
         topic = create_topic(http_url)
@@ -116,7 +117,14 @@ def test_invalid_produce_request_writes_nothing(http_url):
     url, good = f"{http_url}/topics/{topic}", {"value": b64(b"a")}
     assert "records[1].value" in fails(422, "POST", url, {"records": [good, {"value": "?"}]})
     fails(40402, "POST", url, {"records": [good, {**good, "partition": 1}]})
-    for body in [{}, [], {"records": []}, {"records": [good, 1]}, {"records": [{"headers": []}]}, {"records": [{}] * 10_001}]:
+    for body in [
+        {},
+        [],
+        {"records": []},
+        {"records": [good, 1]},
+        {"records": [{"headers": []}]},
+        {"records": [{}] * 10_001},
+    ]:
         fails(422, "POST", url, body)
     for body in [b"", b"{", b"\xff", b'{"records": [{"value": ' + b"[" * 100_000]:
         fails(400, "POST", url, body)
@@ -298,7 +306,9 @@ def test_positions(http_url):
         assert consumer.values(2) == [1, 2]
         consumer.post("positions/beginning", partitions_of(topic))
         assert consumer.values(3) == [0, 1, 2]
-        consumer.post("positions", {"timestamps": [{"topic": topic, "partition": 0, "timestamp": "2001-01-01T00:00:00Z"}]})
+        consumer.post(
+            "positions", {"timestamps": [{"topic": topic, "partition": 0, "timestamp": "2001-01-01T00:00:00Z"}]}
+        )
         assert consumer.values(3) == [0, 1, 2]
         consumer.post("positions/beginning", {"partitions": []})
         consumer.post("positions/end", partitions_of(topic))
@@ -315,7 +325,10 @@ def test_auto_commit_covers_only_returned_records(http_url):
         group = unique("group")
         with Consumer(http_url, group=group, config={"auto.commit.enable": "true"}) as consumer:
             consumer.post(path, body)
-            assert [it["value"] for it in wait_until("records arrive", lambda: consumer.poll("max_bytes=5"))] == [10, 11]
+            assert [it["value"] for it in wait_until("records arrive", lambda: consumer.poll("max_bytes=5"))] == [
+                10,
+                11,
+            ]
             assert [it["value"] for it in wait_until("records arrive", lambda: consumer.poll("max_bytes=1"))] == [12]
         with Consumer(http_url, group=group, config={"auto.commit.enable": "true"}) as consumer:
             assert consumer.committed(topic) == 3

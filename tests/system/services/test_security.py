@@ -1,13 +1,14 @@
 """Authentication, ACLs, TLS and the audit log of the services."""
+
 import contextlib
 import json
 import re
 
 import pytest
 from confluent_kafka import KafkaException, Producer
-from system.harness.waiting import wait_until
 
 from system.harness.deployment import unique
+from system.harness.waiting import wait_until
 from system.services.rest_proxy import call, fails, partitions_of, send
 from system.services.schemas import caller, record
 from system.services.stack import Stack
@@ -21,7 +22,12 @@ def stack(unstarted_broker):
 
 def test_callers_have_only_their_own_permissions(stack):
     users = {
-        "owner": stack.broker.user("owner", "topic:orders=all", "topic:_http_idempotency.owner=all", "transactional-id:_http_idempotency.owner.*=write"),
+        "owner": stack.broker.user(
+            "owner",
+            "topic:orders=all",
+            "topic:_http_idempotency.owner=all",
+            "transactional-id:_http_idempotency.owner.*=write",
+        ),
         "reader": stack.broker.user("reader", "topic:orders=read"),
         "other": stack.broker.user("other", "topic:other=all"),
         "wrong": "owner:wrong",
@@ -34,9 +40,15 @@ def test_callers_have_only_their_own_permissions(stack):
         api[name]("GET", "/v1/topics").rejected(40101)
         api[name]("GET", "/metrics").rejected(40101)
     schema_id = registry["owner"]("POST", "/subjects/orders-value/versions", record("secret")).ok()["id"]
-    assert registry["reader"]("GET", "/subjects").ok() == ["orders-value"] and registry["other"]("GET", "/subjects").ok() == []
+    assert (
+        registry["reader"]("GET", "/subjects").ok() == ["orders-value"]
+        and registry["other"]("GET", "/subjects").ok() == []
+    )
     registry["reader"]("GET", f"/schemas/ids/{schema_id}").ok()
-    borrowing = {"schema": '["null","Order"]', "references": [{"name": "Order", "subject": "orders-value", "version": 1}]}
+    borrowing = {
+        "schema": '["null","Order"]',
+        "references": [{"name": "Order", "subject": "orders-value", "version": 1}],
+    }
     for name, method, path, body in [
         ("reader", "POST", "/subjects/orders-value/versions", record("secret", "b?")),
         ("reader", "DELETE", "/subjects/orders-value", None),
@@ -52,26 +64,38 @@ def test_callers_have_only_their_own_permissions(stack):
         assert response.status == 403 and b"secret" not in response.body, (name, method, path, response)
     api["owner"]("POST", "/v1/topics", {"name": "orders"}).ok(201)
     api["owner"]("POST", "/v1/topics/orders/records?schema=latest", {"secret": 1}).ok()
-    caller(stack.api, user=users["owner"], ca=stack.broker.ca, headers={"Idempotency-Key": "k"})("POST", "/v1/topics/orders/records", 2).ok()
+    caller(stack.api, user=users["owner"], ca=stack.broker.ca, headers={"Idempotency-Key": "k"})(
+        "POST", "/v1/topics/orders/records", 2
+    ).ok()
     assert api["reader"]("GET", "/v1/topics/orders/records?limit=1").ok()["records"][0]["value"] == {"secret": 1}
     api["reader"]("POST", "/v1/topics/orders/records", 1).rejected(40301)
     for path in ("orders/records", "_schemas/records", "orders"):
         api["other"]("GET", f"/v1/topics/{path}").rejected(40301)
-    assert b'tailwater_registry_' in registry["reader"]("GET", "/metrics").body
+    assert b"tailwater_registry_" in registry["reader"]("GET", "/metrics").body
     as_reader = ["-F", stack.broker.properties(users["reader"]), "--registry-url", stack.registry]
     assert stack.cli.text("consume", "orders", "-n", 1, *as_reader) == '{"secret":1}\n'
     stack.cli.run("schemas", "delete", "orders-value", *as_reader, status=1, says="40301")
 
     def audited():
         entries = map(json.loads, (stack.broker.work / "audit.log.services").read_text().split("\n")[:-1])
-        return {(each["message"], each.get("actor", each).get("user", {}).get("name", "").removeprefix("User:")) for each in entries}
+        return {
+            (each["message"], each.get("actor", each).get("user", {}).get("name", "").removeprefix("User:"))
+            for each in entries
+        }
 
-    wait_until("the audit log has all", lambda: audited() >= {("change", "owner"), ("denial", "reader"), ("failed authentication", "owner")})
+    wait_until(
+        "the audit log has all",
+        lambda: audited() >= {("change", "owner"), ("denial", "reader"), ("failed authentication", "owner")},
+    )
 
 
 def test_choosing_an_id_needs_a_cluster_permission(stack):
     writer = caller(stack.registry, user=stack.broker.user("writer", "topic:imported=all"), ca=stack.broker.ca)
-    importer = caller(stack.registry, user=stack.broker.user("importer", "topic:imported=all", "cluster=describe,alter-configs"), ca=stack.broker.ca)
+    importer = caller(
+        stack.registry,
+        user=stack.broker.user("importer", "topic:imported=all", "cluster=describe,alter-configs"),
+        ca=stack.broker.ca,
+    )
     writer("PUT", "/mode/imported", {"mode": "IMPORT"}).rejected(40301)
     importer("PUT", "/mode/imported", {"mode": "IMPORT"}).ok()
     writer("POST", "/subjects/imported/versions", {**record("a"), "id": 2**31 - 1}).rejected(40301)
@@ -135,7 +159,11 @@ def test_idempotency_keys_outlive_a_login(stack):
         ("PLAINTEXT", "--services registry --registry 0.0.0.0:0", "without signing in.*--services-allow-insecure"),
         ("SASL_PLAINTEXT", "--services http --http 0.0.0.0:0", "passwords.*--services-tls-cert"),
         ("SASL_PLAINTEXT", "--services registry", "--registry-client-config"),
-        ("SASL_PLAINTEXT", "--services http --http 127.0.0.1:0 --services-registry-url http://registry.invalid", "unencrypted"),
+        (
+            "SASL_PLAINTEXT",
+            "--services http --http 127.0.0.1:0 --services-registry-url http://registry.invalid",
+            "unencrypted",
+        ),
         ("PLAINTEXT", "--services http --http 127.0.0.1:0 --audit-log topic:audit", "--services-audit-log"),
         ("PLAINTEXT", "--services http --http 127.0.0.1:0 --http-origins https://app.example/path", "http-origins"),
     ],
@@ -158,7 +186,11 @@ def test_wildcard_acl_cannot_forge_schemas(stack):
 
 def test_wildcard_acl_cannot_fence_the_registry(stack):
     properties = stack.broker.properties(stack.broker.user("fencer", "transactional-id:*=all"))
-    configs = {"bootstrap.servers": stack.broker.bootstrap, "log_level": 0, **dict(line.split("=", 1) for line in properties.read_text().splitlines())}
+    configs = {
+        "bootstrap.servers": stack.broker.bootstrap,
+        "log_level": 0,
+        **dict(line.split("=", 1) for line in properties.read_text().splitlines()),
+    }
     with pytest.raises(KafkaException, match="TRANSACTIONAL_ID_AUTHORIZATION_FAILED"):
         Producer({**configs, "transactional.id": "tailwater-registry-_schemas"}).init_transactions(60)
 
@@ -167,7 +199,9 @@ def test_delegation_tokens_share_their_owners_limits(stack):
     owner = stack.broker.user("delegator")
 
     def create_instance(user):
-        send = caller(stack.api, user=user, ca=stack.broker.ca, headers={"Content-Type": "application/vnd.kafka.v2+json"})
+        send = caller(
+            stack.api, user=user, ca=stack.broker.ca, headers={"Content-Type": "application/vnd.kafka.v2+json"}
+        )
         return send("POST", "/consumers/limited", {})
 
     file = stack.broker.work / "token.properties"
@@ -182,4 +216,6 @@ def test_apply_reaches_the_broker_and_the_registry_over_tls(stack):
     api = caller(stack.api, user=stack.broker.user("gitops", "topic:applied=all"), ca=stack.broker.ca)
     file = {"topics": {"applied": {}}, "schemas": {"applied-value": {"type": "avro", "schema": '"int"'}}}
     assert api("POST", "/v1/apply", {"file": json.dumps(file)}).ok()["message"] == "applied 2 changes"
-    assert not any(it["required"] for it in api("GET", "/v1/openapi.json").ok()["paths"]["/v1/apply"]["post"]["parameters"])
+    assert not any(
+        it["required"] for it in api("GET", "/v1/openapi.json").ok()["paths"]["/v1/apply"]["post"]["parameters"]
+    )

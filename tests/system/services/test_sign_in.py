@@ -1,14 +1,15 @@
 """Password guesses from the real user's address, on a cluster. Each broker delays each mechanism's rejection."""
+
 import base64
 import collections
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from system.harness.ports import free_port
 import pytest
 
 from system.harness.cluster import StableCluster
+from system.harness.ports import free_port
 from system.harness.services import ServicesProcess
 from system.harness.web import request
 

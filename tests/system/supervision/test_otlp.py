@@ -1,4 +1,5 @@
 """The OpenTelemetry exporter."""
+
 import base64
 import contextlib
 import http.server
@@ -66,10 +67,18 @@ class Collector(http.server.ThreadingHTTPServer):
     def metrics(self):
         """Returns the latest version of each metric, by name."""
         messages = self.messages(ExportMetricsServiceRequest)
-        return {metric.name: metric for message in messages for metric in message.resource_metrics[0].scope_metrics[0].metrics}
+        return {
+            metric.name: metric
+            for message in messages
+            for metric in message.resource_metrics[0].scope_metrics[0].metrics
+        }
 
     def spans(self):
-        return [span for message in self.messages(ExportTraceServiceRequest) for span in message.resource_spans[0].scope_spans[0].spans]
+        return [
+            span
+            for message in self.messages(ExportTraceServiceRequest)
+            for span in message.resource_spans[0].scope_spans[0].spans
+        ]
 
 
 @contextlib.contextmanager
@@ -98,45 +107,89 @@ def counter(broker, series):
 def test_otlp_exports_every_metric_and_slow_requests(work, started, certificates):
     ca, certificate, key = certificates
     (work / "headers").write_text("Authorization: Bearer a:b\n\nX-Tenant: one\n")
-    flags = ["--otlp-ca", ca, "--otlp-headers", work / "headers", "--otlp-interval", "1s", "--otlp-slow-threshold", "1us", "--otlp-sample-rate", 0]
-    with collecting(certificate, key) as (collector, url), started(*serve(work, "--admin", "127.0.0.1:0", "--otlp-endpoint", url, *flags)) as broker:
+    flags = [
+        "--otlp-ca",
+        ca,
+        "--otlp-headers",
+        work / "headers",
+        "--otlp-interval",
+        "1s",
+        "--otlp-slow-threshold",
+        "1us",
+        "--otlp-sample-rate",
+        0,
+    ]
+    with (
+        collecting(certificate, key) as (collector, url),
+        started(*serve(work, "--admin", "127.0.0.1:0", "--otlp-endpoint", url, *flags)) as broker,
+    ):
         broker.cli().run("produce", "t", "x", "-X", "client.id=traced")
 
         def scraped_names():
             text = get(broker.url("admin") + "/metrics")
-            return 'api="Produce"' in text and {re.sub("_(bucket|sum|count)$", "", name) for name in re.findall(r"(?m)^\w+", text)}
+            return 'api="Produce"' in text and {
+                re.sub("_(bucket|sum|count)$", "", name) for name in re.findall(r"(?m)^\w+", text)
+            }
 
         names = wait_until("/metrics has the request", scraped_names)
-        wait_until("every metric is exported", lambda: names <= {re.sub("_(sum|count)$", "", name) for name in collector.metrics()})
+        wait_until(
+            "every metric is exported",
+            lambda: names <= {re.sub("_(sum|count)$", "", name) for name in collector.metrics()},
+        )
 
         def produce_points():
             points = collector.metrics()["tailwater_request_seconds"].histogram.data_points
             return [point for point in points if attributes(point)["api"] == "Produce"]
 
         [point] = wait_until("the histogram is exported", produce_points)
-        assert point.count == sum(point.bucket_counts) == 1 and len(point.bucket_counts) == len(point.explicit_bounds) + 1, point
+        assert (
+            point.count == sum(point.bucket_counts) == 1 and len(point.bucket_counts) == len(point.explicit_bounds) + 1
+        ), point
         assert point.sum > 0 and 0 < point.start_time_unix_nano < point.time_unix_nano, point
         writes = collector.metrics()["tailwater_wal_writes_total"].sum
         assert writes.is_monotonic and writes.aggregation_temporality == 2 and writes.data_points[0].as_int > 0, writes
-        [parent] = wait_until("the request is traced", lambda: [span for span in collector.spans() if span.name == "Produce"])
+        [parent] = wait_until(
+            "the request is traced", lambda: [span for span in collector.spans() if span.name == "Produce"]
+        )
         expected = {"messaging.client.id": "traced", "tailwater.partition": "t-0", "tailwater.trace.reason": "slow"}
-        assert expected.items() <= attributes(parent).items() and (len(parent.trace_id), len(parent.span_id)) == (16, 8), parent
-        stages = [span for span in collector.spans() if (span.trace_id, span.parent_span_id) == (parent.trace_id, parent.span_id)]
+        assert expected.items() <= attributes(parent).items() and (len(parent.trace_id), len(parent.span_id)) == (
+            16,
+            8,
+        ), parent
+        stages = [
+            span
+            for span in collector.spans()
+            if (span.trace_id, span.parent_span_id) == (parent.trace_id, parent.span_id)
+        ]
         starts, ends = [span.start_time_unix_nano for span in stages], [span.end_time_unix_nano for span in stages]
-        assert "wal_fsync" in [span.name for span in stages] and [parent.start_time_unix_nano, *ends] == [*starts, parent.end_time_unix_nano], stages
-        assert {(headers["Authorization"], headers["X-Tenant"]) for headers, _ in collector.received} == {("Bearer a:b", "one")}
-        assert attributes(collector.messages(ExportTraceServiceRequest)[0].resource_spans[0].resource)["service.name"] == "tailwater"
+        assert "wal_fsync" in [span.name for span in stages] and [parent.start_time_unix_nano, *ends] == [
+            *starts,
+            parent.end_time_unix_nano,
+        ], stages
+        assert {(headers["Authorization"], headers["X-Tenant"]) for headers, _ in collector.received} == {
+            ("Bearer a:b", "one")
+        }
+        assert (
+            attributes(collector.messages(ExportTraceServiceRequest)[0].resource_spans[0].resource)["service.name"]
+            == "tailwater"
+        )
         assert counter(broker, 'export_failures_total{signal="metrics"}') == 0
 
 
 def test_otlp_samples_requests_without_the_admin_api(work, started):
-    with collecting() as (collector, url), started(*serve(work, "--otlp-endpoint", url, "--otlp-slow-threshold", "3600s")) as broker:
+    with (
+        collecting() as (collector, url),
+        started(*serve(work, "--otlp-endpoint", url, "--otlp-slow-threshold", "3600s")) as broker,
+    ):
         broker.cli().run("topics", "list")
         [parent, *_] = wait_until("a request is sampled", collector.spans)
         assert attributes(parent)["tailwater.trace.reason"] == "sampled"
         wait_until("the metrics are exported", lambda: "tailwater_ready" in collector.metrics())
         broker.stop()
-        assert "OTLP" not in broker.log.read_text() and collector.metrics()["tailwater_ready"].gauge.data_points[0].as_int == 0
+        assert (
+            "OTLP" not in broker.log.read_text()
+            and collector.metrics()["tailwater_ready"].gauge.data_points[0].as_int == 0
+        )
 
 
 def test_otlp_counts_failures(work, started, certificates):
@@ -151,11 +204,15 @@ def test_otlp_counts_failures(work, started, certificates):
             with collecting(*tls) as (collector, url):
                 collector.response = response
                 with started(*serve(work, "--otlp-endpoint", url, *flags)) as broker:
-                    [warning] = wait_until("the failure is logged", lambda broker=broker: broker.events("OTLP export failed"))
+                    [warning] = wait_until(
+                        "the failure is logged", lambda broker=broker: broker.events("OTLP export failed")
+                    )
                     assert says in warning["error"], warning
                     if tls:
                         broker.cli().run("topics", "list")
-                        wait_until("the trace is counted", lambda broker=broker: counter(broker, "traces_dropped_total"))
+                        wait_until(
+                            "the trace is counted", lambda broker=broker: counter(broker, "traces_dropped_total")
+                        )
                         assert counter(broker, 'export_failures_total{signal="metrics"}') > 0
         assert not elsewhere.received
 

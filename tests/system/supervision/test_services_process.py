@@ -1,4 +1,5 @@
 """The services process and its supervision."""
+
 import contextlib
 import os
 import signal
@@ -24,7 +25,9 @@ def has_exited(pid):
 
 def test_child_is_isolated_restarted_and_stopped(work, started):
     cpus = os.sched_getaffinity(0)
-    with started(*serve(work, *CONSOLE, "--admin", "127.0.0.1:0", "--cpus", min(cpus), "--log-format", "json")) as broker:
+    with started(
+        *serve(work, *CONSOLE, "--admin", "127.0.0.1:0", "--cpus", min(cpus), "--log-format", "json")
+    ) as broker:
         console, child = broker.url("console"), services_process(broker)
         assert "Tailwater" in get(console) and console in get(broker.url("admin"))
         assert os.getpriority(os.PRIO_PROCESS, child) == max(10, os.getpriority(os.PRIO_PROCESS, 0))
@@ -73,7 +76,10 @@ def test_invalid_settings_fail_before_the_broker_starts(work):
     with socket.create_server(("127.0.0.1", 0)) as busy:
         address = f"127.0.0.1:{busy.getsockname()[1]}"
         for words in (serve(work), ["services", "-b", "127.0.0.1:1"]):
-            refused([*words, "--services", "console", "--console", address], f"console service on {address}: Address already in use.*--console")
+            refused(
+                [*words, "--services", "console", "--console", address],
+                f"console service on {address}: Address already in use.*--console",
+            )
     refused(serve(work, *CONSOLE, "--console-tls-cert", work / "none.pem"), "console-tls-cert.*none.pem")
     refused(serve(work, *CONSOLE, "--console-admin", "ftp://a:1"), "console-admin.*http, https")
     refused(serve(work, *CONSOLE, "--services-listener", "OTHER"), "one of the listeners: PLAINTEXT")
@@ -90,19 +96,36 @@ def test_unsafe_settings_are_refused(work, started, certificates):
     refused(["services", *CONSOLE, "-b", "broker.invalid:1", *plain], "PLAIN.*unencrypted")
     refused(serve(work, *CONSOLE, "--console-hosts", "proxy:443"), "console-hosts.*without a scheme or port")
     refused(serve(work, *public, "--listen", "SASL_PLAINTEXT://127.0.0.1:0"), "passwords.*--console-tls-cert")
-    refused(["services", *public, "-b", "127.0.0.1:1", "-X", "security.protocol=SASL_PLAINTEXT"], "passwords.*--console-tls-cert")
+    refused(
+        ["services", *public, "-b", "127.0.0.1:1", "-X", "security.protocol=SASL_PLAINTEXT"],
+        "passwords.*--console-tls-cert",
+    )
     tls = ["--tls-cert", certificate, "--tls-key", key]
     mutual = ["--listen", f"SSL://127.0.0.1:{free_port()},PLAINTEXT://127.0.0.1:0", *tls, "--tls-client-ca", ca]
     refused(serve(work, *CONSOLE, *mutual), "requires client certificates")
     refused(serve(work, *CONSOLE, *mutual, "--services-listener", "ssl"), "requires a client certificate")
-    refused(serve(work, *CONSOLE, "--listen", "SSL://127.0.0.1:0", "--advertise", "other.invalid:1", *tls), "cannot verify.*other.invalid")
+    refused(
+        serve(work, *CONSOLE, "--listen", "SSL://127.0.0.1:0", "--advertise", "other.invalid:1", *tls),
+        "cannot verify.*other.invalid",
+    )
     # Only the listener with TLS has a certificate to verify, so the error shows which one was chosen.
     both = f"SASL_PLAINTEXT://127.0.0.1:{free_port()},SASL_SSL://127.0.0.1:{free_port()}"
     advertised = "SASL_PLAINTEXT://localhost:1,SASL_SSL://other.invalid:2"
-    refused(serve(work, *CONSOLE, "--listen", both, "--advertise", advertised, *tls), "cannot verify.*listener SASL_SSL")
-    identity = ["-X", "security.protocol=SSL", "-X", f"ssl.certificate.location={certificate}", "-X", f"ssl.key.location={key}"]
+    refused(
+        serve(work, *CONSOLE, "--listen", both, "--advertise", advertised, *tls), "cannot verify.*listener SASL_SSL"
+    )
+    identity = [
+        "-X",
+        "security.protocol=SSL",
+        "-X",
+        f"ssl.certificate.location={certificate}",
+        "-X",
+        f"ssl.key.location={key}",
+    ]
     refused(["services", "-b", "127.0.0.1:1", *identity], "owner of the client certificate")
-    with started(*serve(work, *CONSOLE, "--secure", "--console-tls-cert", certificate, "--console-tls-key", key)) as broker:
+    with started(
+        *serve(work, *CONSOLE, "--secure", "--console-tls-cert", certificate, "--console-tls-key", key)
+    ) as broker:
         assert broker.url("console").startswith("https://") and "Tailwater" in get(broker.url("console"), ca)
 
 
@@ -117,14 +140,27 @@ def test_playground_console_moves_to_a_free_port(started):
         # If this fails, another program has the port, which serves as well.
         with contextlib.suppress(OSError):
             stack.enter_context(socket.create_server(("127.0.0.1", 8080)))
-        playground = stack.enter_context(started("serve", "--playground", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", *SMALL))
+        playground = stack.enter_context(
+            started("serve", "--playground", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", *SMALL)
+        )
         assert not playground.url("console").endswith(":8080") and "Tailwater" in get(playground.url("console"))
 
 
 def test_playground_console_outlives_node_1(started):
     port = free_port(9)
-    flags = ["--listen", f"127.0.0.1:{port}", "--admin", f"127.0.0.1:{port + 6}", "--console", "127.0.0.1:0", "--disk-reserve", "64MiB"]
-    with started("serve", "--playground", "--nodes", 3, *flags, "--set", "broker.session.timeout.ms=5000") as playground:
+    flags = [
+        "--listen",
+        f"127.0.0.1:{port}",
+        "--admin",
+        f"127.0.0.1:{port + 6}",
+        "--console",
+        "127.0.0.1:0",
+        "--disk-reserve",
+        "64MiB",
+    ]
+    with started(
+        "serve", "--playground", "--nodes", 3, *flags, "--set", "broker.session.timeout.ms=5000"
+    ) as playground:
         console, child = playground.url("console"), services_process(playground)
         os.kill(int(playground.shown(r"kill -9 (\d+) ")), signal.SIGKILL)
         playground.shown(r"(node 1 exited)")

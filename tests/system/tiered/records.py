@@ -1,4 +1,5 @@
 """Writes and checks records whose contents follow from their partition and offset, so that gigabytes need no memory."""
+
 import contextlib
 import random
 import time
@@ -29,9 +30,16 @@ def new_producer(bootstrap, config=None):
 
 def consume(bootstrap, topic, starts, isolation="read_committed"):
     """Yields a topic's records from the given offset of each partition to its end."""
-    config = {"bootstrap.servers": bootstrap, "group.id": "unused", "enable.auto.commit": False, "isolation.level": isolation}
+    config = {
+        "bootstrap.servers": bootstrap,
+        "group.id": "unused",
+        "enable.auto.commit": False,
+        "isolation.level": isolation,
+    }
     strict = {"check.crcs": True, "auto.offset.reset": "error", "enable.partition.eof": True}
-    with contextlib.closing(Consumer({**CLIENT, **config, **strict, "fetch.wait.max.ms": 50, "fetch.queue.backoff.ms": 10})) as consumer:
+    with contextlib.closing(
+        Consumer({**CLIENT, **config, **strict, "fetch.wait.max.ms": 50, "fetch.queue.backoff.ms": 10})
+    ) as consumer:
         consumer.assign([TopicPartition(topic, *start) for start in enumerate(starts)])
         unfinished = set(range(len(starts)))
         while unfinished:
@@ -81,14 +89,18 @@ class Sequence:
 
     def write(self, megabytes):
         self.send(megabytes)
-        assert self.producer.flush(TIMEOUT_S) == 0 and not self.errors, f"producing to {self.topic} failed: {self.errors[:1]}"
+        assert self.producer.flush(TIMEOUT_S) == 0 and not self.errors, (
+            f"producing to {self.topic} failed: {self.errors[:1]}"
+        )
 
     def check(self, starts=None, bootstrap=None):
         """Checks that the topic has exactly the expected records, byte for byte, from `starts` on."""
         positions = list(starts or [0] * len(self.ends))
         for message in consume(bootstrap or self.bootstrap, self.topic, list(positions)):
             partition, offset = message.partition(), message.offset()
-            assert offset == positions[partition], f"{self.topic}-{partition} has offset {offset} instead of {positions[partition]}"
+            assert offset == positions[partition], (
+                f"{self.topic}-{partition} has offset {offset} instead of {positions[partition]}"
+            )
             found = message.key(), message.value(), message.headers(), message.timestamp()[1]
             assert found == record(partition, offset), f"{self.topic}-{partition} has {found!r:.200} at offset {offset}"
             positions[partition] += 1

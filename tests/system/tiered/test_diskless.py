@@ -1,4 +1,5 @@
 """Diskless topics on SeaweedFS. The nodes of a cluster run on the uring, glommio and epoll engines."""
+
 import json
 import os
 import shutil
@@ -7,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from system.harness.ports import free_port
 
 from system.cluster import workload
+from system.harness.ports import free_port
 from system.harness.process import TIMEOUT_S
 from system.harness.stores import http
 from system.tiered.records import MARKER, Sequence, consume, new_producer, write_transactions
@@ -33,7 +34,10 @@ def create_events(deployment, partitions, *flags):
 
 def wait_for_takeover(deployment, node, topic):
     other = deployment.others(node)[0]
-    deployment.wait(f"{node} has lost {topic}", lambda: all(it["leader_id"] not in (-1, node.id) for it in other.partitions(topic).values()))
+    deployment.wait(
+        f"{node} has lost {topic}",
+        lambda: all(it["leader_id"] not in (-1, node.id) for it in other.partitions(topic).values()),
+    )
 
 
 @pytest.mark.parametrize("is_encrypted", [True, pytest.param(False, marks=pytest.mark.slow)])
@@ -46,12 +50,17 @@ def test_standalone_broker_loses_its_disk(deployment, is_encrypted):
     assert not deployment.objects("/segments/")
     assert any(MARKER in deployment.store.get(name) for name in deployment.objects("/journals/")) != is_encrypted
     assert "only in journals" in deployment.cli.text("verify", deployment.url, *deployment.key_flags)
-    assert [(it["source"], it["end_offset"]) for it in deployment.restore(node.data)["events"]] == [("diskless", end) for end in events.ends]
+    assert [(it["source"], it["end_offset"]) for it in deployment.restore(node.data)["events"]] == [
+        ("diskless", end) for end in events.ends
+    ]
     console = f"127.0.0.1:{free_port()}"
     node.start_and_wait("--services", "console", "--console", console)
     events.write(0.1)
     events.check()
-    assert ">diskless<" in deployment.wait("the console responds", lambda: http(f"http://{console}/topic?name=events")).decode()
+    assert (
+        ">diskless<"
+        in deployment.wait("the console responds", lambda: http(f"http://{console}/topic?name=events")).decode()
+    )
 
 
 @pytest.mark.slow
@@ -128,7 +137,10 @@ def test_cluster_loses_all_disks(deployment):
     deployment.nodes[1].kill()
     events.write(1)
     events.check()
-    deployment.wait("all transactions are visible", lambda: [it.key() for it in consume(deployment.bootstrap, "payments", [0])] == committed)
+    deployment.wait(
+        "all transactions are visible",
+        lambda: [it.key() for it in consume(deployment.bootstrap, "payments", [0])] == committed,
+    )
     deployment.cli.run("verify", deployment.url, *deployment.key_flags)
 
 
@@ -224,12 +236,16 @@ def test_acknowledged_commit_outlasts_the_disks(deployment):
         producer.produce("payments", b"paid", partition=partition)
     producer.commit_transaction(TIMEOUT_S)
     deployment.lose_disks()
-    assert [(it["end_offset"], it["aborted_transactions"]) for it in deployment.restore(node.data)["payments"]] == [(2, 0)] * 2
+    assert [(it["end_offset"], it["aborted_transactions"]) for it in deployment.restore(node.data)["payments"]] == [
+        (2, 0)
+    ] * 2
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("store", ["file"], indirect=True)
-@pytest.mark.parametrize("is_cluster, lost, message", [(False, "*/topics", "lacks the records"), (True, "*", "bucket is empty")])
+@pytest.mark.parametrize(
+    "is_cluster, lost, message", [(False, "*/topics", "lacks the records"), (True, "*", "bucket is empty")]
+)
 def test_partitions_wait_for_a_bucket_that_appears_empty(deployment, is_cluster, lost, message):
     if is_cluster:
         deployment.start(*deployment.remote_flags)
@@ -262,7 +278,11 @@ def test_only_bulk_requests_run_at_low_priority(deployment):
     events = create_events(deployment, 1)
 
     def threads(name):
-        return [task for task in Path(f"/proc/{node.process.pid}/task").iterdir() if (task / "comm").read_text().strip() == name]
+        return [
+            task
+            for task in Path(f"/proc/{node.process.pid}/task").iterdir()
+            if (task / "comm").read_text().strip() == name
+        ]
 
     def sent_mib(name):
         return sum(int((task / "io").read_text().split("wchar:")[1].split()[0]) for task in threads(name)) >> 20
@@ -309,4 +329,6 @@ def test_removed_objects_are_reported(deployment):
     deployment.lose_disks()
     for manifest in list(root.glob("*/topics/*/*/manifests/*")):
         manifest.unlink()
-    assert "events has no manifest for 1 partition: 0" in deployment.cli.text("verify", deployment.url, *deployment.key_flags, status=1)
+    assert "events has no manifest for 1 partition: 0" in deployment.cli.text(
+        "verify", deployment.url, *deployment.key_flags, status=1
+    )

@@ -1,4 +1,5 @@
 """Clusters that lose nodes and disks, and are restored from the bucket or from disk snapshots."""
+
 import json
 import re
 import shutil
@@ -17,7 +18,9 @@ GROUP, COMMITTED_OFFSET = "billing", 5
 
 def describe(deployment):
     """Returns what a restore must preserve besides records."""
-    commands = [(name, "list") for name in ("acls", "users", "quotas")] + [("topics", "describe", name, "--configs") for name in ("events", "table")]
+    commands = [(name, "list") for name in ("acls", "users", "quotas")] + [
+        ("topics", "describe", name, "--configs") for name in ("events", "table")
+    ]
     found = [deployment.rows(*words) for words in commands]
     found.append([(row["partition"], row["committed_offset"]) for row in deployment.rows("groups", "lag", GROUP)])
     assert all(found), found
@@ -28,13 +31,23 @@ def replace_disk(deployment, node):
     """Checks that a node with an empty disk copies nothing that the leaders have only in the bucket."""
     node.kill()
     shutil.rmtree(node.data)
-    deployment.wait(f"{node} leads nothing", lambda: all(deployment.leader("events", index) is not node for index in range(PARTITIONS)))
-    starts = deployment.wait("local segments are deleted", lambda: all(found := deployment.offsets("events", EARLIEST_LOCAL)) and found)
+    deployment.wait(
+        f"{node} leads nothing",
+        lambda: all(deployment.leader("events", index) is not node for index in range(PARTITIONS)),
+    )
+    starts = deployment.wait(
+        "local segments are deleted", lambda: all(found := deployment.offsets("events", EARLIEST_LOCAL)) and found
+    )
     node.start()
     deployment.wait_until_replicated()
-    deployment.wait("the new replicas have skipped the remote records", lambda: node.metric("remote_replica_attaches_total") >= PARTITIONS)
+    deployment.wait(
+        "the new replicas have skipped the remote records",
+        lambda: node.metric("remote_replica_attaches_total") >= PARTITIONS,
+    )
     replicas = {it["partition"]: it for it in json.loads(http(f"http://{node.admin}/v1/partitions"))["partitions"]}
-    assert all(replicas[f"events-{index}"]["local_start_offset"] >= start for index, start in enumerate(starts)), replicas
+    assert all(replicas[f"events-{index}"]["local_start_offset"] >= start for index, start in enumerate(starts)), (
+        replicas
+    )
     deployment.say(f"{node} has a new disk, and copied {node.metric('replication_bytes_in_total') / 1e6:.0f} MB")
 
 
@@ -55,7 +68,10 @@ def rotate_key(deployment, events, old, megabytes):
     for current, previous in ((old, new), (new, old)):
         deployment.key_flags = ["--encryption-key", current, "--encryption-previous-key", previous]
         kill_in_turn(deployment, events, megabytes / 2)
-    outputs = [deployment.cli.text("keys", "rotate", "--remote-storage", deployment.url, *deployment.key_flags) for _ in range(2)]
+    outputs = [
+        deployment.cli.text("keys", "rotate", "--remote-storage", deployment.url, *deployment.key_flags)
+        for _ in range(2)
+    ]
     first, second = (int(re.search(r"rewrapped (\d+) key", output)[1]) for output in outputs)
     assert first > 0 and second == 0, outputs
     deployment.key_flags = ["--encryption-key", new]
@@ -67,7 +83,11 @@ def wait_for_snapshots(deployment, topics):
 
     def is_complete():
         reports = deployment.restore(deployment.work / "dry-run", "--dry-run")
-        return all(report["end_offset"] >= end for topic in topics for report, end in zip(reports[topic], ends[topic], strict=True))
+        return all(
+            report["end_offset"] >= end
+            for topic in topics
+            for report, end in zip(reports[topic], ends[topic], strict=True)
+        )
 
     deployment.wait(f"{topics} are backed up", is_complete)
 
@@ -93,7 +113,9 @@ def test_disaster(deployment, megabytes):
     deployment.configure(AUTHORIZER).start(*deployment.remote_flags, "--cluster-secret-file", deployment.secret_file())
     nodes = deployment.running()
     segment_bytes = max(1, min(32, megabytes // 100)) << 20
-    deployment.create_tiered("events", PARTITIONS, {"segment.bytes": segment_bytes, "local.retention.bytes": segment_bytes})
+    deployment.create_tiered(
+        "events", PARTITIONS, {"segment.bytes": segment_bytes, "local.retention.bytes": segment_bytes}
+    )
     events, table = Sequence(deployment.bootstrap, "events", [0] * PARTITIONS), CompactedTopic(deployment, "table")
     events.write(megabytes * 0.4)
     table.write(80)
@@ -113,10 +135,14 @@ def test_disaster(deployment, megabytes):
     deployment.lose_disks()
 
     first = nodes[0]
-    deployment.cli.run("restore", deployment.url, "--data-dir", first.data, "--encryption-key", old_key, status=1, says="master key")
+    deployment.cli.run(
+        "restore", deployment.url, "--data-dir", first.data, "--encryption-key", old_key, status=1, says="master key"
+    )
     reports = deployment.restore(first.data, "--cluster")["events"]
     ends = [report["end_offset"] for report in reports]
-    deployment.say(f"all disks were lost; written up to {events.ends}, uploaded at least up to {uploaded}, restored up to {ends}")
+    deployment.say(
+        f"all disks were lost; written up to {events.ends}, uploaded at least up to {uploaded}, restored up to {ends}"
+    )
     for report, least, most in zip(reports, uploaded, events.ends, strict=True):
         assert report["start_offset"] == 0 and least <= report["end_offset"] <= most, report
         assert report["max_timestamp_ms"] == FIRST_TIMESTAMP_MS + report["end_offset"] - 1, report
@@ -205,7 +231,9 @@ def test_current_copy_leaves_the_bucket_to_the_running_original(deployment, is_c
             shutil.copytree(node.data, copy.data)
     for copy in copies:
         copy.start(*(["--voters", ",".join(each.voter for each in copies)] if is_cluster else []))
-    deployment.wait("the copy has noticed", lambda: any("another copy of this cluster" in copy.log.read_text() for copy in copies))
+    deployment.wait(
+        "the copy has noticed", lambda: any("another copy of this cluster" in copy.log.read_text() for copy in copies)
+    )
     deployment.command("topics", "delete", "events", "--yes", at=copies[0])
     events.write(1)
     deployment.wait_until_offloaded("events")
@@ -297,7 +325,9 @@ def test_standalone_drill_then_overwrite(deployment):
     assert deployment.objects() == objects
 
     node.stop()
-    node.start_and_wait("--convert-to-cluster", "--voters", node.voter, "--cluster-secret-file", deployment.secret_file())
+    node.start_and_wait(
+        "--convert-to-cluster", "--voters", node.voter, "--cluster-secret-file", deployment.secret_file()
+    )
     deployment.command("cluster", "bucket", "overwrite", "--yes")
     grow(deployment, node, *(deployment.add(node_id, *deployment.remote_flags) for node_id in (2, 3)))
     check_every_leader(deployment, events, table)

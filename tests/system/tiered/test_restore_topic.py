@@ -1,4 +1,5 @@
 """`restore --topic`, from the bucket of a broker that keeps running."""
+
 import json
 
 import pytest
@@ -29,18 +30,26 @@ def events(deployment):
 
 
 def restore(deployment, topic, *flags, **expected):
-    output = deployment.cli.text("restore", deployment.url, "--topic", topic, "--json", *deployment.key_flags, *flags, **expected)
+    output = deployment.cli.text(
+        "restore", deployment.url, "--topic", topic, "--json", *deployment.key_flags, *flags, **expected
+    )
     return output and json.loads(output)["partitions"]
 
 
 def overrides(cluster, topic):
-    return {row["config"]: row["value"] for row in json.loads(cluster.command("topics", "describe", topic, "--configs", "--format", "json"))}
+    return {
+        row["config"]: row["value"]
+        for row in json.loads(cluster.command("topics", "describe", topic, "--configs", "--format", "json"))
+    }
 
 
 def test_into_another_cluster(deployment, events, target):
     table, into = CompactedTopic(deployment, "table"), ["-b", target.bootstrap]
     table.write(30)
-    deployment.wait("the table is backed up", lambda: deployment.restore("unused", "--dry-run").get("table", [{}])[0].get("end_offset") == 30)
+    deployment.wait(
+        "the table is backed up",
+        lambda: deployment.restore("unused", "--dry-run").get("table", [{}])[0].get("end_offset") == 30,
+    )
     planned = restore(deployment, "table", *into, "--dry-run")
     assert planned[0]["last_offset"] == 29 and not target.nodes[1].partitions("table")
     restore(deployment, "table", *into)
@@ -52,10 +61,14 @@ def test_into_another_cluster(deployment, events, target):
 
     restore(deployment, "events", *into, status=1, says="first create it with 2 partitions")
     target.command("topics", "create", "stamped", "-p", 2)
-    target.command("topics", "create", "events", "-p", 2, "-c", "retention.ms=-1", "-c", "message.timestamp.type=CreateTime")
+    target.command(
+        "topics", "create", "events", "-p", 2, "-c", "retention.ms=-1", "-c", "message.timestamp.type=CreateTime"
+    )
     target.wait("all nodes know the topics", lambda: all(node.partitions("events") for node in target.running()))
     restore(deployment, "events", *into, "--as", "stamped", status=1, says="would replace the timestamps")
-    assert [(row["records"], row["same_offsets"]) for row in restore(deployment, "events", *into)] == [(end, True) for end in events.ends]
+    assert [(row["records"], row["same_offsets"]) for row in restore(deployment, "events", *into)] == [
+        (end, True) for end in events.ends
+    ]
     copy = Sequence(target.bootstrap, "events", events.ends)
     copy.write(0.1)
     copy.check()
@@ -81,7 +94,9 @@ def test_at_the_same_offsets_through_a_link(deployment, events, target):
 
     def is_backed_up():
         topics = deployment.restore("unused", "--dry-run")
-        return all(it["start_offset"] == 7 for it in topics["events"]) and any(it["end_offset"] for it in topics.get("__consumer_offsets", ()))
+        return all(it["start_offset"] == 7 for it in topics["events"]) and any(
+            it["end_offset"] for it in topics.get("__consumer_offsets", ())
+        )
 
     deployment.wait("the bucket has the changes", is_backed_up)
     broker = deployment.add(2)
@@ -91,16 +106,31 @@ def test_at_the_same_offsets_through_a_link(deployment, events, target):
     target.wait("the topic is mirrored", lambda: target.nodes[1].partitions("events"))
     target.command("links", "switchover", "restored", "--one-way")
     events.check([7, 7], target.bootstrap)
-    assert [row["committed_offset"] for row in json.loads(target.command("groups", "lag", "billing", "--format", "json"))] == [9, 9]
+    assert [
+        row["committed_offset"] for row in json.loads(target.command("groups", "lag", "billing", "--format", "json"))
+    ] == [9, 9]
 
 
 def test_warns_of_records_beyond_the_retention(deployment, events):
     deployment.create("short", 2, {"retention.ms": 60_000})
-    restore(deployment, "events", "--as", "short", "-b", deployment.bootstrap, says=f"will delete {sum(events.ends)} restored records")
+    restore(
+        deployment,
+        "events",
+        "--as",
+        "short",
+        "-b",
+        deployment.bootstrap,
+        says=f"will delete {sum(events.ends)} restored records",
+    )
 
 
 def test_checks_alter_configs_before_it_creates_the_topic(deployment):
-    deployment.configure({"authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer", "allow.everyone.if.no.acl.found": "true"})
+    deployment.configure(
+        {
+            "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+            "allow.everyone.if.no.acl.found": "true",
+        }
+    )
     node = deployment.start_standalone()
     deployment.create_diskless("events", 1)
     deployment.command("produce", "events", stdin="record\n")
@@ -124,7 +154,9 @@ def test_backup_that_exceeds_the_partition_limit(deployment):
     deployment.create_tiered("later", 1)
     deployment.wait_until_offloaded("events")
     deployment.wait("the limit is backed up", lambda: "later" in deployment.restore("unused", "--dry-run"))
-    assert [it["records"] for it in restore(deployment, "events", "--as", "copy", "-b", deployment.bootstrap)] == sequence.ends
+    assert [
+        it["records"] for it in restore(deployment, "events", "--as", "copy", "-b", deployment.bootstrap)
+    ] == sequence.ends
     assert overrides(deployment, "copy")["max.partition.bytes"] == "1000"
     deployment.create("small", 1, {"max.partition.bytes": 1000, "retention.ms": -1})
     restore(deployment, "events", "--as", "small", "-b", deployment.bootstrap, status=1, says="max.partition.bytes")

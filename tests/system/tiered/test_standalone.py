@@ -1,20 +1,32 @@
 """Scenarios with a standalone broker."""
+
 import base64
 import json
 
 import pytest
-from system.harness.ports import free_port
 
+from system.harness.ports import free_port
 from system.harness.process import TIMEOUT_S
 from system.harness.stores import STORES, http
-from system.tiered.records import FIRST_TIMESTAMP_MS, MARKER, VALUE_BYTES, CompactedTopic, Sequence, consume, record, write_transactions
+from system.tiered.records import (
+    FIRST_TIMESTAMP_MS,
+    MARKER,
+    VALUE_BYTES,
+    CompactedTopic,
+    Sequence,
+    consume,
+    record,
+    write_transactions,
+)
 from system.tiered.tiered_cluster import EARLIEST, EARLIEST_LOCAL, LATEST, MAX_TIMESTAMP
 
 
 def on_all_stores_and_engines(*fast):
     """Runs a test with each (store, engine) pair. Those that are not in `fast` are slow."""
     pairs = [(store, engine) for store in STORES for engine in ("uring", "glommio", "epoll")]
-    return pytest.mark.parametrize(("store", "engine"), [pair if pair in fast else slow(*pair) for pair in pairs], indirect=["store"])
+    return pytest.mark.parametrize(
+        ("store", "engine"), [pair if pair in fast else slow(*pair) for pair in pairs], indirect=["store"]
+    )
 
 
 def slow(*values):
@@ -30,12 +42,20 @@ def check_reported_sizes(deployment, node, console, events):
     """Compares what the command line, the admin API, the metrics and the console say about an offloaded topic."""
     rows = deployment.rows("topics", "describe", "events")
     for row, end in zip(rows, events.ends, strict=True):
-        expected = {"size_bytes": 0, "local_start_offset": end, "remote_end_offset": end, "upload_lag_bytes": 0, "upload_lag_ms": 0}
+        expected = {
+            "size_bytes": 0,
+            "local_start_offset": end,
+            "remote_end_offset": end,
+            "upload_lag_bytes": 0,
+            "upload_lag_ms": 0,
+        }
         assert expected.items() <= row.items() and 1 < row["remote_bytes"] / (end * VALUE_BYTES) < 1.02, row
     assert "REMOTE_BYTES" in deployment.command("topics", "describe", "events")
     assert "REMOTE_BYTES" not in deployment.command("topics", "describe", "__transaction_state")
     total = sum(row["remote_bytes"] for row in rows)
-    deployment.wait("the metrics have the remote size", lambda: node.metric("topic_remote_size_bytes", topic="events") == total)
+    deployment.wait(
+        "the metrics have the remote size", lambda: node.metric("topic_remote_size_bytes", topic="events") == total
+    )
     partitions = json.loads(http(f"http://{node.admin}/v1/partitions"))["partitions"]
     assert sum(it["remote_bytes"] for it in partitions if it["partition"].startswith("events")) == total, partitions
     page = deployment.wait("the console responds", lambda: http(f"http://{console}/topic?name=events")).decode()
@@ -49,14 +69,20 @@ def test_lifecycle(deployment, engine):
     console = f"127.0.0.1:{free_port()}"
     node = deployment.start_standalone(engine)
     events = create_events(deployment)
-    for config, hint in (("cleanup.policy=compact", "both compacted and tiered"), ("remote.log.copy.disable=true", "retention.ms=-2")):
+    for config, hint in (
+        ("cleanup.policy=compact", "both compacted and tiered"),
+        ("remote.log.copy.disable=true", "retention.ms=-2"),
+    ):
         deployment.cli.run("topics", "alter", "events", "-c", config, "-b", node.address, status=1, says=hint)
     events.write(6)
     deployment.create_tiered("payments", 1)
     written, committed = write_transactions(deployment)
     for topic in ("events", "payments"):
         deployment.wait_until_offloaded(topic)
-    deployment.wait("the local segments are deleted", lambda: not any(MARKER in it.read_bytes() for it in node.data.glob("*/*/*.log")))
+    deployment.wait(
+        "the local segments are deleted",
+        lambda: not any(MARKER in it.read_bytes() for it in node.data.glob("*/*/*.log")),
+    )
     node.kill()
     node.start_and_wait("--services", "console", "--console", console)
 
@@ -92,7 +118,10 @@ def check_failing_bucket(deployment, node, events, kind, message):
     events.write(3)
     node.wait_for_log(message)
     deployment.wait(f"an error of the kind {kind} is counted", lambda: node.metric("remote_errors_total", kind=kind))
-    deployment.wait("the metrics show upload lag", lambda: node.metric("topic_upload_lag_bytes") and node.metric("topic_upload_lag_seconds"))
+    deployment.wait(
+        "the metrics show upload lag",
+        lambda: node.metric("topic_upload_lag_bytes") and node.metric("topic_upload_lag_seconds"),
+    )
     assert all(row["upload_lag_bytes"] for row in deployment.rows("topics", "describe", "events"))
     assert deployment.offsets("events", EARLIEST_LOCAL) == uploaded
     events.check(uploaded)
@@ -155,7 +184,12 @@ def test_unmounted(deployment):
 
 def check_login(deployment, address, user, password):
     """Checks that a SASL listener serves records with the user's password, and rejects another one."""
-    settings = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=SCRAM-SHA-256", f"sasl.username={user}", "sasl.password=env:PASSWORD"]
+    settings = [
+        "security.protocol=SASL_PLAINTEXT",
+        "sasl.mechanism=SCRAM-SHA-256",
+        f"sasl.username={user}",
+        "sasl.password=env:PASSWORD",
+    ]
     client = ["-b", address, *(word for setting in settings for word in ("-X", setting))]
     deployment.cli.environment["PASSWORD"] = password
     assert deployment.cli.run("consume", "events", "-p", 0, "-n", 1, "-f", "%k", *client).strip() == record(0, 0)[0]
@@ -179,7 +213,10 @@ def test_read_only(deployment):
     reader.start_and_wait()
 
     def wait_for_ends(topic, ends):
-        deployment.wait(f"{reader} has all of {topic}", lambda: all(reader.list_offset(topic, at, LATEST) == end for at, end in enumerate(ends)))
+        deployment.wait(
+            f"{reader} has all of {topic}",
+            lambda: all(reader.list_offset(topic, at, LATEST) == end for at, end in enumerate(ends)),
+        )
 
     wait_for_ends("events", events.ends)
     events.write(1)

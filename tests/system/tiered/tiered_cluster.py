@@ -1,4 +1,5 @@
 """Brokers on loopback that share a prefix of a bucket."""
+
 import json
 import re
 import shutil
@@ -15,7 +16,11 @@ class TieredCluster(Cluster):
         super().__init__(work)
         self.store, self.url, self.environment = store, store.url(work.name), store.client_environment()
         self.key_flags = []  # for every broker, and every command that opens the bucket
-        self.remote_flags = ["--remote-storage", self.url, *(f"--remote-{name}-interval={time}" for name, time in INTERVALS.items())]
+        self.remote_flags = [
+            "--remote-storage",
+            self.url,
+            *(f"--remote-{name}-interval={time}" for name, time in INTERVALS.items()),
+        ]
         self.settings = {
             "log.retention.check.interval.ms": 200,
             "offsets.topic.num.partitions": 2,
@@ -64,7 +69,9 @@ class TieredCluster(Cluster):
         for node in self.nodes.values():
             node.start()
         self.wait_until_replicated()
-        self.wait("all nodes vote", lambda: len((self.nodes[1].quorum() or {}).get("current_voters", ())) == len(self.nodes))
+        self.wait(
+            "all nodes vote", lambda: len((self.nodes[1].quorum() or {}).get("current_voters", ())) == len(self.nodes)
+        )
 
     def offsets(self, topic, timestamp):
         """Returns the result of ListOffsets for each partition."""
@@ -76,7 +83,9 @@ class TieredCluster(Cluster):
         return [offset + 1 for offset in self.offsets(topic, LATEST_TIERED)]
 
     def wait_until_offloaded(self, topic):
-        self.wait(f"{topic} has no local records", lambda: self.offsets(topic, EARLIEST_LOCAL) == self.offsets(topic, LATEST))
+        self.wait(
+            f"{topic} has no local records", lambda: self.offsets(topic, EARLIEST_LOCAL) == self.offsets(topic, LATEST)
+        )
 
     def objects(self, part=""):
         """Returns the names of the objects that contain `part`."""
@@ -84,7 +93,10 @@ class TieredCluster(Cluster):
 
     def verify(self):
         """Waits until the bucket has no orphaned objects. Fails at once if it has any other problem."""
-        self.wait("no objects are orphaned", lambda: re.search(r"\b0 orphaned", self.cli.text("verify", self.url, *self.key_flags)))
+        self.wait(
+            "no objects are orphaned",
+            lambda: re.search(r"\b0 orphaned", self.cli.text("verify", self.url, *self.key_flags)),
+        )
 
     def restore(self, data_dir, *flags):
         """Runs `tailwater restore`, and returns the reports of each topic's partitions."""

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Writes reference.json with the reference implementation. Needs `pip install sentence-transformers`."""
+
 import json
 from pathlib import Path
 
