@@ -1,5 +1,6 @@
-//! Benchmarks one authorization decision: `cargo bench -p tailwater-benches --bench authorizer`. The ACL store has 100,000 entries for other
-//! users and 100 for the measured user. Measures both a cached decision and a decision after an ACL change.
+//! Benchmarks one authorization decision: `cargo bench -p tailwater-benches --bench authorizer`.
+//! The ACL store has 100,000 entries for other users and 100 for the measured user. Measures both a
+//! cached decision and a decision after an ACL change.
 #![allow(missing_docs, reason = "criterion's macros make public items")]
 
 use std::hint::black_box;

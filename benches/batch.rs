@@ -1,7 +1,8 @@
-//! Benchmarks validating and rewriting one record batch: `cargo bench -p tailwater-benches --bench batch`.
+//! Benchmarks validating and rewriting one record batch:
+//! `cargo bench -p tailwater-benches --bench batch`.
 //!
-//! Batches are 1 KiB or 16 KiB uncompressed, and hold either 100-byte records or a single record. The record text
-//! compresses to about a third.
+//! Batches are 1 KiB or 16 KiB uncompressed, and hold either 100-byte records or a single record.
+//! The record text compresses to about a third.
 #![allow(missing_docs, reason = "criterion's macros make public items")]
 
 use std::hint::black_box;

@@ -1,7 +1,7 @@
 //! Benchmarks the I/O engine: task polls, durable writes and loopback round trips.
 //!
-//! Run with `cargo bench -p tailwater-benches --bench engine [-- DIRECTORY]`. Prints microseconds. Results depend on the disk and the
-//! machine, so compare only within one run.
+//! Run with `cargo bench -p tailwater-benches --bench engine [-- DIRECTORY]`. Prints microseconds.
+//! Results depend on the disk and the machine, so compare only within one run.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -86,7 +86,8 @@ fn report(name: &str, mut times: Vec<Duration>) {
     );
 }
 
-/// Measures 1,000 polls of a task that only wakes itself. Covers the executor, the task's waker and the stall detector.
+/// Measures 1,000 polls of a task that only wakes itself. Covers the executor, the task's waker and
+/// the stall detector.
 fn polls(cpu: usize) -> Vec<Duration> {
     let (sender, receiver) = channel();
     let main = move |_| {
@@ -114,7 +115,8 @@ fn polls(cpu: usize) -> Vec<Duration> {
     receiver.into_iter().collect()
 }
 
-/// Measures recording 1,000 requests in the latency histograms, with durations typical of produce requests.
+/// Measures recording 1,000 requests in the latency histograms, with durations typical of produce
+/// requests.
 fn recordings(cpu: usize) -> Vec<Duration> {
     let (sender, receiver) = channel();
     let main = move |_| {
@@ -143,8 +145,9 @@ fn recordings(cpu: usize) -> Vec<Duration> {
     receiver.into_iter().collect()
 }
 
-/// Measures buffer handling for 1,000 WAL batches of `len` record bytes, without the writes: allocating an aligned
-/// buffer and caching the bytes for readers. The cache holds 16 MiB and evicts the oldest entry.
+/// Measures buffer handling for 1,000 WAL batches of `len` record bytes, without the writes:
+/// allocating an aligned buffer and caching the bytes for readers. The cache holds 16 MiB and
+/// evicts the oldest entry.
 fn cached_wal_batches(cpu: usize, len: usize, packed: bool) -> Vec<Duration> {
     const KEPT_BYTES: usize = 16 << 20;
     let (sender, receiver) = channel();

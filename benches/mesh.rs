@@ -1,7 +1,8 @@
 //! Benchmarks cross-shard requests: round trips between two pinned shards, in each poll mode.
 //!
-//! Run with `cargo bench -p tailwater-benches --bench mesh`. Prints, in nanoseconds, the latency of sequential calls, the amortized cost of
-//! concurrent calls, and the timer delay on the calling shard. Needs two idle CPUs.
+//! Run with `cargo bench -p tailwater-benches --bench mesh`. Prints, in nanoseconds, the latency of
+//! sequential calls, the amortized cost of concurrent calls, and the timer delay on the calling
+//! shard. Needs two idle CPUs.
 #![allow(
     clippy::unwrap_used,
     clippy::print_stdout,
@@ -111,7 +112,8 @@ async fn run_caller(mesh: Mesh<Request, u64>, sender: Sender<Measured>) {
     mesh.call(to, [0; 8]).await.unwrap();
 }
 
-/// Measures how late timers fire during back-to-back calls, which shows how long the engine's own work is delayed.
+/// Measures how late timers fire during back-to-back calls, which shows how long the engine's own
+/// work is delayed.
 async fn timer_delays(mesh: &Mesh<Request, u64>, to: ShardId) -> Vec<u64> {
     let calling = mesh.clone();
     let calls = shards::spawn("calls", async move {

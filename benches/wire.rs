@@ -1,4 +1,5 @@
-//! Benchmarks per-request protocol decoding and encoding, in nanoseconds: `cargo bench -p tailwater-benches --bench wire`.
+//! Benchmarks per-request protocol decoding and encoding, in nanoseconds:
+//! `cargo bench -p tailwater-benches --bench wire`.
 
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 #![allow(clippy::print_stdout, reason = "a benchmark prints")]
@@ -26,7 +27,8 @@ fn measure(name: &str, mut once: impl FnMut()) {
     println!("{name:<44} {:>6} ns", best.min().unwrap());
 }
 
-/// Builds a v9 Produce request for `partitions` partitions of one topic, with `record_bytes` bytes each.
+/// Builds a v9 Produce request for `partitions` partitions of one topic, with `record_bytes` bytes
+/// each.
 fn produce_frame(partitions: usize, record_bytes: usize) -> Bytes {
     let mut frame = BytesMut::new();
     frame.put_slice(b"\0\0\0\x09\0\0\0\x07\0\x06client\0\0\xff\xff\0\0\x75\x30\x02\x09my-topic");

@@ -1,4 +1,5 @@
-//! Runs a broker inside this program, produces two records and reads them back: `cargo run --example embedded`.
+//! Runs a broker inside this program, produces two records and reads them back:
+//! `cargo run --example embedded`.
 #![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::error::Error;

@@ -1,7 +1,7 @@
 //! A Kafka-compatible broker that runs inside your process.
 //!
-//! A [`Builder`] starts a [`Broker`], which listens on a TCP port like any other, so every Kafka client works with it.
-//! The broker stops when it is dropped.
+//! A [`Builder`] starts a [`Broker`], which listens on a TCP port like any other, so every Kafka
+//! client works with it. The broker stops when it is dropped.
 //!
 //! ```
 //! use std::time::Duration;
@@ -27,13 +27,14 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! The broker leaves the process to your program. It pins no threads unless `cpus` is set, installs no signal handler,
-//! panic hook, allocator or log subscriber, changes no resource limit, and reads no `TAILWATER_*` variable. A fatal
-//! error or a panic stops only that broker, and [`Broker::health`] reports it; this needs the default
-//! `panic = "unwind"`. Any number of brokers can run at once.
+//! The broker leaves the process to your program. It pins no threads unless `cpus` is set, installs
+//! no signal handler, panic hook, allocator or log subscriber, changes no resource limit, and reads
+//! no `TAILWATER_*` variable. A fatal error or a panic stops only that broker, and
+//! [`Broker::health`] reports it; this needs the default `panic = "unwind"`. Any number of brokers
+//! can run at once.
 //!
-//! The default feature `tools` adds only the client commands and services of the `tailwater` binary, so depend on this
-//! crate with `default-features = false`.
+//! The default feature `tools` adds only the client commands and services of the `tailwater`
+//! binary, so depend on this crate with `default-features = false`.
 
 mod embedded;
 

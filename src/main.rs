@@ -1,6 +1,8 @@
-//! The `tailwater` binary: the only place where the broker, the client commands and the services meet.
+//! The `tailwater` binary: the only place where the broker, the client commands and the services
+//! meet.
 //!
-//! It is recompiled after every change, so it holds only the list of services and the dispatch in `binary`.
+//! It is recompiled after every change, so it holds only the list of services and the dispatch in
+//! `binary`.
 #![allow(
     clippy::disallowed_methods,
     reason = "the binary's own code runs outside the shards"
@@ -13,8 +15,9 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: tailwater_shards::CachingAllocator = tailwater_shards::CachingAllocator;
 
-/// Lists the services, each with its name, feature, implementation and the file with its keys. That file is compiled
-/// here even if the service's crate is not, so that all editions have the same flags and accept the same configuration.
+/// Lists the services, each with its name, feature, implementation and the file with its keys. That
+/// file is compiled here even if the service's crate is not, so that all editions have the same
+/// flags and accept the same configuration.
 macro_rules! services {
     ($($name:ident: $feature:literal, $service:expr, $keys:literal;)+) => {
         $(#[path = $keys] mod $name;)+

@@ -13,8 +13,8 @@ use tailwater_kit::{Options, produce_one, scratch};
 
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
-/// The wrapper of an unprivileged process with 8 MiB of locked memory and 20,000 descriptors. In a user
-/// namespace, not even root is exempt from the limits or can raise them.
+/// The wrapper of an unprivileged process with 8 MiB of locked memory and 20,000 descriptors. In a
+/// user namespace, not even root is exempt from the limits or can raise them.
 const USUAL_LIMITS: &[&str] = &[
     "prlimit",
     "--memlock=8388608:8388608",

@@ -1,4 +1,5 @@
-//! The dependency rules of the workspace, which let it build in parts. See `docs/decisions/builds.md`.
+//! The dependency rules of the workspace, which let it build in parts. See
+//! `docs/decisions/builds.md`.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,7 +7,8 @@ use std::process::Command;
 
 use serde_json::Value;
 
-/// The crates that run a broker. Every other crate of the broker depends on `tailwater-shards`, or is plain logic.
+/// The crates that run a broker. Every other crate of the broker depends on `tailwater-shards`, or
+/// is plain logic.
 const BROKER: &[&str] = &[
     "tailwater-shards",
     "tailwater-storage",

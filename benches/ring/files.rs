@@ -52,7 +52,8 @@ pub(crate) fn compare(dir: &Path) {
                     .offset(at)
                     .build()
             };
-            // SAFETY: the file and the buffer stay alive until the write completes, which is awaited below.
+            // SAFETY: the file and the buffer stay alive until the write completes, which is
+            // awaited below.
             unsafe { ring.submission().push(&entry) }.unwrap();
             ring.submit_and_wait(1).unwrap();
             let written = ring.completion().next().unwrap().result();

@@ -1,7 +1,8 @@
 //! Compares optional io_uring features with what the `uring` engine would do without them.
 //!
-//! Run with `cargo bench -p tailwater-benches --bench ring [-- DIRECTORY]`. The variants are interleaved round by round on one core, while a
-//! peer spins on another. Prints the median and range of the rounds.
+//! Run with `cargo bench -p tailwater-benches --bench ring [-- DIRECTORY]`. The variants are
+//! interleaved round by round on one core, while a peer spins on another. Prints the median and
+//! range of the rounds.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -56,7 +57,8 @@ fn cpu_time() -> Duration {
     Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
 }
 
-/// Runs each variant once per round and prints the results. `run` returns the microseconds per operation.
+/// Runs each variant once per round and prints the results. `run` returns the microseconds per
+/// operation.
 fn compare<W: Copy>(variants: &[(&str, W)], mut run: impl FnMut(W) -> f64) {
     let mut seen = vec![Vec::new(); variants.len()];
     for _ in 0..ROUNDS {

@@ -121,7 +121,8 @@ impl Server {
     }
 
     fn push(&mut self, entry: &squeue::Entry) {
-        // SAFETY: the streams, the buffers and the constant response outlive the ring's use of them.
+        // SAFETY: the streams, the buffers and the constant response outlive the ring's use of
+        // them.
         let pushed = unsafe { self.ring.submission().push(entry) };
         pushed.unwrap();
     }
@@ -150,8 +151,8 @@ impl Server {
         }
     }
 
-    /// Handles a receive or poll completion. Returns true if it completed a request, in which case the response has
-    /// been sent.
+    /// Handles a receive or poll completion. Returns true if it completed a request, in which case
+    /// the response has been sent.
     fn take(&mut self, completion: &cqueue::Entry) -> bool {
         let index = completion.user_data() as usize;
         let len = match cqueue::buffer_select(completion.flags()) {

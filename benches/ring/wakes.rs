@@ -1,4 +1,5 @@
-//! Compares two ways to wake a sleeping shard: an eventfd that its ring polls, and a message from another ring.
+//! Compares two ways to wake a sleeping shard: an eventfd that its ring polls, and a message from
+//! another ring.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

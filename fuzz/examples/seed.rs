@@ -1,4 +1,5 @@
-//! Builds seed corpora from the output of `fuzz/record`: `cargo run --release --example seed -- DIR`.
+//! Builds seed corpora from the output of `fuzz/record`:
+//! `cargo run --release --example seed -- DIR`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let from = std::env::args_os().nth(1).ok_or("usage: seed DIR")?;

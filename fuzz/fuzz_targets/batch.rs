@@ -1,6 +1,6 @@
-//! Fuzzes batch validation and rewriting. The first byte selects the rules and whether to repair the length and
-//! checksum. A valid batch must contain the declared number of records, and its rewritten form must be valid and
-//! contain the same records.
+//! Fuzzes batch validation and rewriting. The first byte selects the rules and whether to repair
+//! the length and checksum. A valid batch must contain the declared number of records, and its
+//! rewritten form must be valid and contain the same records.
 #![no_main]
 
 use bytes::Bytes;
@@ -57,7 +57,8 @@ fuzz_target!(|input: &[u8]| {
     });
     let found = match read(&batch, &validated.header) {
         Ok(found) => found,
-        // The record size limit applies only to reading, because validation does not buffer records.
+        // The record size limit applies only to reading, because validation does not buffer
+        // records.
         Err(RecordError::RecordTooLarge { .. }) => return,
         Err(error) => {
             assert_eq!(

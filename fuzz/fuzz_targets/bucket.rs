@@ -1,5 +1,6 @@
-//! Fuzzes the decoders of a bucket's objects. The first byte selects the object of a stored bucket that the rest
-//! replaces. Unless its top bit is set, the rest gets a valid envelope, so that the decoder behind the checksum runs.
+//! Fuzzes the decoders of a bucket's objects. The first byte selects the object of a stored bucket
+//! that the rest replaces. Unless its top bit is set, the rest gets a valid envelope, so that the
+//! decoder behind the checksum runs.
 #![no_main]
 
 #[path = "../../src/tiered/tests/tiered/golden.rs"]

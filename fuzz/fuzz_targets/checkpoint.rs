@@ -1,6 +1,6 @@
-//! Fuzzes recovery with arbitrary checkpoint files. Offline verification and two consecutive startups must finish
-//! within the memory limit, and the second startup must find the partition logs that the first left. The harness is in
-//! the `directory` module.
+//! Fuzzes recovery with arbitrary checkpoint files. Offline verification and two consecutive
+//! startups must finish within the memory limit, and the second startup must find the partition
+//! logs that the first left. The harness is in the `directory` module.
 #![no_main]
 
 use std::sync::LazyLock;

@@ -1,5 +1,5 @@
-//! Fuzzes the decoding of ClusterRpc payloads, as requests and as responses. Decoding must stay within its memory limit,
-//! and a decoded message must survive being encoded and decoded again.
+//! Fuzzes the decoding of ClusterRpc payloads, as requests and as responses. Decoding must stay
+//! within its memory limit, and a decoded message must survive being encoded and decoded again.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -10,7 +10,8 @@ use tailwater_fuzz::controller::{Cluster, Step};
 use tailwater_fuzz::memory::bounded;
 use tailwater_fuzz::{controller_samples, seeds};
 
-/// The memory allowed per byte of input. Each of a few nested lists may reserve an item for every byte.
+/// The memory allowed per byte of input. Each of a few nested lists may reserve an item for every
+/// byte.
 const EXPANSION_MAX: usize = 256;
 /// The memory allowed for any input.
 const FIXED_BYTES: usize = 16 << 10;

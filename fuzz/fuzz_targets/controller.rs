@@ -1,6 +1,7 @@
-//! Fuzzes a cluster's controller with a history of requests from other nodes, timeouts and failovers. Each step must
-//! stay within its memory limit and keep the invariants of every partition, and another node must reach the same state
-//! from the records. The input is a ClusterRpc payload whose header is a list of steps.
+//! Fuzzes a cluster's controller with a history of requests from other nodes, timeouts and
+//! failovers. Each step must stay within its memory limit and keep the invariants of every
+//! partition, and another node must reach the same state from the records. The input is a
+//! ClusterRpc payload whose header is a list of steps.
 #![no_main]
 
 use std::sync::LazyLock;

@@ -1,6 +1,7 @@
-//! Fuzzes the compression codecs. Decompression must finish or fail within the size limit, and its output must not
-//! depend on how much is read at a time. Input accepted from a producer must decompress to the same bytes when read
-//! from a log, and compression must round-trip. The first byte selects the codec and whether to compress or decompress.
+//! Fuzzes the compression codecs. Decompression must finish or fail within the size limit, and its
+//! output must not depend on how much is read at a time. Input accepted from a producer must
+//! decompress to the same bytes when read from a log, and compression must round-trip. The first
+//! byte selects the codec and whether to compress or decompress.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

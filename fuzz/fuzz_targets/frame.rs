@@ -1,5 +1,5 @@
-//! Fuzzes the frame reader. It must yield the same frames however the stream is split, within its documented memory
-//! limit. The first two bytes determine the split points.
+//! Fuzzes the frame reader. It must yield the same frames however the stream is split, within its
+//! documented memory limit. The first two bytes determine the split points.
 #![no_main]
 
 use bytes::Bytes;
@@ -10,7 +10,8 @@ use tailwater_shards::sim::Simulation;
 use tailwater_wire::{Request, RequestFrame};
 
 const FRAME_BYTES_MAX: usize = 64 << 10;
-/// The frame reader's memory limit, deliberately too small for two maximum-size frames while their buffers grow.
+/// The frame reader's memory limit, deliberately too small for two maximum-size frames while their
+/// buffers grow.
 const MEMORY_BYTES: u64 = 96 << 10;
 
 /// Splits the stream into chunks of 1 to 600 bytes.
@@ -48,8 +49,8 @@ fuzz_target!(|input: &[u8]| {
         return;
     };
     let chunks = cut(stream, u64::from(u16::from_le_bytes(*pattern)));
-    // The allocation limit covers the shard's and the connection's read buffers, a growing frame and its reallocation,
-    // and the frames that the test collects.
+    // The allocation limit covers the shard's and the connection's read buffers, a growing frame
+    // and its reallocation, and the frames that the test collects.
     let bytes_max = ((5 * 64) << 10) + 4 * stream.len() + 64 * chunks.len();
     let mut simulation = Simulation::new(1);
     let (found, refused) = bounded("the frame reader", bytes_max + (64 << 10), || {

@@ -1,4 +1,5 @@
-//! Fuzzes the JSON Schema parser, compatibility checker and record conversion. The harness is in the `schema` module.
+//! Fuzzes the JSON Schema parser, compatibility checker and record conversion. The harness is in
+//! the `schema` module.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

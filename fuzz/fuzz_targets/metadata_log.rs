@@ -1,6 +1,6 @@
-//! Fuzzes the metadata that a Raft leader sends: a snapshot and a batch of records. If a node accepts them, it must be
-//! able to become the active controller and handle requests. The input's parts are the snapshot, or nothing for that of
-//! a small cluster, and the records.
+//! Fuzzes the metadata that a Raft leader sends: a snapshot and a batch of records. If a node
+//! accepts them, it must be able to become the active controller and handle requests. The input's
+//! parts are the snapshot, or nothing for that of a small cluster, and the records.
 #![no_main]
 
 use std::sync::LazyLock;

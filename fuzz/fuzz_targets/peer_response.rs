@@ -1,6 +1,7 @@
-//! Fuzzes the decoding of another broker's responses and of the `ConsumerProtocol` messages inside them. Decoding must
-//! stay within its memory limit, and kafka-protocol must accept every input that passes prevalidation (the schema check
-//! before decoding). The first four bytes select the API and version; the rest is the frame without its length prefix.
+//! Fuzzes the decoding of another broker's responses and of the `ConsumerProtocol` messages inside
+//! them. Decoding must stay within its memory limit, and kafka-protocol must accept every input
+//! that passes prevalidation (the schema check before decoding). The first four bytes select the
+//! API and version; the rest is the frame without its length prefix.
 #![no_main]
 
 use bytes::Bytes;

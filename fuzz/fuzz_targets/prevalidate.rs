@@ -1,6 +1,6 @@
-//! Fuzzes request prevalidation (the schema check before decoding) for every API and version. Prevalidation must finish
-//! within its memory limit, and running it again on its own output must succeed and change nothing. The first four
-//! bytes select the API and version.
+//! Fuzzes request prevalidation (the schema check before decoding) for every API and version.
+//! Prevalidation must finish within its memory limit, and running it again on its own output must
+//! succeed and change nothing. The first four bytes select the API and version.
 #![no_main]
 
 use bytes::Bytes;
@@ -21,7 +21,8 @@ fuzz_target!(init: {
     let limit = decoded_bytes_max(body.len());
     let passed = bounded("prevalidate", limit, || check(api, version, body.clone()));
     if let Ok(plain) = passed {
-        // Pad to the original length: trailing bytes raise the memory limit, and prevalidation may have removed them.
+        // Pad to the original length: trailing bytes raise the memory limit, and prevalidation may
+        // have removed them.
         let mut padded = plain.to_vec();
         padded.resize(plain.len().max(body.len()), 0);
         let again = check(api, version, padded.clone().into()).expect("it has passed before");

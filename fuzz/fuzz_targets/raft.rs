@@ -1,5 +1,6 @@
-//! Fuzzes a Raft member with requests and responses from other members. It must keep running within the memory limit,
-//! and start again from the files that it wrote. The harness is in the `raft` module.
+//! Fuzzes a Raft member with requests and responses from other members. It must keep running within
+//! the memory limit, and start again from the files that it wrote. The harness is in the `raft`
+//! module.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,5 @@
-//! Fuzzes the startup of a Raft member from arbitrary `log` and `snapshot` files with valid checksums. It must fail or
-//! run within the memory limit. The harness is in the `raft` module.
+//! Fuzzes the startup of a Raft member from arbitrary `log` and `snapshot` files with valid
+//! checksums. It must fail or run within the memory limit. The harness is in the `raft` module.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

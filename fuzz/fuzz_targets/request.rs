@@ -1,5 +1,6 @@
-//! Fuzzes every request decoder. The first four bytes select the API and version. Decoding must finish within the
-//! memory limit that prevalidation guarantees, and a decoded request must round-trip through kafka-protocol's encoder.
+//! Fuzzes every request decoder. The first four bytes select the API and version. Decoding must
+//! finish within the memory limit that prevalidation guarantees, and a decoded request must
+//! round-trip through kafka-protocol's encoder.
 #![no_main]
 
 use bytes::{Bytes, BytesMut};
@@ -43,7 +44,8 @@ fuzz_target!(init: {
         padded.resize(written.len().max(body.len()), 0);
         let again = Request::decode(&read.header, padded.into());
         let first = Ok(request);
-        // A quota value may be NaN, which is not equal to itself, so fall back to comparing the debug output.
+        // A quota value may be NaN, which is not equal to itself, so fall back to comparing the
+        // debug output.
         if again != first {
             assert_eq!(format!("{again:?}"), format!("{first:?}"), "{api:?} {version}");
         }

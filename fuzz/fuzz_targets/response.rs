@@ -1,5 +1,6 @@
-//! Fuzzes the Produce and Fetch response encoders at every version. The length prefix must be correct, and
-//! kafka-protocol must decode the same values. The first byte selects the API and version.
+//! Fuzzes the Produce and Fetch response encoders at every version. The length prefix must be
+//! correct, and kafka-protocol must decode the same values. The first byte selects the API and
+//! version.
 #![no_main]
 
 use bytes::Bytes;

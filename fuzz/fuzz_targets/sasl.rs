@@ -1,5 +1,5 @@
-//! Fuzzes the SASL parsers: SCRAM and OAUTHBEARER messages, signed tokens and an identity provider's keys. No input may
-//! authenticate without valid credentials.
+//! Fuzzes the SASL parsers: SCRAM and OAUTHBEARER messages, signed tokens and an identity
+//! provider's keys. No input may authenticate without valid credentials.
 #![no_main]
 
 use std::sync::LazyLock;

@@ -1,5 +1,6 @@
-//! Fuzzes the TLS record layer. A client's data must arrive intact however its records are split, and a corrupted byte
-//! must be detected. The first ten bytes select the corrupted byte and the split points.
+//! Fuzzes the TLS record layer. A client's data must arrive intact however its records are split,
+//! and a corrupted byte must be detected. The first ten bytes select the corrupted byte and the
+//! split points.
 #![no_main]
 
 use std::io::Write as _;
@@ -33,7 +34,8 @@ static BOTH: LazyLock<(Arc<ServerConfig>, Arc<ClientConfig>)> = LazyLock::new(||
     )
 });
 
-/// Passes the client's pending output to the server in pieces. Returns false if either side reports an error.
+/// Passes the client's pending output to the server in pieces. Returns false if either side reports
+/// an error.
 fn pass(
     client: &mut ClientConnection,
     server: &mut TlsRecords,
@@ -86,7 +88,8 @@ fuzz_target!(|input: &[u8]| {
     let mut server = TlsRecords::new(Arc::clone(server));
     let mut text = Vec::new();
     while client.is_handshaking() {
-        // If a TLS record's length field was corrupted, the server waits for bytes that never arrive.
+        // If a TLS record's length field was corrupted, the server waits for bytes that never
+        // arrive.
         if !client.wants_write() {
             assert!(is_damaged, "handshake stalled without corruption");
             return;

@@ -12,8 +12,8 @@ pub const LIMITS: Limits = Limits {
     zstd_window_log_max: 21,
 };
 
-/// The most memory that a decompression workspace needs under [`LIMITS`]: a 4 MiB lz4 block and its input, the snappy
-/// and gzip buffers, and one assembled record.
+/// The most memory that a decompression workspace needs under [`LIMITS`]: a 4 MiB lz4 block and its
+/// input, the snappy and gzip buffers, and one assembled record.
 pub const WORKSPACE_BYTES_MAX: usize = 12 << 20;
 
 /// Derives validation rules from `flags`. The lowest bit is reserved for selecting checksum repair.

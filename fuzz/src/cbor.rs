@@ -45,7 +45,8 @@ impl Mutator {
         (self.0 >> 33) as usize % limit
     }
 
-    /// Changes one item inside `value`, keeping its type. `words` are additional replacements for strings.
+    /// Changes one item inside `value`, keeping its type. `words` are additional replacements for
+    /// strings.
     pub fn mutate(&mut self, value: &mut Value, words: &[String]) {
         match value {
             Value::Bool(flag) => *flag = !*flag,

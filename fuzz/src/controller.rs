@@ -1,4 +1,5 @@
-//! The harness for a cluster's controller: the active controller, and another node that applies its records.
+//! The harness for a cluster's controller: the active controller, and another node that applies its
+//! records.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use crate::memory::bounded;
 const CONFIG: ControllerConfig = ControllerConfig {
     session_timeout: Duration::from_secs(1),
 };
-/// The peak memory allowed for one step. Most of it is for the 10,000 partitions that a request may create.
+/// The peak memory allowed for one step. Most of it is for the 10,000 partitions that a request may
+/// create.
 const STEP_BYTES_MAX: usize = 32 << 20;
 /// A history ends when it has more partitions, because every later step would be slow.
 const PARTITIONS_MAX: usize = 200;
@@ -29,7 +31,8 @@ const PARTITIONS_MAX: usize = 200;
 pub enum Step {
     /// A request as it is.
     Request(ControllerRequest),
-    /// A request whose epochs are first replaced with the current ones, which mutation would rarely find.
+    /// A request whose epochs are first replaced with the current ones, which mutation would rarely
+    /// find.
     Current(ControllerRequest),
     /// This many milliseconds pass.
     Wait(u16),
@@ -57,14 +60,16 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// Activates a controller on the committed `state`. The first step must be a [`Step::Failover`].
+    /// Activates a controller on the committed `state`. The first step must be a
+    /// [`Step::Failover`].
     pub fn new(state: MetadataState) -> Self {
         let now = Duration::ZERO;
         let controller = Controller::activate(state, CONFIG, now);
         Self { controller, now }
     }
 
-    /// Takes a step within the memory limit. Returns the records, and the response if it was a request.
+    /// Takes a step within the memory limit. Returns the records, and the response if it was a
+    /// request.
     pub fn step(&mut self, mut step: Step) -> (Vec<MetadataRecord>, Option<ControllerResponse>) {
         let controller = &mut self.controller;
         if let Step::Current(request) = &mut step {

@@ -1,9 +1,10 @@
-//! The harness for recovery targets: replaces files in a simulated data directory with fuzz input and checks startup on
-//! the result.
+//! The harness for recovery targets: replaces files in a simulated data directory with fuzz input
+//! and checks startup on the result.
 //!
-//! The base directory is always the same: the files left by two runs of a small broker, the second of which was killed.
-//! The input's first byte holds flags: 1 repairs the headers and checksums of the input's files, 2 also links their WAL
-//! batches and checkpoint records into valid chains, and 4 removes all other files of the same type.
+//! The base directory is always the same: the files left by two runs of a small broker, the second
+//! of which was killed. The input's first byte holds flags: 1 repairs the headers and checksums of
+//! the input's files, 2 also links their WAL batches and checkpoint records into valid chains, and
+//! 4 removes all other files of the same type.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,14 +32,15 @@ const NODE: i32 = 7;
 const PARTITIONS: i32 = 2;
 /// The peak memory allowed for a run, including the simulated disk and its copies.
 const BYTES_MAX: usize = 64 << 20;
-/// The maximum number of topics found in an input's WAL file that are added to the known topics at startup.
+/// The maximum number of topics found in an input's WAL file that are added to the known topics at
+/// startup.
 const TOPICS_MAX: usize = 4;
 
 /// The type of file that a target replaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// The WAL files (`wal/*.wal`), the files that record how far each WAL was durable (`wal/*.ends`), and the `root`
-    /// file.
+    /// The WAL files (`wal/*.wal`), the files that record how far each WAL was durable
+    /// (`wal/*.ends`), and the `root` file.
     Wal,
     /// `checkpoint/*`.
     Checkpoint,
@@ -198,7 +200,8 @@ impl Start {
     }
 }
 
-/// Reads a log from start to end, stopping at the first error, and exercises its timestamp and epoch lookups.
+/// Reads a log from start to end, stopping at the first error, and exercises its timestamp and
+/// epoch lookups.
 async fn read_all(log: &Log) {
     let mut at = log.log_start();
     let end = log.written_offset().0;
@@ -350,7 +353,8 @@ impl Template {
         crate::seeds::offer(|| self.seeds(kind));
     }
 
-    /// Encodes the base directory's files of one type as fuzz inputs, with and without the flags that repair checksums.
+    /// Encodes the base directory's files of one type as fuzz inputs, with and without the flags
+    /// that repair checksums.
     fn seeds(&self, kind: Kind) -> Vec<Vec<u8>> {
         let mut seeds = Vec::new();
         for flags in [0, 1, 3] {
@@ -369,8 +373,8 @@ impl Template {
         seeds
     }
 
-    /// Returns the path for an input's file: one of the base directory's files, or another name that recovery would
-    /// read.
+    /// Returns the path for an input's file: one of the base directory's files, or another name
+    /// that recovery would read.
     fn name(&self, kind: Kind, image: &Image) -> PathBuf {
         let names = self.names(kind);
         let pick = image.name;
@@ -390,7 +394,8 @@ impl Template {
         }
     }
 
-    /// Adds the input's files to the base directory, starts the storage layer there, uses every log, and restarts.
+    /// Adds the input's files to the base directory, starts the storage layer there, uses every
+    /// log, and restarts.
     pub fn run(&self, kind: Kind, input: &[u8]) {
         let Some((&flags, rest)) = input.split_first() else {
             return;
@@ -437,7 +442,8 @@ fn start_twice(files: Files, known: &BTreeSet<Uuid>) {
     if *first.refused.borrow() {
         return;
     }
-    // The second startup must find every log that the first kept online, including its durable appends.
+    // The second startup must find every log that the first kept online, including its durable
+    // appends.
     let second = boot(&mut simulation, start(known, 0, true), false);
     assert!(
         !*second.refused.borrow(),

@@ -1,8 +1,8 @@
 //! A compact encoding of data directory files, used as the input format of the recovery targets.
 //!
-//! An input is one flags byte followed by files. Each file is a byte that selects its name, a byte with its block
-//! count, and the blocks. Each block is a two-byte little-endian length followed by that many bytes; the rest of the
-//! block is zeros.
+//! An input is one flags byte followed by files. Each file is a byte that selects its name, a byte
+//! with its block count, and the blocks. Each block is a two-byte little-endian length followed by
+//! that many bytes; the rest of the block is zeros.
 
 use tailwater_shards::BLOCK_BYTES;
 

@@ -1,7 +1,7 @@
 //! Shared code for the fuzz targets. `fuzz/run` builds, replays and fuzzes them.
 //!
-//! Every target checks that, for arbitrary input, the code returns without panicking, aborting or exceeding its
-//! documented memory limit.
+//! Every target checks that, for arbitrary input, the code returns without panicking, aborting or
+//! exceeding its documented memory limit.
 
 pub mod batch;
 pub mod cbor;

@@ -1,4 +1,5 @@
-//! The input format of targets that need several byte strings: each is a two-byte little-endian length and its bytes.
+//! The input format of targets that need several byte strings: each is a two-byte little-endian
+//! length and its bytes.
 
 /// Splits an input into its parts. The last may be shorter than its declared length.
 pub fn split(mut input: &[u8]) -> Vec<&[u8]> {

@@ -1,4 +1,5 @@
-//! The harness for the Raft targets: one member in a simulation. The seeds are recorded from a quorum of three.
+//! The harness for the Raft targets: one member in a simulation. The seeds are recorded from a
+//! quorum of three.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -24,7 +25,8 @@ const CONFIG: RaftConfig = RaftConfig {
     election_timeout: Duration::from_millis(150),
     entries_per_snapshot: 4,
 };
-/// The node ID of the member under test. It starts first, so its directory ID is the same in every simulation.
+/// The node ID of the member under test. It starts first, so its directory ID is the same in every
+/// simulation.
 const NODE: i32 = 1;
 /// The peak memory allowed for a run, including the simulated disk.
 const BYTES_MAX: usize = 64 << 20;
@@ -34,7 +36,8 @@ const PAUSE: Duration = Duration::from_millis(400);
 
 /// The first byte of a part that is a request to the member.
 const REQUEST: u8 = 0;
-/// The first byte of a part that is the response to the member's next request. Any other byte is a pause.
+/// The first byte of a part that is the response to the member's next request. Any other byte is a
+/// pause.
 const RESPONSE: u8 = 1;
 
 const HEADER_BLOCKS: usize = 4;
@@ -155,8 +158,9 @@ pub fn run_messages(input: &[u8]) {
     bounded("a member", BYTES_MAX, || Simulation::new(1).run(deliver));
 }
 
-/// Starts a member from files. The input's parts are the payloads of their frames: the log's header without its last
-/// fields, the snapshot's header (empty if there is no snapshot), the snapshot's state, and the log's records.
+/// Starts a member from files. The input's parts are the payloads of their frames: the log's header
+/// without its last fields, the snapshot's header (empty if there is no snapshot), the snapshot's
+/// state, and the log's records.
 pub fn run_files(input: &[u8]) {
     let parts = parts::split(input);
     let [header, snapshot_header, state, records @ ..] = &parts[..] else {
@@ -222,8 +226,8 @@ pub struct Seeds {
     pub files: Vec<Vec<u8>>,
 }
 
-/// Records what the member receives and stores as a follower, as a late learner that needs a snapshot, and as the
-/// leader.
+/// Records what the member receives and stores as a follower, as a late learner that needs a
+/// snapshot, and as the leader.
 pub fn record() -> Seeds {
     let mut seeds = Seeds::default();
     for (voters, entries) in [
@@ -251,8 +255,8 @@ pub fn record() -> Seeds {
     seeds
 }
 
-/// Forms a quorum that the first of `voters` leads, commits entries, adds [`NODE`] as a learner if it is no voter, and
-/// changes the leader. Returns the messages that [`NODE`] received.
+/// Forms a quorum that the first of `voters` leads, commits entries, adds [`NODE`] as a learner if
+/// it is no voter, and changes the leader. Returns the messages that [`NODE`] received.
 async fn run_quorum(voters: Vec<i32>, entries: usize) -> Vec<Vec<u8>> {
     let network: Rc<Network> = Rc::default();
     for node_id in NODE..=3 {

@@ -1,4 +1,5 @@
-//! Helpers for request targets: mapping input bytes to a supported API and version, and re-encoding requests.
+//! Helpers for request targets: mapping input bytes to a supported API and version, and re-encoding
+//! requests.
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::protocol::Encodable;
@@ -29,8 +30,8 @@ pub fn row(key: [u8; 2], version: [u8; 2]) -> (ApiKey, i16) {
     (api, version)
 }
 
-/// Encodes a request body with kafka-protocol. Returns `None` if that crate has no type for the request or cannot
-/// encode it.
+/// Encodes a request body with kafka-protocol. Returns `None` if that crate has no type for the
+/// request or cannot encode it.
 pub fn encoded(request: &Request, version: i16) -> Option<Bytes> {
     fn by_codec<T: Encodable>(message: &T, version: i16) -> Option<Bytes> {
         let mut buffer = BytesMut::new();

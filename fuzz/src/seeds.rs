@@ -1,4 +1,5 @@
-//! Builds seed corpora from the output of `fuzz/record`, and stores the seeds that targets generate.
+//! Builds seed corpora from the output of `fuzz/record`, and stores the seeds that targets
+//! generate.
 #![allow(
     clippy::disallowed_methods,
     reason = "a tool for the developer, on real files"
@@ -14,8 +15,8 @@ use tailwater_wire::{Request, RequestFrame};
 
 use crate::image;
 
-/// Writes seed inputs into the directory named by `SEEDS_INTO`, if it is set. They are generated at run time because
-/// stored copies would go stale when a format changes.
+/// Writes seed inputs into the directory named by `SEEDS_INTO`, if it is set. They are generated at
+/// run time because stored copies would go stale when a format changes.
 pub fn offer(generate: impl FnOnce() -> Vec<Vec<u8>>) {
     let Some(folder) = std::env::var_os("SEEDS_INTO") else {
         return;
@@ -70,8 +71,8 @@ impl Corpora {
         Ok(())
     }
 
-    /// Adds the first blocks of a data directory's files as seed inputs, with the input flags set that repair checksums
-    /// and chains.
+    /// Adds the first blocks of a data directory's files as seed inputs, with the input flags set
+    /// that repair checksums and chains.
     fn data(&self, data: &Path) -> Result<(), Box<dyn Error>> {
         self.files("wal", 0x80, &files_in(&data.join("wal"))?)?;
         self.files("checkpoint", 0x80, &files_in(&data.join("checkpoint"))?)?;
@@ -83,7 +84,8 @@ impl Corpora {
         }
         segments.retain(|file| file.extension().is_some_and(|extension| extension == "log"));
         segments.truncate(SEGMENTS_MAX);
-        // In the fuzz harness's base directory, file selector 1 is a segment and selector 0 is that segment's index.
+        // In the fuzz harness's base directory, file selector 1 is a segment and selector 0 is that
+        // segment's index.
         self.files("segment", 1, &segments)
     }
 
@@ -130,7 +132,8 @@ fn records_codec(header: &BatchHeader) -> u8 {
     header.codec().id()
 }
 
-/// Writes seed inputs for each target to `from/corpus/TARGET`, from where `fuzz/pack` adds them to the corpus.
+/// Writes seed inputs for each target to `from/corpus/TARGET`, from where `fuzz/pack` adds them to
+/// the corpus.
 ///
 /// # Errors
 /// The recording cannot be read or a seed cannot be written.

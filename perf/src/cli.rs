@@ -49,7 +49,8 @@ enum Command {
     },
     /// Run a single custom workload.
     Load(Box<LoadArgs>),
-    /// Run a fake broker that acknowledges and discards all records, to find a client's maximum throughput.
+    /// Run a fake broker that acknowledges and discards all records, to find a client's maximum
+    /// throughput.
     Discard(DiscardArgs),
     /// Internal: the librdkafka producer subprocess of the `librdkafka` scenarios.
     #[command(hide = true)]
@@ -83,14 +84,16 @@ struct RunArgs {
     /// An earlier Tailwater binary to measure in the same rounds.
     #[arg(long, value_name = "PROGRAM")]
     baseline: Option<PathBuf>,
-    /// Address of a running broker to measure instead. Skips the scenarios that need a special setup.
+    /// Address of a running broker to measure instead. Skips the scenarios that need a special
+    /// setup.
     #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["broker", "broker_flags", "baseline"])]
     against: Option<SocketAddr>,
-    /// Type of the running broker. Selects the scenarios and the durability that the report states for them.
+    /// Type of the running broker. Selects the scenarios and the durability that the report states
+    /// for them.
     #[arg(long, value_enum, default_value = "tailwater", requires = "against")]
     kind: BrokerKind,
-    /// Output directory, on the file system to measure. A rerun takes only the missing and failed measurements.
-    /// Default: target/perf for `run`, otherwise target/perf-GROUP.
+    /// Output directory, on the file system to measure. A rerun takes only the missing and failed
+    /// measurements. Default: target/perf for `run`, otherwise target/perf-GROUP.
     #[arg(long, alias = "dir", value_name = "DIR")]
     out: Option<PathBuf>,
     /// CPUs for the broker's shards; a single shard uses the first. Default: all but the client's.
@@ -99,7 +102,8 @@ struct RunArgs {
     /// CPUs for the client. Default: the last CPU available to this process.
     #[arg(long, alias = "client-cpu", value_delimiter = ',')]
     client_cpus: Vec<usize>,
-    /// Size of `run`. `full` has more data and rates, and repeats every scenario with swapped CPUs and sleeping clients.
+    /// Size of `run`. `full` has more data and rates, and repeats every scenario with swapped CPUs
+    /// and sleeping clients.
     #[arg(long, default_value = "quick", value_parser = ["quick", "full"])]
     suite: String,
     /// Number of interleaved rounds. The default depends on the scenario.
@@ -111,11 +115,13 @@ struct RunArgs {
     /// The same as --seconds, in milliseconds.
     #[arg(long, conflicts_with = "seconds", value_parser = value_parser!(u64).range(100..=3_600_000))]
     slice_ms: Option<u64>,
-    /// Duration of one pass of the load that warms up a JVM. It is repeated, up to eight times, until the JIT
-    /// compilers are mostly idle. 0 also skips Tailwater's first pass through its WAL.
+    /// Duration of one pass of the load that warms up a JVM. It is repeated, up to eight times,
+    /// until the JIT compilers are mostly idle. 0 also skips Tailwater's first pass through its
+    /// WAL.
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     warm_up_seconds: u16,
-    /// Size of the prepared data (records, partitions, groups), in percent. The targets are for the default.
+    /// Size of the prepared data (records, partitions, groups), in percent. The targets are for the
+    /// default.
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = value_parser!(u16).range(1..))]
     size_percent: u16,
     /// Run one round with a tenth of the data and no warm-up, as a smoke test.
@@ -146,7 +152,8 @@ struct LoadArgs {
     against: SocketAddr,
     #[command(flatten)]
     security: SecurityArgs,
-    /// Requests per second, sent on schedule regardless of outstanding responses (open loop). Default: closed loop.
+    /// Requests per second, sent on schedule regardless of outstanding responses (open loop).
+    /// Default: closed loop.
     #[arg(long)]
     rate: Option<u64>,
     /// Requests in flight per connection in a closed loop.
@@ -185,7 +192,8 @@ struct LoadArgs {
     configs: Vec<String>,
     #[arg(long, default_value_t = 10)]
     seconds: u64,
-    /// Write the raw histograms to this file, one per line, in base64-encoded HdrHistogram V2 format.
+    /// Write the raw histograms to this file, one per line, in base64-encoded HdrHistogram V2
+    /// format.
     #[arg(long, value_name = "FILE")]
     histograms: Option<PathBuf>,
 }
@@ -412,7 +420,8 @@ fn print_outcome(outcome: &LoadResult) {
     }
 }
 
-/// Returns the histograms of a load with their names. All latencies are measured from the scheduled send time.
+/// Returns the histograms of a load with their names. All latencies are measured from the scheduled
+/// send time.
 fn named_histograms(outcome: &LoadResult) -> [(&'static str, &LatencyHistogram); 3] {
     [
         ("latency", &outcome.latency),

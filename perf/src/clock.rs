@@ -1,5 +1,5 @@
-//! The clock for all measurements: `CLOCK_MONOTONIC` in nanoseconds. All threads and processes of a machine share it,
-//! so a consumer can compare a producer's timestamp with its own time.
+//! The clock for all measurements: `CLOCK_MONOTONIC` in nanoseconds. All threads and processes of a
+//! machine share it, so a consumer can compare a producer's timestamp with its own time.
 
 use std::time::{Duration, Instant};
 
@@ -34,7 +34,8 @@ pub(crate) fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<(f64, T)> {
     work().map(|result| (began.elapsed().as_secs_f64() * 1e3, result))
 }
 
-/// Repeats `attempt` until it succeeds, for at most [`WAIT_MAX`]. The pauses add at most 2% or 0.2 ms to the wait.
+/// Repeats `attempt` until it succeeds, for at most [`WAIT_MAX`]. The pauses add at most 2% or 0.2
+/// ms to the wait.
 pub(crate) fn retry<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let began = Instant::now();
     loop {

@@ -1,6 +1,7 @@
 //! Latency histograms: HdrHistogram with nanosecond values.
 //!
-//! Histograms are merged and percentiles are read from the merged result. Percentiles are never averaged.
+//! Histograms are merged and percentiles are read from the merged result. Percentiles are never
+//! averaged.
 
 use std::time::{Duration, Instant};
 
@@ -102,7 +103,8 @@ impl LatencyHistogram {
         self.0.count_between(ns, HIGHEST_NS)
     }
 
-    /// Encodes the histogram in compressed HdrHistogram V2 format as base64, which HdrHistogram's tools can read.
+    /// Encodes the histogram in compressed HdrHistogram V2 format as base64, which HdrHistogram's
+    /// tools can read.
     pub(crate) fn encode(&self) -> anyhow::Result<String> {
         let mut bytes = Vec::new();
         let serialized = V2DeflateSerializer::new().serialize(&self.0, &mut bytes);

@@ -1,4 +1,5 @@
-//! Information about the benchmark machine (CPUs, kernel, disk, load), CPU pinning and process statistics.
+//! Information about the benchmark machine (CPUs, kernel, disk, load), CPU pinning and process
+//! statistics.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,7 +28,8 @@ pub(crate) fn usable_cpus() -> anyhow::Result<Vec<usize>> {
         .collect())
 }
 
-/// Runs `work` on a new thread pinned to `cpu`, so that the caller and its later children stay unpinned.
+/// Runs `work` on a new thread pinned to `cpu`, so that the caller and its later children stay
+/// unpinned.
 pub(crate) fn on_cpu<T: Send>(
     cpu: usize,
     work: impl FnOnce() -> anyhow::Result<T> + Send,
@@ -39,7 +41,8 @@ pub(crate) fn on_cpu<T: Send>(
     std::thread::scope(|scope| join(scope.spawn(pinned)))
 }
 
-/// Runs `work` for every item on a thread of its own, and returns the results in order or the first error.
+/// Runs `work` for every item on a thread of its own, and returns the results in order or the first
+/// error.
 pub(crate) fn in_parallel<I: Send, T: Send>(
     items: impl IntoIterator<Item = I>,
     work: impl Fn(I) -> anyhow::Result<T> + Sync,
@@ -52,7 +55,8 @@ pub(crate) fn in_parallel<I: Send, T: Send>(
     })
 }
 
-/// Runs `foreground` while `background` runs on another thread, and returns both results or the first error.
+/// Runs `foreground` while `background` runs on another thread, and returns both results or the
+/// first error.
 pub(crate) fn alongside<F, B: Send>(
     foreground: impl FnOnce() -> anyhow::Result<F>,
     background: impl FnOnce() -> anyhow::Result<B> + Send,
@@ -173,8 +177,8 @@ pub(crate) fn disk_interrupt_cores() -> Vec<usize> {
 /// The unit of CPU times in /proc (`USER_HZ`), which is the same on all supported architectures.
 const TICK_NS: u64 = SECOND_NS / 100;
 
-/// Returns the CPU time of all threads of a process, in nanoseconds. It is exact while no thread has exited, and
-/// otherwise has a resolution of 10 ms.
+/// Returns the CPU time of all threads of a process, in nanoseconds. It is exact while no thread
+/// has exited, and otherwise has a resolution of 10 ms.
 pub(crate) fn cpu_ns(pid: u32) -> u64 {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let including_exited_ns = cpu_ticks(&text).unwrap_or(0) * TICK_NS;
@@ -193,8 +197,8 @@ fn live_threads_cpu_ns(pid: u32) -> Option<u64> {
 
 /// Returns the sum of user and system time in a /proc/PID/stat line, in ticks.
 fn cpu_ticks(line: &str) -> Option<u64> {
-    // The process name in parentheses may itself contain spaces and parentheses. The state that follows it is field 3;
-    // user and system time are fields 14 and 15.
+    // The process name in parentheses may itself contain spaces and parentheses. The state that
+    // follows it is field 3; user and system time are fields 14 and 15.
     let (_, behind) = line.rsplit_once(')')?;
     let mut fields = behind.split_whitespace().skip(11);
     let mut next = || fields.next()?.parse::<u64>().ok();
@@ -207,13 +211,15 @@ pub(crate) fn disk_read_bytes(pid: u32) -> u64 {
     field(&path, "read_bytes").parse().unwrap_or(0)
 }
 
-/// Returns the bytes that all threads of a process have written to disk or to the page cache, or 0 if unknown.
+/// Returns the bytes that all threads of a process have written to disk or to the page cache, or 0
+/// if unknown.
 pub(crate) fn disk_write_bytes(pid: u32) -> u64 {
     let path = format!("/proc/{pid}/io");
     field(&path, "write_bytes").parse().unwrap_or(0)
 }
 
-/// Returns the files below `dir`. Skips what it cannot read, because brokers delete files meanwhile.
+/// Returns the files below `dir`. Skips what it cannot read, because brokers delete files
+/// meanwhile.
 pub(crate) fn files_below(dir: &Path) -> Vec<(PathBuf, fs::Metadata)> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let files = entries.flat_map(|entry| match entry.metadata() {

@@ -1,7 +1,9 @@
-//! Benchmarks for Kafka-compatible brokers. `docs/decisions/perf-suite.md` describes the methodology.
+//! Benchmarks for Kafka-compatible brokers. `docs/decisions/perf-suite.md` describes the
+//! methodology.
 //!
-//! [`scenarios`] is the table of what is measured. The [`runner`] starts a [`deployment`] for each row, calls one of the
-//! [`workloads`] on it in interleaved rounds, and puts each [`sample`] in the [`store`], which the [`report`] reads.
+//! [`scenarios`] is the table of what is measured. The [`runner`] starts a [`deployment`] for each
+//! row, calls one of the [`workloads`] on it in interleaved rounds, and puts each [`sample`] in the
+//! [`store`], which the [`report`] reads.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

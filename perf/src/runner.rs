@@ -1,4 +1,5 @@
-//! Runs scenarios in interleaved rounds: deploys their systems, isolates the measurements and saves each result at once.
+//! Runs scenarios in interleaved rounds: deploys their systems, isolates the measurements and saves
+//! each result at once.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,8 +18,8 @@ use crate::settings::Settings;
 use crate::store::{Configuration, Measurement, ResultStore, fingerprints};
 use crate::workloads::traffic;
 
-/// Takes the measurements of `scenarios` that `out` lacks, and writes the report. A missed target is a result, but a
-/// failed measurement makes the run fail at its end.
+/// Takes the measurements of `scenarios` that `out` lacks, and writes the report. A missed target
+/// is a result, but a failed measurement makes the run fail at its end.
 pub(crate) fn run(settings: Settings, scenarios: &[Scenario], out: &Path) -> Result<()> {
     // Thousands of connections need as many file descriptors.
     let mut limit = getrlimit(Resource::Nofile);
@@ -99,7 +100,8 @@ fn rotated<T: Copy>(items: &[T], by: usize) -> impl Iterator<Item = T> {
 struct Runner {
     testbed: Arc<Testbed>,
     store: ResultStore,
-    /// The deployments that later measurements will reuse. Standalone servers are suspended meanwhile.
+    /// The deployments that later measurements will reuse. Standalone servers are suspended
+    /// meanwhile.
     idle: BTreeMap<(System, Setup), Deployment>,
     /// The deployments that did not start, and are not tried again.
     startup_errors: BTreeMap<(System, Setup), String>,
@@ -108,7 +110,8 @@ struct Runner {
 }
 
 impl Runner {
-    /// Takes one measurement and saves its result or its error. Fails only if the run cannot continue.
+    /// Takes one measurement and saves its result or its error. Fails only if the run cannot
+    /// continue.
     fn record(&mut self, scenario: &Scenario, system: System, round: usize) -> Result<()> {
         let id = scenario.id.clone();
         let seconds = self.began.elapsed().as_secs();
@@ -137,7 +140,8 @@ impl Runner {
         })
     }
 
-    /// Runs a workload. A failure discards the deployment, so that the next measurement gets a new one.
+    /// Runs a workload. A failure discards the deployment, so that the next measurement gets a new
+    /// one.
     fn measure(&mut self, scenario: &Scenario, system: System) -> Result<Sample> {
         let mut setup = scenario.setup.clone();
         if system.is_kafka() {

@@ -32,7 +32,8 @@ pub(crate) const HOST_PAUSED: &str = "host paused, ms";
 pub(crate) const HOST_PAUSE_PERIOD: &str = "host pause period, ms";
 pub(crate) const CLIENT_CPUS: &str = "CPUs used by the load generator";
 pub(crate) const CONNECTIONS: &str = "open connections";
-/// The metrics that describe the conditions of a measurement, for which neither direction is better.
+/// The metrics that describe the conditions of a measurement, for which neither direction is
+/// better.
 pub(crate) const CONDITIONS: [&str; 6] = [
     CLIENT_CPUS,
     CONNECTIONS,
@@ -80,7 +81,8 @@ impl Sample {
         self
     }
 
-    /// Adds a histogram, and three of its percentiles as values that targets can refer to, such as [`P99`].
+    /// Adds a histogram, and three of its percentiles as values that targets can refer to, such as
+    /// [`P99`].
     pub(crate) fn with_percentiles(mut self, name: &str, times: &LatencyHistogram) -> Self {
         for (label, quantile) in [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999)] {
             let value = (times.len() > 0).then(|| times.us(quantile));

@@ -21,7 +21,8 @@ pub(crate) enum BrokerKind {
     Other,
 }
 
-/// The command line's options of the same names, with their defaults resolved. They are stored with the results.
+/// The command line's options of the same names, with their defaults resolved. They are stored with
+/// the results.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Settings {
     pub(crate) group: Group,

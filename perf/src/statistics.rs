@@ -24,8 +24,9 @@ pub(crate) struct Ratio {
 /// Minimum number of rounds for a confidence interval.
 pub(crate) const ROUNDS_MIN: usize = 10;
 
-/// Returns the ratio of the medians of `a` and `b`, which hold one value per round, or `None` if they are empty.
-/// Resampling keeps each round's pair together, so a disturbance that affected both sides counts once.
+/// Returns the ratio of the medians of `a` and `b`, which hold one value per round, or `None` if
+/// they are empty. Resampling keeps each round's pair together, so a disturbance that affected both
+/// sides counts once.
 pub(crate) fn ratio(a: &[f64], b: &[f64]) -> Option<Ratio> {
     assert_eq!(a.len(), b.len(), "both sides have one value per round");
     if a.is_empty() {
@@ -81,8 +82,9 @@ pub(crate) fn range(values: &[f64]) -> (f64, f64) {
         .fold((f64::INFINITY, f64::NEG_INFINITY), widen)
 }
 
-/// Returns whether every value of `higher` is above every value of `lower`, and its median by at least a tenth. With
-/// too few rounds for a confidence interval, any smaller difference is treated as noise.
+/// Returns whether every value of `higher` is above every value of `lower`, and its median by at
+/// least a tenth. With too few rounds for a confidence interval, any smaller difference is treated
+/// as noise.
 pub(crate) fn is_clearly_above(higher: &[f64], lower: &[f64]) -> bool {
     let (least_of_higher, _) = range(higher);
     let (_, most_of_lower) = range(lower);
@@ -105,7 +107,8 @@ impl Goal {
         }
     }
 
-    /// Returns whether the goal is met, as text: `undecided` if the confidence interval contains the limit.
+    /// Returns whether the goal is met, as text: `undecided` if the confidence interval contains
+    /// the limit.
     pub(crate) fn verdict(self, ratio: &Ratio) -> &'static str {
         if ratio.rounds < ROUNDS_MIN {
             return "too few rounds";

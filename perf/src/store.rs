@@ -1,4 +1,5 @@
-//! Stores results as one file per scenario, system and round, so that an interrupted run can resume.
+//! Stores results as one file per scenario, system and round, so that an interrupted run can
+//! resume.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,7 +25,8 @@ pub(crate) struct Configuration {
     pub(crate) warnings: Vec<String>,
 }
 
-/// Returns the size and modification time of the brokers, and of this program, which defines the scenarios.
+/// Returns the size and modification time of the brokers, and of this program, which defines the
+/// scenarios.
 pub(crate) fn fingerprints(settings: &Settings) -> Result<Vec<String>> {
     let own = std::env::current_exe()?;
     let broker = settings.against.is_none().then_some(&settings.broker);
@@ -178,7 +180,8 @@ impl ResultStore {
         self.values(key).into_values().collect()
     }
 
-    /// Returns the values of two metrics in the rounds that have both. An absent `reference` is always 1.
+    /// Returns the values of two metrics in the rounds that have both. An absent `reference` is
+    /// always 1.
     pub(crate) fn paired(
         &self,
         key: &MetricKey,
@@ -215,8 +218,8 @@ fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T> {
     serde_json::from_slice(&fs::read(path).with_context(context)?).with_context(context)
 }
 
-/// The directory for broker data during a run. Creating it removes the leftovers of an interrupted run, and fails if
-/// the directory lacks the marker file or another run is using it.
+/// The directory for broker data during a run. Creating it removes the leftovers of an interrupted
+/// run, and fails if the directory lacks the marker file or another run is using it.
 pub(crate) struct Scratch {
     path: PathBuf,
     /// Lock held for the duration of the run.

@@ -1,8 +1,8 @@
-//! Counts the durable acknowledgements that meet or miss a latency target, and publishes each shard's background I/O
-//! share (the fraction of time in which background I/O may run).
+//! Counts the durable acknowledgements that meet or miss a latency target, and publishes each
+//! shard's background I/O share (the fraction of time in which background I/O may run).
 //!
-//! Each shard has one row of counts that only it writes and any thread may read. Nothing is counted without a target.
-//! The share is computed from these counts outside this module.
+//! Each shard has one row of counts that only it writes and any thread may read. Nothing is counted
+//! without a target. The share is computed from these counts outside this module.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -22,7 +22,8 @@ struct Row {
     share: AtomicU32,
 }
 
-/// Per-shard counts of durable acknowledgements that met or missed the latency target. Clones share the counts.
+/// Per-shard counts of durable acknowledgements that met or missed the latency target. Clones share
+/// the counts.
 #[derive(Clone)]
 pub struct AckLatencyStats {
     /// The latency target in nanoseconds, or 0 if there is none.
@@ -118,8 +119,8 @@ impl AckLatencyStats {
         total
     }
 
-    /// Publishes the fraction of time in which the shard's background I/O may run, in thousandths. Only `shard` itself
-    /// may call this.
+    /// Publishes the fraction of time in which the shard's background I/O may run, in thousandths.
+    /// Only `shard` itself may call this.
     pub fn set_share(&self, shard: ShardId, thousandths: u32) {
         self.row(shard).share.store(thousandths, Ordering::Relaxed);
     }
@@ -133,8 +134,8 @@ impl AckLatencyStats {
     }
 }
 
-/// Records a durable acknowledgement on the current shard that took `nanos`. Does nothing outside a shard or without a
-/// latency target.
+/// Records a durable acknowledgement on the current shard that took `nanos`. Does nothing outside a
+/// shard or without a latency target.
 pub fn record_acknowledgement(nanos: u64) {
     context::with_current(|context| context.metrics.acknowledgements.record(context.id, nanos));
 }

@@ -1,7 +1,8 @@
 //! Starts the shards and waits for them to exit.
 //!
-//! Startup has three phases. First, all preconditions are checked, before any executor exists and before anything on
-//! disk changes. Then all executors start. Only when all of them are ready does `main` begin on each.
+//! Startup has three phases. First, all preconditions are checked, before any executor exists and
+//! before anything on disk changes. Then all executors start. Only when all of them are ready does
+//! `main` begin on each.
 
 use std::future::Future;
 use std::io;
@@ -23,7 +24,8 @@ use crate::metrics::ShardMetrics;
 pub enum Engine {
     /// The glommio executor on io_uring, which is the default.
     Glommio,
-    /// Tailwater's own executor on io_uring, which makes fewer system calls and needs a newer kernel.
+    /// Tailwater's own executor on io_uring, which makes fewer system calls and needs a newer
+    /// kernel.
     Uring,
     /// The same executor as `uring`, on epoll, for hosts where io_uring is unavailable.
     Epoll,
@@ -38,7 +40,8 @@ impl Engine {
     /// The engine that is tried first unless another is configured.
     pub const DEFAULT: Engine = Engine::REAL[0];
 
-    /// The non-simulated engines in order of preference. By default [`run`] uses the first that starts.
+    /// The non-simulated engines in order of preference. By default [`run`] uses the first that
+    /// starts.
     pub const REAL: [Engine; 3] = [Engine::Glommio, Engine::Uring, Engine::Epoll];
 
     /// Returns the engine's name as used in configuration.
@@ -51,8 +54,8 @@ impl Engine {
         }
     }
 
-    /// Returns two kernel versions: the minimum that the engine needs, and the recommended one, from which the kernel
-    /// no longer interrupts shards unnecessarily. (0, 0) means any version.
+    /// Returns two kernel versions: the minimum that the engine needs, and the recommended one,
+    /// from which the kernel no longer interrupts shards unnecessarily. (0, 0) means any version.
     pub fn kernels(self) -> (Release, Release) {
         match self {
             Engine::Glommio => ((5, 8), (5, 15)),
@@ -86,18 +89,19 @@ pub struct RunConfig {
     pub cpus: Vec<usize>,
     /// Whether to pin the shards to `cpus`. Otherwise they inherit the calling thread's affinity.
     pub is_pinned: bool,
-    /// Whether the process belongs to another program. Embedded shards change neither its allocator nor its resource
-    /// limits, and a fatal error or a panic in any task stops these shards only.
+    /// Whether the process belongs to another program. Embedded shards change neither its allocator
+    /// nor its resource limits, and a fatal error or a panic in any task stops these shards only.
     pub is_embedded: bool,
-    /// The directory that holds all files, if it is on tmpfs. Files are then opened without O_DIRECT, which tmpfs
-    /// rejects before Linux 6.6.
+    /// The directory that holds all files, if it is on tmpfs. Files are then opened without
+    /// O_DIRECT, which tmpfs rejects before Linux 6.6.
     pub tmpfs: Option<TmpfsQuota>,
     /// Whether an idle shard sleeps or busy-polls.
     pub poll: PollMode,
-    /// How long the kernel polls the network card before a shard sleeps (NAPI). Startup fails if it cannot.
+    /// How long the kernel polls the network card before a shard sleeps (NAPI). Startup fails if it
+    /// cannot.
     pub napi_busy_poll_us: Option<u32>,
-    /// Existing directories, one on each device that will hold files. Startup fails if any lacks direct I/O. Probing
-    /// leaves no files behind.
+    /// Existing directories, one on each device that will hold files. Startup fails if any lacks
+    /// direct I/O. Probing leaves no files behind.
     pub probe_dirs: Vec<PathBuf>,
 }
 
@@ -284,7 +288,8 @@ impl BootError {
     }
 }
 
-/// The error for a shard whose main future panicked, that never started, or that is embedded and had a [`Failure`].
+/// The error for a shard whose main future panicked, that never started, or that is embedded and
+/// had a [`Failure`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{shard} failed: {message}")]
 pub struct ShardPanicked {
@@ -337,8 +342,9 @@ impl Running {
         self.inner.failure.clone()
     }
 
-    /// Waits for `main` to finish on every shard. Returns as soon as one shard panics; the others may still be running,
-    /// so the caller should exit the process. Embedded shards have always exited when this returns.
+    /// Waits for `main` to finish on every shard. Returns as soon as one shard panics; the others
+    /// may still be running, so the caller should exit the process. Embedded shards have always
+    /// exited when this returns.
     pub fn join(self) -> Result<(), ShardPanicked> {
         self.inner.join()
     }
@@ -346,7 +352,8 @@ impl Running {
 
 /// Starts one pinned executor for each of `cfg.cpus` and runs `main` on each.
 ///
-/// Returns once all executors are ready. On error, nothing is left running and nothing has been modified.
+/// Returns once all executors are ready. On error, nothing is left running and nothing has been
+/// modified.
 pub fn run<F, Fut>(cfg: RunConfig, main: F) -> Result<Running, BootError>
 where
     F: Fn(ShardId) -> Fut + Send + Sync + 'static,

@@ -1,14 +1,16 @@
 //! Aligned buffers for direct I/O.
 //!
-//! One owner fills a [`DmaBuf`] and then freezes it into a [`SharedBuf`], which can be written to files and sent over
-//! the network without copying.
+//! One owner fills a [`DmaBuf`] and then freezes it into a [`SharedBuf`], which can be written to
+//! files and sent over the network without copying.
 //!
 //! Invariants:
-//! - The memory comes from the process's allocator, never from io_uring registered memory, so any thread may read it.
+//! - The memory comes from the process's allocator, never from io_uring registered memory, so any
+//!   thread may read it.
 //! - The native engines hold a clone of the [`SharedBuf`] while a write from it is in flight.
-//! - glommio tracks in-flight writes with a non-atomic `Rc`. So every clone of that `Rc` must stay on the shard that
-//!   froze the buffer (its owner), and be dropped there. If the last `SharedBuf` is dropped on another thread, the
-//!   memory goes on the owner's remote-free list (see [`RemoteFreeList`](remote_free::RemoteFreeList)).
+//! - glommio tracks in-flight writes with a non-atomic `Rc`. So every clone of that `Rc` must stay
+//!   on the shard that froze the buffer (its owner), and be dropped there. If the last `SharedBuf`
+//!   is dropped on another thread, the memory goes on the owner's remote-free list (see
+//!   [`RemoteFreeList`](remote_free::RemoteFreeList)).
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -43,9 +45,9 @@ const MAP_PIECE_BYTES: usize = 2 * BLOCK_BYTES;
 /// The bytes that [`DmaBuf::mapped_in_steps`] converts without yielding.
 const MAP_STEP_BYTES: usize = 256 << 10;
 
-/// Returns the process memory used by a [`DmaBuf`] of `len` bytes, including one block for alignment. Accurate from 128
-/// KiB up. With heavy churn, fragmentation can make a smaller buffer cost twice its size, or three times below 16 KiB;
-/// see [`Arena`].
+/// Returns the process memory used by a [`DmaBuf`] of `len` bytes, including one block for
+/// alignment. Accurate from 128 KiB up. With heavy churn, fragmentation can make a smaller buffer
+/// cost twice its size, or three times below 16 KiB; see [`Arena`].
 #[must_use]
 pub const fn footprint(len: usize) -> usize {
     len + BLOCK_BYTES
@@ -57,7 +59,8 @@ pub struct DmaBuf {
 }
 
 impl DmaBuf {
-    /// Allocates a zeroed buffer of `len` bytes. To be written to a file, `len` must be a multiple of [`BLOCK_BYTES`].
+    /// Allocates a zeroed buffer of `len` bytes. To be written to a file, `len` must be a multiple
+    /// of [`BLOCK_BYTES`].
     ///
     /// # Panics
     /// If `len` is 0 or allocation fails.
@@ -65,8 +68,8 @@ impl DmaBuf {
         DmaBufBuilder::new(len).finish()
     }
 
-    /// Allocates a buffer of `len` bytes that contains `head` zeros, the concatenated `pieces`, and zero padding.
-    /// Faster than [`DmaBuf::zeroed`] when the pieces fill most of the buffer.
+    /// Allocates a buffer of `len` bytes that contains `head` zeros, the concatenated `pieces`, and
+    /// zero padding. Faster than [`DmaBuf::zeroed`] when the pieces fill most of the buffer.
     ///
     /// # Panics
     /// If the contents exceed `len`, `len` is 0, or allocation fails.
@@ -107,8 +110,9 @@ impl DmaBuf {
         builder.finish()
     }
 
-    /// Allocates a buffer as long as `source`, and fills it by calling `convert` with the position, input and output of
-    /// each block-aligned piece. Yields to the shard's other tasks between steps.
+    /// Allocates a buffer as long as `source`, and fills it by calling `convert` with the position,
+    /// input and output of each block-aligned piece. Yields to the shard's other tasks between
+    /// steps.
     pub(crate) async fn mapped_in_steps(
         source: &[u8],
         convert: impl Fn(u64, &[u8], &mut [u8]),
@@ -126,7 +130,8 @@ impl DmaBuf {
         builder.finish()
     }
 
-    /// Wraps the first `len` bytes of `buffer`, which a read has filled. Returns `None` if `len` is 0.
+    /// Wraps the first `len` bytes of `buffer`, which a read has filled. Returns `None` if `len` is
+    /// 0.
     pub(crate) fn filled(mut buffer: DmaBuffer, len: usize) -> Option<DmaBuf> {
         buffer.trim_to_size(len);
         if len == 0 {
@@ -170,8 +175,9 @@ impl fmt::Debug for DmaBuf {
     }
 }
 
-/// Returns the address and length of the allocation that contains `bytes`, if it belongs to this shard: a buffer that
-/// this shard froze or read from a file, or a chunk of an [`Arena`]. Any slice keeps the whole allocation alive.
+/// Returns the address and length of the allocation that contains `bytes`, if it belongs to this
+/// shard: a buffer that this shard froze or read from a file, or a chunk of an [`Arena`]. Any slice
+/// keeps the whole allocation alive.
 pub fn allocation_of(bytes: &[u8]) -> Option<(usize, usize)> {
     match BufferOwner::current() {
         BufferOwner::Shard(owner) => owner.allocation_of(bytes),
@@ -179,8 +185,8 @@ pub fn allocation_of(bytes: &[u8]) -> Option<(usize, usize)> {
     }
 }
 
-/// An immutable, reference-counted buffer. Clones and the [`Bytes`] taken from it share the memory, which is freed when
-/// the last one is dropped, on any shard.
+/// An immutable, reference-counted buffer. Clones and the [`Bytes`] taken from it share the memory,
+/// which is freed when the last one is dropped, on any shard.
 #[derive(Clone)]
 pub struct SharedBuf {
     inner: Arc<Frozen>,
@@ -190,16 +196,18 @@ pub struct SharedBuf {
 struct Frozen {
     /// The now immutable contents of `buffer`.
     data: NonNull<[u8]>,
-    /// The underlying buffer, `Some` until dropped. Only the owning shard uses it; other threads only hand it back
-    /// through `owner`.
+    /// The underlying buffer, `Some` until dropped. Only the owning shard uses it; other threads
+    /// only hand it back through `owner`.
     buffer: Option<Rc<DmaBuffer>>,
     owner: BufferOwner,
 }
 
-// SAFETY: `data` is immutable heap memory, so any thread may read it. `buffer` is used only by `write_source`, which
-// asserts that it runs on the owning shard, and by `drop`, which sends it to the owning shard.
+// SAFETY: `data` is immutable heap memory, so any thread may read it. `buffer` is used only by
+// `write_source`, which asserts that it runs on the owning shard, and by `drop`, which sends it to
+// the owning shard.
 unsafe impl Send for Frozen {}
-// SAFETY: as for `Send`: `&Frozen` only allows reading `data`, and using `buffer` on the owning shard.
+// SAFETY: as for `Send`: `&Frozen` only allows reading `data`, and using `buffer` on the owning
+// shard.
 unsafe impl Sync for Frozen {}
 
 impl SharedBuf {
@@ -214,7 +222,8 @@ impl SharedBuf {
         self.inner.data.len()
     }
 
-    /// Returns the reference count: clones, plus one for each call of `bytes`. Slices of one `Bytes` count once.
+    /// Returns the reference count: clones, plus one for each call of `bytes`. Slices of one
+    /// `Bytes` count once.
     pub fn strong_refs(&self) -> usize {
         Arc::strong_count(&self.inner)
     }
@@ -234,8 +243,8 @@ impl SharedBuf {
 
 impl AsRef<[u8]> for SharedBuf {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: `data` points to the bytes of `buffer`, which `self` keeps alive and which are not modified while a
-        // reference exists.
+        // SAFETY: `data` points to the bytes of `buffer`, which `self` keeps alive and which are
+        // not modified while a reference exists.
         unsafe { self.inner.data.as_ref() }
     }
 }

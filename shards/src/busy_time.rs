@@ -1,8 +1,9 @@
 //! The busy time of each shard.
 //!
-//! For a shard that sleeps when idle, busy time is its thread's CPU time, which any thread can read from the kernel. A
-//! busy-polling shard always uses its CPU, so it sums the durations of its task polls instead, excluding polls that
-//! found nothing to do. Only those shards pay for the extra accounting.
+//! For a shard that sleeps when idle, busy time is its thread's CPU time, which any thread can read
+//! from the kernel. A busy-polling shard always uses its CPU, so it sums the durations of its task
+//! polls instead, excluding polls that found nothing to do. Only those shards pay for the extra
+//! accounting.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
@@ -17,8 +18,8 @@ use crate::{ShardId, context};
 struct Row {
     /// The id of the shard's thread, or 0 if it is not running.
     thread: AtomicI32,
-    /// The summed task poll times of a busy-polling shard. For a shard that sleeps when idle, its thread's final CPU
-    /// time once it has exited.
+    /// The summed task poll times of a busy-polling shard. For a shard that sleeps when idle, its
+    /// thread's final CPU time once it has exited.
     nanos: AtomicU64,
     /// A heartbeat counter that advances while the shard polls tasks.
     beats: AtomicU64,
@@ -80,9 +81,10 @@ impl BusyTime {
         cell.store(cell.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
     }
 
-    /// Returns the shard's heartbeat counter, which advances at most about once per millisecond while the shard polls
-    /// tasks. Every shard has work at least once a second, so a value that is unchanged for several seconds means that
-    /// the shard is stuck. Simulated shards have no heartbeat.
+    /// Returns the shard's heartbeat counter, which advances at most about once per millisecond
+    /// while the shard polls tasks. Every shard has work at least once a second, so a value that is
+    /// unchanged for several seconds means that the shard is stuck. Simulated shards have no
+    /// heartbeat.
     ///
     /// # Panics
     /// If the process has no such shard.
@@ -134,8 +136,8 @@ fn nanos(duration: Duration) -> u64 {
 
 /// Returns the CPU time of a thread in this process.
 fn thread_cpu_time(thread: i32) -> Option<Duration> {
-    // Build the thread's clock id as the kernel does (include/linux/posix-timers.h): the complement of the thread id,
-    // the per-thread flag and the scheduler clock type.
+    // Build the thread's clock id as the kernel does (include/linux/posix-timers.h): the complement
+    // of the thread id, the per-thread flag and the scheduler clock type.
     const CPUCLOCK_PERTHREAD: libc::clockid_t = 4;
     const CPUCLOCK_SCHED: libc::clockid_t = 2;
     let clock = (!thread << 3) | CPUCLOCK_PERTHREAD | CPUCLOCK_SCHED;
@@ -144,7 +146,8 @@ fn thread_cpu_time(thread: i32) -> Option<Duration> {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: the call writes only the given `timespec`, and returns an error for an invalid clock id.
+    // SAFETY: the call writes only the given `timespec`, and returns an error for an invalid clock
+    // id.
     let outcome = unsafe { libc::clock_gettime(clock, &raw mut time) };
     if outcome != 0 {
         return None;

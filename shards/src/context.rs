@@ -1,7 +1,8 @@
 //! The current shard's context: its id, engine and metrics.
 //!
-//! The context is a thread-local. Invariant: it is set exactly while that shard's code runs, so no other shard ever
-//! sees anything reached through it. This module is independent of the engines' internals.
+//! The context is a thread-local. Invariant: it is set exactly while that shard's code runs, so no
+//! other shard ever sees anything reached through it. This module is independent of the engines'
+//! internals.
 
 use std::any::Any;
 use std::cell::{Cell, OnceCell, RefCell};
@@ -58,8 +59,8 @@ impl ShardContext {
 }
 
 thread_local! {
-    // `ManuallyDrop` avoids a thread-local destructor, whose state every access would have to check. Nothing leaks,
-    // because dropping the outermost `ContextGuard` empties the slot.
+    // `ManuallyDrop` avoids a thread-local destructor, whose state every access would have to
+    // check. Nothing leaks, because dropping the outermost `ContextGuard` empties the slot.
     static CURRENT: ManuallyDrop<RefCell<Option<Rc<ShardContext>>>> =
         const { ManuallyDrop::new(RefCell::new(None)) };
 }

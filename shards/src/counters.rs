@@ -1,7 +1,8 @@
 //! Named event counters: backpressure, errors and WAL activity.
 //!
-//! Each shard has one row of cells. Only that shard writes them, so counting is one plain add, and any thread may read
-//! them. This module only defines the names; each event is counted by the code that decides it.
+//! Each shard has one row of cells. Only that shard writes them, so counting is one plain add, and
+//! any thread may read them. This module only defines the names; each event is counted by the code
+//! that decides it.
 //!
 //! Invariant: a counter never decreases during the life of the process.
 
@@ -45,11 +46,13 @@ counters! {
     WalWrites => "wal_writes",
     /// Fsyncs of the WAL.
     WalFsyncs => "wal_fsyncs",
-    /// Event loop system calls to submit I/O, poll for it or sleep. The glommio engine reports only its sleeps.
+    /// Event loop system calls to submit I/O, poll for it or sleep. The glommio engine reports only
+    /// its sleeps.
     ReactorSyscalls => "reactor_syscalls",
     /// Task polls that blocked the shard's event loop for more than 10 ms.
     ReactorStalls => "reactor_stalls",
-    /// Task panics that were caught. The `tailwater` binary aborts instead, so this is only for programs that embed it.
+    /// Task panics that were caught. The `tailwater` binary aborts instead, so this is only for
+    /// programs that embed it.
     TaskPanics => "task_panics",
     /// Appends that waited for WAL capacity.
     BackpressureWalSpace => "backpressure_waits_wal_space",
@@ -57,13 +60,16 @@ counters! {
     BackpressureWalFile => "backpressure_waits_wal_file",
     /// Log compaction runs.
     Compactions => "compactions",
-    /// Fetch requests that returned without waiting because the memory for delayed fetches was full.
+    /// Fetch requests that returned without waiting because the memory for delayed fetches was
+    /// full.
     DelayedFetchesSkipped => "delayed_fetches_skipped",
-    /// Record bytes that fetches copied, because slices would have kept too much other memory alive.
+    /// Record bytes that fetches copied, because slices would have kept too much other memory
+    /// alive.
     FetchBytesCopied => "fetch_bytes_copied",
     /// Segments of tiered partitions that were uploaded and added to a manifest.
     RemoteSegmentsUploaded => "remote_segments_uploaded",
-    /// Failed attempts to upload a segment, or to read or update the manifest of a tiered partition.
+    /// Failed attempts to upload a segment, or to read or update the manifest of a tiered
+    /// partition.
     RemoteTieringErrors => "remote_tiering_errors",
     /// Checks that found a manifest missing, outdated or written by another cluster.
     RemoteManifestMismatches => "remote_manifest_mismatches",
@@ -93,7 +99,8 @@ counters! {
     RemoteSnapshotErrors => "remote_snapshot_errors",
     /// Requests that waited for the shard's request memory.
     BackpressureRequestMemory => "backpressure_waits_request_memory",
-    /// Times that a ready connection task waited more than 250 microseconds for the scheduler to run it.
+    /// Times that a ready connection task waited more than 250 microseconds for the scheduler to
+    /// run it.
     SchedulerDelays => "scheduler_delays",
     /// Produce requests that waited because their connection was at its in-flight limit.
     BackpressureInFlight => "backpressure_waits_in_flight",
@@ -101,8 +108,8 @@ counters! {
     BackpressureResponseMemory => "backpressure_waits_response_memory",
     /// Produce requests rejected because the disk is nearly full.
     RejectedDiskFull => "requests_rejected_disk_full",
-    /// Groups, members, offsets or transactional ids rejected because the shard's coordinators are at their memory
-    /// limit.
+    /// Groups, members, offsets or transactional ids rejected because the shard's coordinators are
+    /// at their memory limit.
     RejectedCoordinatorMemory => "requests_rejected_coordinator_memory",
     /// Failures to load a coordinator's log. The coordinator is unavailable until a load succeeds.
     CoordinatorLoadFailures => "coordinator_load_failures",
@@ -116,9 +123,11 @@ counters! {
     ClosedSlowReader => "connections_closed_slow_reader",
     /// Connections closed because the client did not finish sending a request.
     ClosedSlowSender => "connections_closed_slow_sender",
-    /// Stalled connections closed because others were waiting for the request memory that they held.
+    /// Stalled connections closed because others were waiting for the request memory that they
+    /// held.
     ClosedRequestMemory => "connections_closed_request_memory",
-    /// Stalled connections closed because others were waiting for the response memory that they held.
+    /// Stalled connections closed because others were waiting for the response memory that they
+    /// held.
     ClosedResponseMemory => "connections_closed_response_memory",
     /// Connections closed because the client did not authenticate in time.
     ClosedAuthenticationTimeout => "connections_closed_authentication_timeout",
@@ -138,10 +147,11 @@ counters! {
     AuditEventsDropped => "audit_events_dropped",
     /// Connections closed because of a malformed or oversized request.
     ClosedBadRequest => "connections_closed_bad_request",
-    /// Responses over the per-response memory limit. Each was shortened, or its connection was closed.
+    /// Responses over the per-response memory limit. Each was shortened, or its connection was
+    /// closed.
     ResponsesTooLarge => "responses_too_large",
-    /// Client requests for records, offsets or groups that were forwarded to another shard. Excludes metadata and
-    /// follow-up messages.
+    /// Client requests for records, offsets or groups that were forwarded to another shard.
+    /// Excludes metadata and follow-up messages.
     CrossShardRequests => "cross_shard_requests",
     /// Requests and replies sent to other shards, for any purpose.
     MeshMessages => "mesh_messages",
@@ -153,7 +163,8 @@ counters! {
     ReplicaTruncations => "replica_truncations",
     /// Followers added to the ISR of a partition that this broker leads.
     IsrExpands => "isr_expands",
-    /// Followers removed from the ISR of a partition that this broker leads, not counting fast removals.
+    /// Followers removed from the ISR of a partition that this broker leads, not counting fast
+    /// removals.
     IsrShrinks => "isr_shrinks",
     /// Followers removed from an ISR because they alone held back the high watermark.
     IsrFastShrinks => "isr_fast_shrinks",
@@ -195,11 +206,13 @@ counters! {
     RemoteErrorsMissing => "remote_errors_missing",
     /// Reads of a remote object that is corrupt.
     RemoteErrorsCorrupt => "remote_errors_corrupt",
-    /// Remote writes that lost to another writer: a new leader, or another cluster with the same ID.
+    /// Remote writes that lost to another writer: a new leader, or another cluster with the same
+    /// ID.
     RemoteErrorsConflict => "remote_errors_conflict",
     /// Reads of a remote object that needs a different encryption key, or none.
     RemoteErrorsWrongKey => "remote_errors_wrong_key",
-    /// Remote operations that failed because an object's format is too new, or the store ignores create-only puts.
+    /// Remote operations that failed because an object's format is too new, or the store ignores
+    /// create-only puts.
     RemoteErrorsUnsupported => "remote_errors_unsupported",
     /// Unreferenced remote objects that a sweep deleted.
     RemoteOrphansDeleted => "remote_orphans_deleted",
@@ -233,7 +246,8 @@ impl Row {
     }
 }
 
-/// The counters of all shards in a process. Clones share the counters, and any thread may read them.
+/// The counters of all shards in a process. Clones share the counters, and any thread may read
+/// them.
 #[derive(Clone)]
 pub struct Counters {
     rows: Arc<[Row]>,

@@ -1,7 +1,8 @@
 //! Determines the available CPUs and the default shard count.
 //!
-//! The kernel keeps a process's affinity within its cgroup's cpuset, so reading the affinity is enough. A CPU quota
-//! limits only the default shard count, because a user may want more shards and accept the throttling.
+//! The kernel keeps a process's affinity within its cgroup's cpuset, so reading the affinity is
+//! enough. A CPU quota limits only the default shard count, because a user may want more shards and
+//! accept the throttling.
 
 use std::fs;
 use std::io;
@@ -18,8 +19,8 @@ pub(crate) fn pin(cpu: usize) -> io::Result<()> {
     }
 }
 
-/// Returns the default shard count: one per available CPU, limited by the cgroup's CPU quota in whole CPUs, and at
-/// least one.
+/// Returns the default shard count: one per available CPU, limited by the cgroup's CPU quota in
+/// whole CPUs, and at least one.
 pub fn default_shards() -> io::Result<u16> {
     let usable = usable_cpus()?.len();
     let quota_limit = quota_cpus(Path::new("/sys/fs/cgroup"), Path::new("/proc/self/cgroup"));
@@ -27,8 +28,8 @@ pub fn default_shards() -> io::Result<u16> {
     Ok(u16::try_from(shards).unwrap_or(u16::MAX))
 }
 
-/// Returns the lowest CPU quota of this process's cgroup and its ancestors, in whole CPUs. Returns `None` if there is
-/// no quota. Unreadable files are ignored.
+/// Returns the lowest CPU quota of this process's cgroup and its ancestors, in whole CPUs. Returns
+/// `None` if there is no quota. Unreadable files are ignored.
 fn quota_cpus(root: &Path, proc_cgroup: &Path) -> Option<usize> {
     let membership = fs::read_to_string(proc_cgroup).unwrap_or_default();
     cgroup_dirs(root, &membership)
@@ -53,7 +54,8 @@ fn cgroup_dirs(root: &Path, membership: &str) -> Vec<PathBuf> {
         let mount = if controllers.is_empty() {
             root.to_owned()
         } else if controllers.split(',').any(|name| name == "cpu") {
-            // A v1 hierarchy is mounted under its controller list, usually with a symlink for each controller.
+            // A v1 hierarchy is mounted under its controller list, usually with a symlink for each
+            // controller.
             let listed = root.join(controllers);
             if listed.is_dir() {
                 listed
@@ -64,8 +66,8 @@ fn cgroup_dirs(root: &Path, membership: &str) -> Vec<PathBuf> {
             continue;
         };
 
-        // Walk from the cgroup up to the mount point. In a container the path may be the host's, in which case only the
-        // mount point exists.
+        // Walk from the cgroup up to the mount point. In a container the path may be the host's, in
+        // which case only the mount point exists.
         let relative = Path::new(path.trim_start_matches('/'));
         for ancestor in relative.ancestors() {
             dirs.push(mount.join(ancestor));

@@ -1,6 +1,7 @@
 //! Directory operations that do not block the shard's event loop.
 //!
-//! Invariant: a creation, rename or removal is durable only after a [`sync`] of the containing directory.
+//! Invariant: a creation, rename or removal is durable only after a [`sync`] of the containing
+//! directory.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -39,7 +40,8 @@ pub fn create_all(path: &Path) -> LocalBoxFuture<'_, io::Result<()>> {
     Box::pin(async move { dispatch!(create_all(path)) })
 }
 
-/// Lists the directory, sorted by name. Fails with `InvalidData` on a non-UTF-8 name, which Tailwater never creates.
+/// Lists the directory, sorted by name. Fails with `InvalidData` on a non-UTF-8 name, which
+/// Tailwater never creates.
 pub fn list(path: &Path) -> LocalBoxFuture<'_, io::Result<Vec<Entry>>> {
     Box::pin(async move { dispatch!(list(path)) })
 }
@@ -69,10 +71,12 @@ pub fn sync(path: &Path) -> LocalBoxFuture<'_, io::Result<()>> {
     Box::pin(async move { dispatch!(sync(path)) })
 }
 
-/// Makes `files` and their directory entries durable with one sync of the whole file system. Returns `false` without
-/// syncing anything if that could be unsafe or slow; the caller must then sync each file and directory.
+/// Makes `files` and their directory entries durable with one sync of the whole file system.
+/// Returns `false` without syncing anything if that could be unsafe or slow; the caller must then
+/// sync each file and directory.
 ///
-/// It needs Linux 5.17, all files on one ext4 or XFS file system, and at most 64 MiB of dirty page cache on the machine.
+/// It needs Linux 5.17, all files on one ext4 or XFS file system, and at most 64 MiB of dirty page
+/// cache on the machine.
 pub fn try_sync_file_system(
     class: IoClass,
     files: &[PathBuf],
@@ -98,7 +102,8 @@ pub fn exists(path: &Path) -> LocalBoxFuture<'_, io::Result<bool>> {
     Box::pin(async move { dispatch!(exists(path)) })
 }
 
-/// Returns an id that is unique among existing files. A copy gets a new id; a renamed file keeps its id.
+/// Returns an id that is unique among existing files. A copy gets a new id; a renamed file keeps
+/// its id.
 pub fn identity(path: &Path) -> LocalBoxFuture<'_, io::Result<u128>> {
     Box::pin(async move { dispatch!(identity(path)) })
 }
@@ -109,8 +114,8 @@ pub(crate) async fn is_same_file_system(first: &Path, second: &Path) -> io::Resu
     Ok(identity(first).await? >> 64 == identity(second).await? >> 64)
 }
 
-/// Returns the bytes available to this process and the total bytes of the file system that holds `path`, within
-/// the shards' [`TmpfsQuota`](crate::TmpfsQuota) if they have one.
+/// Returns the bytes available to this process and the total bytes of the file system that holds
+/// `path`, within the shards' [`TmpfsQuota`](crate::TmpfsQuota) if they have one.
 pub fn free_bytes(path: &Path) -> LocalBoxFuture<'_, io::Result<(u64, u64)>> {
     Box::pin(async move { dispatch!(free_bytes(path)) })
 }

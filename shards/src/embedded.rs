@@ -1,7 +1,8 @@
 //! Shards that run inside another program, where a failure must stop them instead of the process.
 //!
-//! Invariant: once a [`Failure`] is recorded, no task of those shards is polled again. Each shard then drops its tasks,
-//! which closes their sockets and files, and its thread exits. See docs/decisions/panics.md.
+//! Invariant: once a [`Failure`] is recorded, no task of those shards is polled again. Each shard
+//! then drops its tasks, which closes their sockets and files, and its thread exits. See
+//! docs/decisions/panics.md.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -17,7 +18,8 @@ use crate::shutdown::Shutdown;
 use crate::task::CatchPanic;
 use crate::worker_pool::WorkerPools;
 
-/// The first fatal error or panic among a set of embedded shards. Clones share it, and any thread may read it.
+/// The first fatal error or panic among a set of embedded shards. Clones share it, and any thread
+/// may read it.
 #[derive(Clone, Default, Debug)]
 pub struct Failure(Arc<FailureState>);
 
@@ -65,7 +67,8 @@ impl Embedded {
     }
 }
 
-/// Blocks SIGPIPE on the calling thread. glommio sends without MSG_NOSIGNAL, and a C host need not ignore the signal.
+/// Blocks SIGPIPE on the calling thread. glommio sends without MSG_NOSIGNAL, and a C host need not
+/// ignore the signal.
 fn block_sigpipe() {
     // SAFETY: `sigset_t` is a bit array, and all zeros is the empty set.
     let mut set: libc::sigset_t = unsafe { std::mem::zeroed() };
@@ -75,8 +78,8 @@ fn block_sigpipe() {
     unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &set, std::ptr::null_mut()) };
 }
 
-/// Stops the calling shard and its peers if they are embedded, and does nothing otherwise. Only the first `message` is
-/// kept.
+/// Stops the calling shard and its peers if they are embedded, and does nothing otherwise. Only the
+/// first `message` is kept.
 pub(crate) fn fail(message: impl FnOnce() -> String) {
     let Some((shard, Embedded { failure, .. })) = CURRENT.with_borrow(Clone::clone) else {
         return;
@@ -93,15 +96,17 @@ pub(crate) fn fail(message: impl FnOnce() -> String) {
 /// The unwind payload that ends the current task of a failed shard.
 pub(crate) struct ShardStops;
 
-/// Ends the current task, without running the panic hook, if the calling shard is embedded and has failed.
+/// Ends the current task, without running the panic hook, if the calling shard is embedded and has
+/// failed.
 pub(crate) fn unwind_if_failed() {
     if Embedded::current().is_some_and(|embedded| embedded.failure.get().is_some()) {
         resume_unwind(Box::new(ShardStops));
     }
 }
 
-/// Runs a shard's main future, and returns the panic message if it panics. On embedded shards, returns `Ok` as soon as
-/// any of them fails, so that the engine shuts down as usual; the [`Failure`] has the reason.
+/// Runs a shard's main future, and returns the panic message if it panics. On embedded shards,
+/// returns `Ok` as soon as any of them fails, so that the engine shuts down as usual; the
+/// [`Failure`] has the reason.
 pub(crate) async fn run_main(main: impl Future<Output = ()> + 'static) -> Result<(), String> {
     let main = CatchPanic::new("main", main);
     let Some(Embedded { failure, .. }) = Embedded::current() else {

@@ -7,8 +7,8 @@ use std::panic::resume_unwind;
 use crate::context;
 use crate::engine::{EngineHandle, host};
 
-/// The unwind payload that terminates a simulated process. It is not treated as a panic: task panic handlers rethrow
-/// it, and only the simulator's loop catches it.
+/// The unwind payload that terminates a simulated process. It is not treated as a panic: task panic
+/// handlers rethrow it, and only the simulator's loop catches it.
 pub(crate) struct ProcessEnds {
     /// The reason passed to [`fatal`].
     pub(crate) reason: String,
@@ -23,9 +23,10 @@ impl ProcessEnds {
     }
 }
 
-/// Logs `reason` and exits the process immediately with a nonzero code and no cleanup. In the simulator, terminates the
-/// simulated process instead, and on [embedded](crate::RunConfig::is_embedded) shards stops only those shards. No
-/// acknowledged data depends on code that would run afterwards.
+/// Logs `reason` and exits the process immediately with a nonzero code and no cleanup. In the
+/// simulator, terminates the simulated process instead, and on
+/// [embedded](crate::RunConfig::is_embedded) shards stops only those shards. No acknowledged data
+/// depends on code that would run afterwards.
 pub fn fatal(reason: &str) -> ! {
     let context = context::current();
     match &context.engine {

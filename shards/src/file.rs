@@ -36,8 +36,8 @@ const PIECES_IN_FLIGHT_MAX: usize = 8;
 /// Options for opening a file. Read access is always included.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct OpenOptions {
-    /// Creates the file, or fails with `AlreadyExists`. Implies `write`. The directory entry is durable only after
-    /// [`crate::dir::sync`] of its directory.
+    /// Creates the file, or fails with `AlreadyExists`. Implies `write`. The directory entry is
+    /// durable only after [`crate::dir::sync`] of its directory.
     pub create_new: bool,
     /// Also opens the file for writing.
     pub write: bool,
@@ -61,9 +61,11 @@ impl OpenOptions {
     };
 }
 
-/// An open file on the current shard. Clones share the descriptor, which is closed when the last clone is dropped.
+/// An open file on the current shard. Clones share the descriptor, which is closed when the last
+/// clone is dropped.
 ///
-/// Concurrent operations are unordered. If a future is dropped, its operation may or may not take effect.
+/// Concurrent operations are unordered. If a future is dropped, its operation may or may not take
+/// effect.
 #[derive(Clone)]
 pub struct File {
     inner: Inner,
@@ -105,7 +107,8 @@ impl File {
         }
     }
 
-    /// Opens or creates the file at `path`. It is encrypted if the shard's [`FileKeys`](crate::FileKeys) cover it.
+    /// Opens or creates the file at `path`. It is encrypted if the shard's
+    /// [`FileKeys`](crate::FileKeys) cover it.
     pub fn open(path: &Path, options: OpenOptions) -> LocalBoxFuture<'_, io::Result<File>> {
         let opening = File::open_unencrypted(path, options);
         let Some(keys) = file_keys() else {
@@ -148,8 +151,8 @@ impl File {
         })
     }
 
-    /// Returns a clone that reads and writes the bytes as they are stored. Zeros written through it read as zeros through
-    /// an encrypted handle too.
+    /// Returns a clone that reads and writes the bytes as they are stored. Zeros written through it
+    /// read as zeros through an encrypted handle too.
     #[must_use]
     pub fn unencrypted(&self) -> File {
         File {
@@ -158,14 +161,15 @@ impl File {
         }
     }
 
-    /// Tries to take the exclusive advisory lock (flock) on this descriptor. Returns false if another holds it. The
-    /// lock is held until the descriptor is closed and all writes through it have completed.
+    /// Tries to take the exclusive advisory lock (flock) on this descriptor. Returns false if
+    /// another holds it. The lock is held until the descriptor is closed and all writes through it
+    /// have completed.
     pub fn try_lock(&self) -> io::Result<bool> {
         dispatch!(self, file => file.descriptor().try_lock())
     }
 
-    /// Writes the whole buffer at `pos`. The position and length must be multiples of [`BLOCK_BYTES`]. The data is not
-    /// durable until synced.
+    /// Writes the whole buffer at `pos`. The position and length must be multiples of
+    /// [`BLOCK_BYTES`]. The data is not durable until synced.
     pub async fn write(&self, class: IoClass, pos: u64, buf: &SharedBuf) -> io::Result<()> {
         assert_aligned(pos, buf.len());
         if self.context.io.must_split(self.volume, class, buf.len()) {
@@ -206,7 +210,8 @@ impl File {
         result
     }
 
-    /// Makes durable (fdatasync) all writes that completed before this call. Writes still in flight are not covered.
+    /// Makes durable (fdatasync) all writes that completed before this call. Writes still in flight
+    /// are not covered.
     pub async fn sync(&self, class: IoClass) -> io::Result<()> {
         let admitted = self.admit(class, Operation::Sync).await;
         let result = dispatch!(self, file => file.sync().await);
@@ -215,8 +220,8 @@ impl File {
         result
     }
 
-    /// Writes the whole buffer at `pos` and makes it durable, in the engine's most efficient way. Like [`File::sync`],
-    /// also covers writes that completed before this call.
+    /// Writes the whole buffer at `pos` and makes it durable, in the engine's most efficient way.
+    /// Like [`File::sync`], also covers writes that completed before this call.
     pub fn write_durable<'a>(
         &'a self,
         class: IoClass,
@@ -229,8 +234,8 @@ impl File {
         })
     }
 
-    /// Like [`File::write_durable`], and calls `written` with the time at which the write completed, before the sync.
-    /// Some engines make that call only after the sync.
+    /// Like [`File::write_durable`], and calls `written` with the time at which the write
+    /// completed, before the sync. Some engines make that call only after the sync.
     pub async fn write_durable_with_callback(
         &self,
         class: IoClass,
@@ -258,7 +263,8 @@ impl File {
         result
     }
 
-    /// Reads `len` bytes at `pos`, both multiples of [`BLOCK_BYTES`]. Returns fewer bytes only at the end of the file.
+    /// Reads `len` bytes at `pos`, both multiples of [`BLOCK_BYTES`]. Returns fewer bytes only at
+    /// the end of the file.
     pub fn read(
         &self,
         class: IoClass,
@@ -288,7 +294,8 @@ impl File {
         Box::pin(async move { dispatch!(self, file => file.descriptor().size().await) })
     }
 
-    /// Returns the length of this file if it holds `len` bytes. An encrypted file keeps whole 16-byte cipher blocks.
+    /// Returns the length of this file if it holds `len` bytes. An encrypted file keeps whole
+    /// 16-byte cipher blocks.
     pub fn stored_len(&self, len: u64) -> u64 {
         match self.cipher {
             Some(_) => len.next_multiple_of(CIPHER_BLOCK_BYTES as u64),
@@ -296,14 +303,16 @@ impl File {
         }
     }
 
-    /// Sets the file's length to the [`File::stored_len`] of `len`, truncating it or extending it with a hole.
+    /// Sets the file's length to the [`File::stored_len`] of `len`, truncating it or extending it
+    /// with a hole.
     pub fn truncate(&self, len: u64) -> LocalBoxFuture<'_, io::Result<()>> {
         let len = self.stored_len(len);
         Box::pin(async move { dispatch!(self, file => file.descriptor().truncate(len).await) })
     }
 
-    /// Truncates the file to `len` bytes in steps, so that discarding its blocks does not stall the device. While
-    /// `is_urgent` returns true, the steps are large and have no pauses. A shorter file stays as it is.
+    /// Truncates the file to `len` bytes in steps, so that discarding its blocks does not stall the
+    /// device. While `is_urgent` returns true, the steps are large and have no pauses. A shorter
+    /// file stays as it is.
     pub async fn shrink(&self, len: u64, is_urgent: impl Fn() -> bool) -> io::Result<()> {
         let mut size = self.size().await?;
         while size > len {
@@ -317,8 +326,8 @@ impl File {
         Ok(())
     }
 
-    /// Allocates disk space for the first `len` bytes without changing the file's length. The file system marks that
-    /// space as unwritten, so the first write to it costs more than an overwrite.
+    /// Allocates disk space for the first `len` bytes without changing the file's length. The file
+    /// system marks that space as unwritten, so the first write to it costs more than an overwrite.
     pub fn preallocate(&self, len: u64) -> LocalBoxFuture<'_, io::Result<()>> {
         Box::pin(async move { dispatch!(self, file => file.descriptor().preallocate(len).await) })
     }

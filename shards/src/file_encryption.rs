@@ -1,6 +1,7 @@
 //! Transparent encryption of [`File`](crate::File)s.
 //!
-//! The keys are a property of the shard, not an argument of `open`, so that no caller can forget them.
+//! The keys are a property of the shard, not an argument of `open`, so that no caller can forget
+//! them.
 
 use std::any::Any;
 use std::io;
@@ -16,8 +17,8 @@ use crate::context;
 
 /// The source of the ciphers of a shard's files.
 pub trait FileKeys: Any {
-    /// Returns the cipher of a file that has just been opened, or `None` if it is not encrypted. If `for_writing`, the
-    /// key must be stored before this returns.
+    /// Returns the cipher of a file that has just been opened, or `None` if it is not encrypted. If
+    /// `for_writing`, the key must be stored before this returns.
     fn cipher<'a>(
         &'a self,
         path: &'a Path,

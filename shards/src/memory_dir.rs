@@ -1,7 +1,8 @@
 //! Private directories on tmpfs, for data that must never reach a disk, and their size limit.
 //!
-//! An unprivileged process cannot mount its own tmpfs, so the directories are in `/dev/shm`. The owner holds a lock on
-//! its directory, which the kernel releases however the process ends. An unlocked directory is therefore stale.
+//! An unprivileged process cannot mount its own tmpfs, so the directories are in `/dev/shm`. The
+//! owner holds a lock on its directory, which the kernel releases however the process ends. An
+//! unlocked directory is therefore stale.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -97,7 +98,8 @@ fn is_generated_name(name: &str) -> bool {
         .is_some_and(|suffix| suffix.len() == 16 && suffix.bytes().all(is_digit))
 }
 
-/// Deletes the unlocked directories whose name, owner and permissions show that this user's brokers created them.
+/// Deletes the unlocked directories whose name, owner and permissions show that this user's brokers
+/// created them.
 fn remove_stale(parent: &Path) {
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
         if entry.file_name().to_str().is_some_and(is_generated_name)
@@ -112,15 +114,16 @@ fn remove_stale(parent: &Path) {
     }
 }
 
-/// The size limit of a directory on tmpfs, which [`crate::dir::free_bytes`] reports as the size of the file system.
-/// Writes beyond it do not fail, so the caller must watch the free space.
+/// The size limit of a directory on tmpfs, which [`crate::dir::free_bytes`] reports as the size of
+/// the file system. Writes beyond it do not fail, so the caller must watch the free space.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TmpfsQuota {
     /// The directory.
     pub dir: PathBuf,
     /// The limit on the total size of its files.
     pub bytes_max: u64,
-    /// A subdirectory that always counts as `reserved_bytes`, so that it can grow to that size at any time.
+    /// A subdirectory that always counts as `reserved_bytes`, so that it can grow to that size at
+    /// any time.
     pub reserved_dir: PathBuf,
     /// The maximum size of `reserved_dir`.
     pub reserved_bytes: u64,

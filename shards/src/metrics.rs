@@ -1,7 +1,7 @@
 //! The metrics that the shards of a process record: counters, latencies and busy time.
 //!
-//! Each shard receives these metrics at startup. Every value is written only by its shard, and any thread may read it,
-//! even after the shards exit.
+//! Each shard receives these metrics at startup. Every value is written only by its shard, and any
+//! thread may read it, even after the shards exit.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! TCP sockets.
 //!
-//! An [`Accepted`] socket belongs to no shard and may be sent to any. Once converted into a [`Stream`], it stays on
-//! that shard. Invariant: dropping a socket closes it.
+//! An [`Accepted`] socket belongs to no shard and may be sent to any. Once converted into a
+//! [`Stream`], it stays on that shard. Invariant: dropping a socket closes it.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -19,11 +19,12 @@ use crate::engine::glommio::net as glommio;
 use crate::engine::native::net as native;
 use crate::sim::engine::net as sim;
 
-/// The maximum size of one receive into an engine buffer, and of a send that is deferred to the next I/O poll. Equals
-/// the largest size in the small allocation cache.
+/// The maximum size of one receive into an engine buffer, and of a send that is deferred to the
+/// next I/O poll. Equals the largest size in the small allocation cache.
 pub(crate) const SMALL_BYTES_MAX: usize = 2048;
 
-/// The most bytes that [`Stream::poll_append`] copies from a stack buffer, where an engine cannot avoid that.
+/// The most bytes that [`Stream::poll_append`] copies from a stack buffer, where an engine cannot
+/// avoid that.
 const COPIED_BYTES_MAX: usize = 16 * 1024;
 
 /// Resolves a host to its addresses. DNS lookups run on a separate thread.
@@ -53,7 +54,8 @@ enum ListenerInner {
 }
 
 impl Listener {
-    /// Listens on `addr`. Port 0 picks a free port. Fails if the address is in use, because SO_REUSEPORT is not set.
+    /// Listens on `addr`. Port 0 picks a free port. Fails if the address is in use, because
+    /// SO_REUSEPORT is not set.
     pub fn bind(addr: SocketAddr) -> io::Result<Listener> {
         let inner = match &context::current().engine {
             EngineHandle::Glommio(_) => ListenerInner::Glommio(glommio::Listener::bind(addr)?),
@@ -74,8 +76,9 @@ impl Listener {
         }
     }
 
-    /// Waits for the next connection. The listener remains usable after an error. Running out of descriptors (EMFILE,
-    /// ENFILE) is persistent, so back off before retrying. Cancel-safe: dropping the future loses no connection.
+    /// Waits for the next connection. The listener remains usable after an error. Running out of
+    /// descriptors (EMFILE, ENFILE) is persistent, so back off before retrying. Cancel-safe:
+    /// dropping the future loses no connection.
     pub async fn accept(&self) -> io::Result<Accepted> {
         let inner = match &self.inner {
             ListenerInner::Glommio(listener) => AcceptedInner::Glommio(listener.accept().await?),
@@ -113,12 +116,12 @@ impl Accepted {
         }
     }
 
-    /// Reads bytes that have already arrived, so that they can decide which shard gets the socket. Returns 0 if the peer
-    /// has closed its side.
+    /// Reads bytes that have already arrived, so that they can decide which shard gets the socket.
+    /// Returns 0 if the peer has closed its side.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] if nothing has arrived. There is no notification of new data before
-    /// [`Accepted::into_stream`].
+    /// [`io::ErrorKind::WouldBlock`] if nothing has arrived. There is no notification of new data
+    /// before [`Accepted::into_stream`].
     pub fn try_read(&self, buf: &mut [u8]) -> io::Result<usize> {
         match &self.inner {
             AcceptedInner::Glommio(accepted) => accepted.try_read(buf),
@@ -144,8 +147,8 @@ impl fmt::Debug for Accepted {
     }
 }
 
-/// A TCP connection on the current shard. At most one read and one write may be in progress at a time; with two reads
-/// or two writes, one would never be woken.
+/// A TCP connection on the current shard. At most one read and one write may be in progress at a
+/// time; with two reads or two writes, one would never be woken.
 pub struct Stream {
     inner: StreamInner,
 }
@@ -180,7 +183,8 @@ impl Stream {
         Ok(Stream { inner })
     }
 
-    /// Waits for data and reads at least one byte. Returns 0 if the peer has closed its side or `buf` is empty.
+    /// Waits for data and reads at least one byte. Returns 0 if the peer has closed its side or
+    /// `buf` is empty.
     pub async fn read(&self, buf: &mut [u8]) -> io::Result<usize> {
         poll_fn(|cx| self.poll_read(cx, buf)).await
     }
@@ -190,8 +194,8 @@ impl Stream {
         dispatch!(self, stream => stream.poll_read(cx, buf))
     }
 
-    /// Like [`Stream::poll_read`], but appends up to `bytes_max` bytes to `buf`. The kernel writes to the spare capacity
-    /// directly, so a large message is neither zeroed first nor copied.
+    /// Like [`Stream::poll_read`], but appends up to `bytes_max` bytes to `buf`. The kernel writes
+    /// to the spare capacity directly, so a large message is neither zeroed first nor copied.
     ///
     /// # Panics
     /// If `bytes_max` is 0 or exceeds the spare capacity.
@@ -234,9 +238,9 @@ impl Stream {
         Poll::Ready(Ok(count))
     }
 
-    /// Returns `Ready` when there may be data to read. If the engine has already received all available data (at most 2
-    /// KiB), returns that data in a buffer that is at least half full. Otherwise the result is `None`, and the caller
-    /// reads with [`Stream::poll_read`].
+    /// Returns `Ready` when there may be data to read. If the engine has already received all
+    /// available data (at most 2 KiB), returns that data in a buffer that is at least half full.
+    /// Otherwise the result is `None`, and the caller reads with [`Stream::poll_read`].
     #[inline]
     pub fn poll_received(&self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
         match &self.inner {
@@ -245,8 +249,8 @@ impl Stream {
         }
     }
 
-    /// Returns `Ready` once all written bytes are in the kernel's socket buffer. Closing the stream earlier, while that
-    /// buffer is full, loses the last write.
+    /// Returns `Ready` once all written bytes are in the kernel's socket buffer. Closing the stream
+    /// earlier, while that buffer is full, loses the last write.
     pub fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &self.inner {
             StreamInner::Native(stream) => stream.poll_flush(cx),
@@ -254,8 +258,8 @@ impl Stream {
         }
     }
 
-    /// Sends all of `bufs` in order, waiting for buffer space as needed. After an error, or if the future is dropped,
-    /// an unknown prefix has been sent and the connection is unusable.
+    /// Sends all of `bufs` in order, waiting for buffer space as needed. After an error, or if the
+    /// future is dropped, an unknown prefix has been sent and the connection is unusable.
     pub async fn write_vectored_all(&self, bufs: &[Bytes]) -> io::Result<()> {
         let mut unsent = &mut bufs.to_vec()[..];
         while !unsent.is_empty() {
@@ -275,9 +279,10 @@ impl Stream {
         poll_fn(|cx| self.poll_flush(cx)).await
     }
 
-    /// Sends at least one byte of `bufs`, waiting for buffer space, or returns 0 if they are empty. Nothing is sent
-    /// while pending, so this is cancel-safe and the next call may pass different buffers. Up to 2 KiB may be copied
-    /// and sent with the shard's next I/O poll; the next write or [flush](Stream::poll_flush) reports any error.
+    /// Sends at least one byte of `bufs`, waiting for buffer space, or returns 0 if they are empty.
+    /// Nothing is sent while pending, so this is cancel-safe and the next call may pass different
+    /// buffers. Up to 2 KiB may be copied and sent with the shard's next I/O poll; the next write
+    /// or [flush](Stream::poll_flush) reports any error.
     pub fn poll_write_vectored(
         &self,
         cx: &mut Context<'_>,
@@ -286,14 +291,14 @@ impl Stream {
         dispatch!(self, stream => stream.poll_write_vectored(cx, bufs))
     }
 
-    /// Returns the number of written bytes that the peer has not received yet (on a real network: not acknowledged by
-    /// its TCP stack).
+    /// Returns the number of written bytes that the peer has not received yet (on a real network:
+    /// not acknowledged by its TCP stack).
     pub fn unsent_bytes(&self) -> io::Result<usize> {
         dispatch!(self, stream => stream.descriptor().unsent_bytes())
     }
 
-    /// Returns the time since the kernel last received data on this connection, accurate to one tick (at most 10 ms).
-    /// Always zero in the simulator.
+    /// Returns the time since the kernel last received data on this connection, accurate to one
+    /// tick (at most 10 ms). Always zero in the simulator.
     pub fn since_last_receive(&self) -> io::Result<Duration> {
         match &self.inner {
             StreamInner::Glommio(stream) => stream.descriptor().since_last_receive(),
@@ -302,8 +307,8 @@ impl Stream {
         }
     }
 
-    /// Returns whether the peer has closed its side or the connection is broken. Earlier data may still be unread.
-    /// Makes a system call.
+    /// Returns whether the peer has closed its side or the connection is broken. Earlier data may
+    /// still be unread. Makes a system call.
     pub fn peer_has_closed(&self) -> io::Result<bool> {
         dispatch!(self, stream => stream.descriptor().peer_has_closed())
     }

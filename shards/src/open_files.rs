@@ -7,7 +7,8 @@ pub fn open_files_limit() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
-/// Raises the soft open file limit to the hard limit. Returns the resulting limit, or `None` if it is unlimited.
+/// Raises the soft open file limit to the hard limit. Returns the resulting limit, or `None` if it
+/// is unlimited.
 pub fn raise_open_files() -> Option<u64> {
     let mut limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {

@@ -28,21 +28,21 @@ pub fn probe_engine(engine: Engine, cfg: &RunConfig) -> Result<(), BootError> {
     }
 }
 
-/// Returns whether `dir` supports direct I/O, using an unnamed file. Fails with `Unsupported` if the file system has no
-/// unnamed files.
+/// Returns whether `dir` supports direct I/O, using an unnamed file. Fails with `Unsupported` if
+/// the file system has no unnamed files.
 pub fn probe_direct_io(dir: &Path) -> io::Result<bool> {
     probe::unnamed_direct_io(dir)
 }
 
-/// Checks that `dir` could hold `bytes` of staging memory (memory that survives a process kill). Leaves no files
-/// behind.
+/// Checks that `dir` could hold `bytes` of staging memory (memory that survives a process kill).
+/// Leaves no files behind.
 ///
 /// # Errors
 /// As [`crate::StagingMemory::create`].
 pub fn probe_staging(dir: &Path, bytes: u64) -> io::Result<()> {
     mapped::probe(dir)?;
-    // Compare with the total size, not the free space, because staging files left by a killed process may still occupy
-    // part of it. An unlimited file system reports a size of 0.
+    // Compare with the total size, not the free space, because staging files left by a killed
+    // process may still occupy part of it. An unlimited file system reports a size of 0.
     let total = space_of(dir)?.total_bytes;
     if total > 0 && total < bytes {
         let message = format!(

@@ -20,7 +20,8 @@ struct Inner {
 #[derive(Default)]
 struct Waiters {
     next_id: u64,
-    /// Wakers in registration order, which keeps simulated runs deterministic. Bounded by the number of waiting tasks.
+    /// Wakers in registration order, which keeps simulated runs deterministic. Bounded by the
+    /// number of waiting tasks.
     wakers: Vec<Waiter>,
 }
 
@@ -64,7 +65,8 @@ impl Shutdown {
             }
 
             registration.register(cx.waker());
-            // Check again, because the signal may have been triggered before the waker was registered.
+            // Check again, because the signal may have been triggered before the waker was
+            // registered.
             if self.is_triggered() {
                 return Poll::Ready(());
             }

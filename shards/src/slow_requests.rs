@@ -50,12 +50,14 @@ pub struct SlowRequest {
 pub struct TracePolicy {
     /// Every request that takes longer than this is selected.
     pub threshold: Duration,
-    /// Each shard also selects the first request that completes this long after its previous sample.
+    /// Each shard also selects the first request that completes this long after its previous
+    /// sample.
     pub sample_interval: Option<Duration>,
 }
 
-/// One shard's retained requests. The two atomics combine the conditions of the list of slowest requests and of the
-/// [`TracePolicy`], so that tracing adds no work to a request that is not selected.
+/// One shard's retained requests. The two atomics combine the conditions of the list of slowest
+/// requests and of the [`TracePolicy`], so that tracing adds no work to a request that is not
+/// selected.
 #[derive(Debug, Default)]
 struct Row {
     /// The latency that a request must exceed to be recorded.
@@ -138,7 +140,8 @@ impl SlowRequestLog {
         }
     }
 
-    /// Returns a shard's slow requests, slowest first, and the requests retained for a latency breakdown.
+    /// Returns a shard's slow requests, slowest first, and the requests retained for a latency
+    /// breakdown.
     ///
     /// # Panics
     /// If the process has no such shard.
@@ -150,7 +153,8 @@ impl SlowRequestLog {
         (slow, kept.explained.iter().cloned().collect())
     }
 
-    /// Makes every shard queue the requests that `policy` selects, for [`take_traced`](Self::take_traced).
+    /// Makes every shard queue the requests that `policy` selects, for
+    /// [`take_traced`](Self::take_traced).
     pub fn set_trace_policy(&self, policy: TracePolicy) {
         for row in self.rows.iter() {
             let mut kept = row.kept.lock().unwrap_or_else(PoisonError::into_inner);
@@ -159,7 +163,8 @@ impl SlowRequestLog {
         }
     }
 
-    /// Removes a shard's queued requests. Returns them, and how many were dropped at a full queue since the last call.
+    /// Removes a shard's queued requests. Returns them, and how many were dropped at a full queue
+    /// since the last call.
     ///
     /// # Panics
     /// If the process has no such shard.
@@ -221,13 +226,14 @@ impl Row {
     }
 }
 
-/// Returns whether a request that took `nanos` is among the current shard's slowest, or is selected for tracing.
+/// Returns whether a request that took `nanos` is among the current shard's slowest, or is selected
+/// for tracing.
 pub fn is_slow(nanos: u64, at: Instant) -> bool {
     context::with(|context| context.metrics.slowest.row(context.id).is_slow(nanos, at))
 }
 
-/// Records a request on the current shard, either because it [`is_slow`] or, with `explains`, because its client asked
-/// for a latency breakdown.
+/// Records a request on the current shard, either because it [`is_slow`] or, with `explains`,
+/// because its client asked for a latency breakdown.
 pub fn record_slow(
     kind: usize,
     times: StageTimes,

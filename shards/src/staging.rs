@@ -1,5 +1,6 @@
-//! Staging memory, which outlives the process: after a kill, the next process can read what was written to it. A power
-//! loss destroys it (or part of it, if it is disk-backed), and so does the removal of a container with its own tmpfs.
+//! Staging memory, which outlives the process: after a kill, the next process can read what was
+//! written to it. A power loss destroys it (or part of it, if it is disk-backed), and so does the
+//! removal of a container with its own tmpfs.
 //!
 //! Outside the simulator it is a memory-mapped file, held in the page cache.
 
@@ -22,11 +23,12 @@ enum Inner {
 }
 
 impl StagingMemory {
-    /// Creates a zeroed region. All pages are allocated up front, so that no later write can find the file system full.
+    /// Creates a zeroed region. All pages are allocated up front, so that no later write can find
+    /// the file system full.
     ///
     /// # Errors
-    /// `Unsupported` if the directory's file system may need more space for overwrites, `AlreadyExists` if the file
-    /// exists, or any file system error, most likely lack of space.
+    /// `Unsupported` if the directory's file system may need more space for overwrites,
+    /// `AlreadyExists` if the file exists, or any file system error, most likely lack of space.
     pub async fn create(path: &Path, bytes: usize) -> io::Result<StagingMemory> {
         assert!(bytes > 0, "staging memory must not be empty");
         let engine = context::with(|context| context.engine.clone());
@@ -45,8 +47,8 @@ impl StagingMemory {
         self.bytes
     }
 
-    /// Copies `from` to position `at`. A kill during the call may leave any part of it written. Once the call returns,
-    /// the data survives a kill.
+    /// Copies `from` to position `at`. A kill during the call may leave any part of it written.
+    /// Once the call returns, the data survives a kill.
     ///
     /// # Panics
     /// If the range is out of bounds.
@@ -68,8 +70,9 @@ impl StagingMemory {
     }
 }
 
-/// Reads the staging memory that an earlier process left at `path`. The directory is shared by all users, so this also
-/// returns `NotFound` if the file has another owner, is not a regular file, or exceeds `bytes_max`.
+/// Reads the staging memory that an earlier process left at `path`. The directory is shared by all
+/// users, so this also returns `NotFound` if the file has another owner, is not a regular file, or
+/// exceeds `bytes_max`.
 pub async fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     let engine = context::with(|context| context.engine.clone());
     match engine {

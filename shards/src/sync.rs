@@ -1,4 +1,5 @@
-//! Synchronization primitives for the tasks of one shard. All are `!Send` and independent of the engine.
+//! Synchronization primitives for the tasks of one shard. All are `!Send` and independent of the
+//! engine.
 
 mod budget;
 mod notify;

@@ -1,7 +1,7 @@
 //! Spawning and controlling tasks on the current shard.
 //!
-//! Invariant: a panic never propagates out of its task. It is caught, logged with the task's name, counted, and
-//! returned to whoever awaits the task. On embedded shards it also stops all tasks.
+//! Invariant: a panic never propagates out of its task. It is caught, logged with the task's name,
+//! counted, and returned to whoever awaits the task. On embedded shards it also stops all tasks.
 
 use std::any::Any;
 use std::fmt;
@@ -78,8 +78,8 @@ impl<T> fmt::Debug for Task<T> {
     }
 }
 
-/// Spawns `future` on the current shard. It is first polled after this call returns. `name` is a short label for logs
-/// and metrics.
+/// Spawns `future` on the current shard. It is first polled after this call returns. `name` is a
+/// short label for logs and metrics.
 pub fn spawn<F>(name: &'static str, future: F) -> Task<F::Output>
 where
     F: Future + 'static,
@@ -87,8 +87,9 @@ where
     spawn_any(name, None, future)
 }
 
-/// Like [`spawn`], for a task that serves the client at the given IP address. On an overloaded shard, each address gets
-/// equal CPU time regardless of its number of tasks, and light clients go first.
+/// Like [`spawn`], for a task that serves the client at the given IP address. On an overloaded
+/// shard, each address gets equal CPU time regardless of its number of tasks, and light clients go
+/// first.
 pub fn spawn_for<F>(client_addr: IpAddr, name: &'static str, future: F) -> Task<F::Output>
 where
     F: Future + 'static,
@@ -96,8 +97,8 @@ where
     spawn_any(name, Some(client_addr), future)
 }
 
-/// Returns how long the current task waited between becoming ready and being polled. Zero unless it was spawned with
-/// [`spawn_for`] on a real engine.
+/// Returns how long the current task waited between becoming ready and being polled. Zero unless it
+/// was spawned with [`spawn_for`] on a real engine.
 pub fn scheduling_delay() -> Duration {
     context::with(|context| match &context.engine {
         EngineHandle::Native(shard) => Duration::from_nanos(shard.scheduling_delay_nanos()),
@@ -106,8 +107,8 @@ pub fn scheduling_delay() -> Duration {
     })
 }
 
-/// Returns how long a client task may run in one poll before it should yield with [`wake_after_io`]. The budget is
-/// smaller while other clients are waiting.
+/// Returns how long a client task may run in one poll before it should yield with
+/// [`wake_after_io`]. The budget is smaller while other clients are waiting.
 pub fn poll_max() -> Duration {
     context::with(|context| match &context.engine {
         EngineHandle::Native(shard) => shard.poll_max(),
@@ -133,8 +134,8 @@ where
     Task { handle }
 }
 
-/// Yields until the shard's other ready tasks have run and the engine has polled for I/O. Long CPU-bound work should
-/// call this periodically.
+/// Yields until the shard's other ready tasks have run and the engine has polled for I/O. Long
+/// CPU-bound work should call this periodically.
 pub async fn yield_now() {
     let mut yielded = false;
     std::future::poll_fn(move |cx| {
@@ -148,8 +149,8 @@ pub async fn yield_now() {
     .await;
 }
 
-/// Wakes the task after the other ready tasks have run and the engine has polled for I/O. A future that has used up its
-/// time budget calls this instead of waking itself.
+/// Wakes the task after the other ready tasks have run and the engine has polled for I/O. A future
+/// that has used up its time budget calls this instead of waking itself.
 pub fn wake_after_io(cx: &mut Context<'_>) {
     let context = context::try_current();
     match context.as_ref().map(|context| &context.engine) {
@@ -159,8 +160,8 @@ pub fn wake_after_io(cx: &mut Context<'_>) {
     }
 }
 
-/// Returns whether a task may continue to busy-poll. It may not while an I/O worker needs this shard's CPU, which the
-/// worker gets only when the shard sleeps.
+/// Returns whether a task may continue to busy-poll. It may not while an I/O worker needs this
+/// shard's CPU, which the worker gets only when the shard sleeps.
 pub(crate) fn may_busy_poll() -> bool {
     context::with(|context| match &context.engine {
         EngineHandle::Glommio(shard) => shard.may_busy_poll(),
@@ -194,7 +195,8 @@ pub fn caught_panics() -> u64 {
 
 /// A future wrapper that turns a panic in the future, or in its destructor, into an error.
 ///
-/// The future is boxed, so that the engines' task code is compiled once per output type instead of once per future.
+/// The future is boxed, so that the engines' task code is compiled once per output type instead of
+/// once per future.
 pub(crate) struct CatchPanic<T> {
     name: &'static str,
     future: Option<LocalBoxFuture<'static, T>>,

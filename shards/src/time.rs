@@ -1,7 +1,7 @@
 //! Clocks, timers and randomness of the current shard.
 //!
-//! All are virtual in the simulator. An [`Instant`] counts from engine startup, so it is meaningless outside its
-//! process.
+//! All are virtual in the simulator. An [`Instant`] counts from engine startup, so it is
+//! meaningless outside its process.
 
 use std::future::Future;
 use std::ops::{Add, Sub};
@@ -61,8 +61,8 @@ pub fn now() -> Instant {
     }))
 }
 
-/// Returns the shard's cached clock reading, which is no earlier than the start of the current poll. Cheaper than
-/// [`now`].
+/// Returns the shard's cached clock reading, which is no earlier than the start of the current
+/// poll. Cheaper than [`now`].
 #[inline]
 pub fn poll_began() -> Instant {
     context::with(|context| match &context.engine {
@@ -72,7 +72,8 @@ pub fn poll_began() -> Instant {
     })
 }
 
-/// Returns Unix time in milliseconds, the clock used for record timestamps. It may jump in either direction.
+/// Returns Unix time in milliseconds, the clock used for record timestamps. It may jump in either
+/// direction.
 pub fn wall_clock_ms() -> i64 {
     context::with(|context| match &context.engine {
         EngineHandle::Glommio(_) | EngineHandle::Native(_) => host::wall_clock_ms(),
@@ -98,7 +99,8 @@ pub fn random_uuid() -> [u8; 16] {
     with_variant.to_be_bytes()
 }
 
-/// Returns 256 bits for a key or a salt, from the kernel's secure generator or, in the simulator, from the seed.
+/// Returns 256 bits for a key or a salt, from the kernel's secure generator or, in the simulator,
+/// from the seed.
 pub fn random_secret() -> [u8; 32] {
     let mut secret = [0; 32];
     let (words, _remainder) = secret.as_chunks_mut();
@@ -116,7 +118,8 @@ pub fn sleep_until(at: Instant) -> Sleep {
     Sleep(EngineSleep::until(at))
 }
 
-/// The future returned by [`sleep_until`]. Its timer is set on the first poll and cancelled on drop.
+/// The future returned by [`sleep_until`]. Its timer is set on the first poll and cancelled on
+/// drop.
 #[must_use = "a sleep does nothing unless awaited"]
 pub struct Sleep(EngineSleep);
 

@@ -1,7 +1,8 @@
-//! Low-priority worker threads for jobs that would stall a shard, such as TLS signatures or password hashing.
+//! Low-priority worker threads for jobs that would stall a shard, such as TLS signatures or
+//! password hashing.
 //!
-//! The job queues are unbounded, so callers must limit how much they submit. A job is skipped if its future has been
-//! dropped by the time it would start.
+//! The job queues are unbounded, so callers must limit how much they submit. A job is skipped if
+//! its future has been dropped by the time it would start.
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -21,7 +22,8 @@ const THREADS_MAX: usize = 2;
 
 pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
-/// The job queues of a set of shards. A pool's threads start on first use, and exit when its queue is dropped.
+/// The job queues of a set of shards. A pool's threads start on first use, and exit when its queue
+/// is dropped.
 #[derive(Default)]
 pub(crate) struct WorkerPools {
     worker: OnceLock<Sender<Job>>,
@@ -43,8 +45,8 @@ struct Slot<T> {
     waker: Option<Waker>,
 }
 
-/// Runs `work` on a worker thread and returns its result. A panic in `work` resumes in the caller. In a
-/// simulation, `work` runs in a task named `worker thread`.
+/// Runs `work` on a worker thread and returns its result. A panic in `work` resumes in the caller.
+/// In a simulation, `work` runs in a task named `worker thread`.
 pub async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     run_job(work, |job| {
         with_pools(|pools| submit(&pools.worker, "worker", job))
@@ -52,8 +54,9 @@ pub async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send +
     .await
 }
 
-/// Like [`spawn_blocking`], for work that a client can make last for seconds, such as decompressing a record batch. It has
-/// its own threads, so that it never delays TLS handshakes or authentication.
+/// Like [`spawn_blocking`], for work that a client can make last for seconds, such as decompressing
+/// a record batch. It has its own threads, so that it never delays TLS handshakes or
+/// authentication.
 pub async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     run_job(work, |job| {
         with_pools(|pools| submit(&pools.offload, "offload", job))
@@ -61,7 +64,8 @@ pub async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stati
     .await
 }
 
-/// Like [`spawn_blocking`], for work that blocks on the network or a disk. Runs on a new thread, so that it delays no other job.
+/// Like [`spawn_blocking`], for work that blocks on the network or a disk. Runs on a new thread, so
+/// that it delays no other job.
 pub async fn spawn_blocking_io<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     run_job(work, |job| {
         let spawned = thread::Builder::new()

@@ -1,7 +1,8 @@
 //! Cooperative yielding for loops whose length a client controls.
 //!
-//! A shard runs one task at a time, so a long loop delays every other connection on it. The helpers here yield
-//! after 100 µs. They also count items, because simulated time stands still while a task runs.
+//! A shard runs one task at a time, so a long loop delays every other connection on it. The helpers
+//! here yield after 100 µs. They also count items, because simulated time stands still while a task
+//! runs.
 
 use std::time::Duration;
 
@@ -26,7 +27,8 @@ pub async fn yield_if_due() {
     }
 }
 
-/// Units of work between two yields. A unit is one small item: about a microsecond, or a few allocations.
+/// Units of work between two yields. A unit is one small item: about a microsecond, or a few
+/// allocations.
 const UNITS_PER_SLICE: usize = 256;
 
 /// A counter that yields to the shard's other tasks after each slice of work.
@@ -51,7 +53,8 @@ impl YieldBudget {
         let clock_reads_before = self.spent / UNITS_PER_CLOCK_READ;
         self.spent = self.spent.saturating_add(units);
 
-        // A slice ends after a fixed amount of work, or earlier if the task's time is up. The clock is read only once in `UNITS_PER_CLOCK_READ` units.
+        // A slice ends after a fixed amount of work, or earlier if the task's time is up. The clock
+        // is read only once in `UNITS_PER_CLOCK_READ` units.
         let should_read_clock = self.spent / UNITS_PER_CLOCK_READ > clock_reads_before;
         if self.spent >= UNITS_PER_SLICE || (should_read_clock && is_yield_due()) {
             self.spent = 0;
@@ -68,7 +71,8 @@ pub trait YieldingIterator: Iterator + Sized {
         self.collect_weighted(|_| 0).await
     }
 
-    /// Collects the items, counting each as one unit of work plus the number of `children` nested in it.
+    /// Collects the items, counting each as one unit of work plus the number of `children` nested
+    /// in it.
     async fn collect_weighted<C: Default + Extend<Self::Item>>(
         self,
         children: impl Fn(&Self::Item) -> usize,

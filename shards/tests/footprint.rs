@@ -1,5 +1,5 @@
-//! Tests of the resident memory used by buffers and arenas. Each case runs in its own process, so that other
-//! allocations and previously freed memory do not affect it.
+//! Tests of the resident memory used by buffers and arenas. Each case runs in its own process, so
+//! that other allocations and previously freed memory do not affect it.
 #![allow(
     clippy::disallowed_methods,
     clippy::unwrap_used,
@@ -14,11 +14,12 @@ use bytes::Bytes;
 use tailwater_shards::{Arena, DmaBuf, RunConfig, SharedBuf, footprint, run, usable_cpus};
 
 const TOTAL: usize = 24 << 20;
-/// The tolerance, in bytes, for the process's other pages and for glibc's fragmentation of buffers below 128 KiB (up to
-/// a sixth). A regression that doubled the memory used per block would still exceed it.
+/// The tolerance, in bytes, for the process's other pages and for glibc's fragmentation of buffers
+/// below 128 KiB (up to a sixth). A regression that doubled the memory used per block would still
+/// exceed it.
 const NOISE: usize = 5 << 20;
-/// The size of a small, long-lived allocation made with each buffer, like the metadata that the broker keeps for cached
-/// WAL data.
+/// The size of a small, long-lived allocation made with each buffer, like the metadata that the
+/// broker keeps for cached WAL data.
 const INTERLEAVED_BYTES: usize = 100;
 
 fn resident() -> usize {
@@ -27,8 +28,8 @@ fn resident() -> usize {
     pages * 4096
 }
 
-/// Holds [`TOTAL`] bytes in buffers of `len` bytes, replacing the oldest until all have been replaced twice. Returns
-/// the resident and the accounted memory.
+/// Holds [`TOTAL`] bytes in buffers of `len` bytes, replacing the oldest until all have been
+/// replaced twice. Returns the resident and the accounted memory.
 fn kept(len: usize) -> (usize, usize) {
     let before = resident();
     let count = TOTAL / len;
@@ -76,8 +77,8 @@ fn packed(len: usize) -> (usize, usize) {
 /// The environment variable that selects a child process's case.
 const CASE: &str = "FOOTPRINT_CASE";
 
-/// The cases. Intermediate sizes are omitted: an arena of 16 KiB entries uses 50% more than is accounted, and buffers
-/// of 16 to 128 KiB up to twice as much, because of glibc fragmentation.
+/// The cases. Intermediate sizes are omitted: an arena of 16 KiB entries uses 50% more than is
+/// accounted, and buffers of 16 to 128 KiB up to twice as much, because of glibc fragmentation.
 const CASES: [&str; 5] = [
     "packed 100",
     "packed 1000",

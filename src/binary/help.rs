@@ -1,4 +1,5 @@
-//! The top-level help, which lists the commands by purpose. clap has only one heading for all subcommands.
+//! The top-level help, which lists the commands by purpose. clap has only one heading for all
+//! subcommands.
 
 use clap::Command;
 

@@ -77,7 +77,8 @@ fn command() -> Command {
     help::with_groups(edition::augment(arguments::augment(root, service_keys())))
 }
 
-/// Prints the error, if any. Its exit status 1 means that the configuration, data directory or host is unusable.
+/// Prints the error, if any. Its exit status 1 means that the configuration, data directory or host
+/// is unusable.
 fn finish(done: Result<(), String>) -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,

@@ -40,7 +40,8 @@ fn remove_stale_directories(parent: &Path) {
 }
 
 impl Playground {
-    /// Chooses an unused directory name, preferably on disk in `/var/tmp`. Broker startup creates the directory.
+    /// Chooses an unused directory name, preferably on disk in `/var/tmp`. Broker startup creates
+    /// the directory.
     pub(crate) fn new() -> Self {
         let on_disk = Path::new("/var/tmp");
         let parent = if on_disk.is_dir() {
@@ -85,7 +86,8 @@ impl Playground {
         Ok(())
     }
 
-    /// Starts creating a search index and a view of the demo data. Returns false if there is no analytics service.
+    /// Starts creating a search index and a view of the demo data. Returns false if there is no
+    /// analytics service.
     pub(crate) fn start_index(service_urls: &[(String, String)]) -> std::io::Result<bool> {
         let Some((_, url)) = service_urls
             .iter()

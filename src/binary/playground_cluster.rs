@@ -1,7 +1,8 @@
 //! `serve --playground --nodes N`: a cluster of child processes on this machine, with demo data.
 //!
-//! This process only supervises. It reports nodes that exit, restarts them on SIGUSR1, and on exit kills them and
-//! deletes their data. It also runs the services, so that the console outlives any node.
+//! This process only supervises. It reports nodes that exit, restarts them on SIGUSR1, and on exit
+//! kills them and deletes their data. It also runs the services, so that the console outlives any
+//! node.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -32,7 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time that the nodes get to form the cluster.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The timeout for one readiness check, and the delay before the demo producer starts again after an error.
+/// The timeout for one readiness check, and the delay before the demo producer starts again after
+/// an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One node. Dropping it kills its process.
@@ -110,7 +112,8 @@ pub(crate) fn run(mut line: CommandLine, count: u16) -> Result<(), String> {
     supervise(&mut nodes, &mut signals)
 }
 
-/// Builds the nodes' command lines. Each node has two consecutive ports, for clients and for other nodes.
+/// Builds the nodes' command lines. Each node has two consecutive ports, for clients and for other
+/// nodes.
 fn configure(
     mut line: CommandLine,
     count: u16,
@@ -215,7 +218,8 @@ fn supervise(nodes: &mut [Node], signals: &mut Signals) -> Result<(), String> {
     }
 }
 
-/// Produces demo records on a thread, which starts again after an error because the user may stop any number of nodes.
+/// Produces demo records on a thread, which starts again after an error because the user may stop
+/// any number of nodes.
 fn produce_demo_data(brokers: Vec<SocketAddr>) -> io::Result<()> {
     let orders = move || {
         while tailwater_cli::produce_demo_orders(&brokers).is_err() {

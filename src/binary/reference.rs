@@ -1,4 +1,5 @@
-//! `tailwater reference DIR`: generates the Markdown pages in docs/reference from the definition of the command line.
+//! `tailwater reference DIR`: generates the Markdown pages in docs/reference from the definition of
+//! the command line.
 
 use std::path::PathBuf;
 
@@ -75,7 +76,8 @@ fn flags_page(mut flags: Vec<&Arg>) -> String {
     text
 }
 
-/// Describes a command and its subcommands. `shared` is a link, and the flags that are described there instead.
+/// Describes a command and its subcommands. `shared` is a link, and the flags that are described
+/// there instead.
 fn section(command: &Command, parent: &Command, shared: (&str, &[&Arg])) -> String {
     let (link, shared_flags) = shared;
     let path = command.get_bin_name().expect("the command is built");
@@ -199,7 +201,8 @@ fn sentence(help: &str) -> String {
     escape(help.strip_suffix('.').unwrap_or(help)) + "."
 }
 
-/// Escapes what Markdown would interpret outside code spans. That includes `--`, which would become a dash.
+/// Escapes what Markdown would interpret outside code spans. That includes `--`, which would become
+/// a dash.
 fn escape(help: &str) -> String {
     let parts = help.split('`').zip([false, true].into_iter().cycle());
     let parts = parts.map(|(part, is_code)| {

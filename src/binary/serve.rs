@@ -67,7 +67,8 @@ fn start_services(plan: ServicesPlan, running: &RunningNode) -> Result<Superviso
         .listeners
         .iter()
         .filter(|one| one.name == plan.listener_name());
-    // The advertised address is the one for which the certificate is valid, and clients continue there anyway.
+    // The advertised address is the one for which the certificate is valid, and clients continue
+    // there anyway.
     let bootstrap = listeners.filter_map(|one| {
         let shard = || one.shards.first().map(|shard| shard.advertised.clone());
         one.advertised.clone().or_else(shard)

@@ -1,4 +1,5 @@
-//! The editions with the `tools` feature, which adds the client commands, the playground and the services.
+//! The editions with the `tools` feature, which adds the client commands, the playground and the
+//! services.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -13,8 +14,8 @@ use super::serve::serve;
 use super::{command, finish, playground_cluster, reference, service_keys};
 use crate::catalog;
 
-/// The services' memory limit counts resident memory, so freed buffers must not stay in glibc's heap. Smaller ones, such
-/// as those of most record batches, are too frequent to map each.
+/// The services' memory limit counts resident memory, so freed buffers must not stay in glibc's
+/// heap. Smaller ones, such as those of most record batches, are too frequent to map each.
 const SERVICES_MMAP_THRESHOLD_BYTES: i32 = 1 << 20;
 /// How often the pages of those smaller buffers are returned.
 const SERVICES_TRIM_INTERVAL: Duration = Duration::from_secs(10);
@@ -69,7 +70,8 @@ fn with_playground_flags(command: Command) -> Command {
     )
 }
 
-/// Parses the process arguments. Exits after printing completions, the help, the version or a usage error.
+/// Parses the process arguments. Exits after printing completions, the help, the version or a usage
+/// error.
 pub(super) fn parse() -> ArgMatches {
     cli::complete(command);
     let command = command();

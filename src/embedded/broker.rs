@@ -11,7 +11,8 @@ use tailwater_shards::{Engine, Failure, Shutdown};
 
 use super::{Builder, Error};
 
-/// A broker that runs on its own threads in this process. Dropping it shuts it down like [`Broker::shutdown`].
+/// A broker that runs on its own threads in this process. Dropping it shuts it down like
+/// [`Broker::shutdown`].
 #[derive(Debug)]
 #[must_use = "dropping a broker shuts it down"]
 pub struct Broker {
@@ -31,8 +32,8 @@ impl Broker {
         Builder::default()
     }
 
-    /// Hands `server` to a monitor thread, so that a broker that fails releases its resources without a call from the
-    /// program.
+    /// Hands `server` to a monitor thread, so that a broker that fails releases its resources
+    /// without a call from the program.
     #[expect(clippy::disallowed_methods, reason = "runs outside the shards")]
     pub(super) fn monitor(server: EmbeddedServer) -> Result<Broker, Error> {
         let running = &server.running;
@@ -56,8 +57,8 @@ impl Broker {
         Ok(broker)
     }
 
-    /// Returns the address of the first listener, with its actual port, for use as `bootstrap.servers`. For a listener
-    /// on all interfaces, this is the loopback address.
+    /// Returns the address of the first listener, with its actual port, for use as
+    /// `bootstrap.servers`. For a listener on all interfaces, this is the loopback address.
     pub fn address(&self) -> SocketAddr {
         let port = self.address.port();
         match self.address {
@@ -77,8 +78,8 @@ impl Broker {
         self.engine
     }
 
-    /// Returns a client configuration for [`Broker::address`], without TLS or credentials. Use it for another runtime,
-    /// other timeouts or a secured listener.
+    /// Returns a client configuration for [`Broker::address`], without TLS or credentials. Use it
+    /// for another runtime, other timeouts or a secured listener.
     pub fn client_config(&self) -> Config {
         let address = self.address();
         Config::new(vec![Address {
@@ -113,11 +114,13 @@ impl Broker {
         }
     }
 
-    /// Finishes in-flight requests, flushes the logs and stops. Blocks for up to about a second; a cluster node first
-    /// hands over its leaderships. Afterwards the ports and the data directory are free.
+    /// Finishes in-flight requests, flushes the logs and stops. Blocks for up to about a second; a
+    /// cluster node first hands over its leaderships. Afterwards the ports and the data directory
+    /// are free.
     ///
     /// # Errors
-    /// [`Error::Failed`] if the broker failed before or during the shutdown. It has stopped in any case.
+    /// [`Error::Failed`] if the broker failed before or during the shutdown. It has stopped in any
+    /// case.
     pub fn shutdown(mut self) -> Result<(), Error> {
         self.stop()
     }

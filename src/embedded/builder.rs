@@ -11,9 +11,10 @@ use super::{Broker, Error};
 
 /// The settings of a broker that has yet to start. Created by [`Broker::builder`].
 ///
-/// Either [`data_dir`](Self::data_dir) or [`in_memory`](Self::in_memory) is required. The defaults are those of
-/// `tailwater serve`, except for a free port on 127.0.0.1, one shard and 256 MiB of memory. Values are validated by
-/// [`start`](Self::start), and a later value overrides an earlier one for the same key.
+/// Either [`data_dir`](Self::data_dir) or [`in_memory`](Self::in_memory) is required. The defaults
+/// are those of `tailwater serve`, except for a free port on 127.0.0.1, one shard and 256 MiB of
+/// memory. Values are validated by [`start`](Self::start), and a later value overrides an earlier
+/// one for the same key.
 #[derive(Clone, Default)]
 #[must_use = "a builder does nothing until `start` is called"]
 pub struct Builder {
@@ -23,7 +24,8 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Stores data in `dir`, which is created if it does not exist. Its file system must support O_DIRECT.
+    /// Stores data in `dir`, which is created if it does not exist. Its file system must support
+    /// O_DIRECT.
     pub fn data_dir(mut self, dir: impl AsRef<Path>) -> Self {
         let dir = dir.as_ref();
         if let Some(text) = dir.to_str() {
@@ -39,8 +41,9 @@ impl Builder {
         self.set("in-memory", true)
     }
 
-    /// Limits the data of an [in-memory](Self::in_memory) broker, including 32 MiB of WAL per shard. At the limit,
-    /// produce requests fail until deletion or retention frees space. The default is 1 GiB.
+    /// Limits the data of an [in-memory](Self::in_memory) broker, including 32 MiB of WAL per
+    /// shard. At the limit, produce requests fail until deletion or retention frees space. The
+    /// default is 1 GiB.
     pub fn in_memory_bytes(self, bytes: u64) -> Self {
         self.set("in-memory-size", bytes)
     }
@@ -60,19 +63,21 @@ impl Builder {
         self.set("memory", bytes)
     }
 
-    /// Selects the I/O engine. The default is the first of [`Engine::REAL`] that works on this host.
+    /// Selects the I/O engine. The default is the first of [`Engine::REAL`] that works on this
+    /// host.
     pub fn engine(self, engine: Engine) -> Self {
         self.set("engine", engine.name())
     }
 
-    /// Sets any key that `tailwater config --example` lists, such as `wal-size` or `num.partitions`.
+    /// Sets any key that `tailwater config --example` lists, such as `wal-size` or
+    /// `num.partitions`.
     pub fn set(mut self, key: &str, value: impl fmt::Display) -> Self {
         self.pairs.push((key.to_owned(), value.to_string()));
         self
     }
 
-    /// Starts the broker, and blocks until it accepts clients. A cluster node does not wait for the other nodes; poll
-    /// [`Broker::health`] for that.
+    /// Starts the broker, and blocks until it accepts clients. A cluster node does not wait for the
+    /// other nodes; poll [`Broker::health`] for that.
     ///
     /// # Errors
     /// [`Error::Settings`] or [`Error::Start`].

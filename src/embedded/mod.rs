@@ -13,14 +13,16 @@ pub enum Error {
     /// A setting is unknown or invalid. The message names its key.
     #[error("{0}")]
     Settings(String),
-    /// Startup failed, for example because the address or the data directory is in use. Nothing is left running.
+    /// Startup failed, for example because the address or the data directory is in use. Nothing is
+    /// left running.
     #[error("{0}")]
     Start(String),
-    /// The broker is a cluster node that has not joined its cluster yet, or is fenced. It may become ready later.
+    /// The broker is a cluster node that has not joined its cluster yet, or is fenced. It may
+    /// become ready later.
     #[error("the node has not joined its cluster yet, or is fenced")]
     NotReady,
-    /// The broker has stopped after a fatal error or a panic. A new broker on the same data directory recovers all
-    /// acknowledged records.
+    /// The broker has stopped after a fatal error or a panic. A new broker on the same data
+    /// directory recovers all acknowledged records.
     #[error("the broker has stopped: {0}")]
     Failed(String),
 }

@@ -1,5 +1,5 @@
-//! Configuration written for Kafka, against the built binary: plug-in classes, secrets, clamped values, client
-//! files, and the limits on what clients can store in metadata.
+//! Configuration written for Kafka, against the built binary: plug-in classes, secrets, clamped
+//! values, client files, and the limits on what clients can store in metadata.
 
 use std::fs;
 use std::net::TcpStream;
@@ -143,7 +143,8 @@ fn placeholders_are_never_taken_literally() {
 fn errors_never_contain_secrets() {
     let misplaced_key = format!("-----BEGIN PRIVATE KEY----- {SECRET} -----END PRIVATE KEY-----");
     for properties in [
-        // A continuation backslash is deliberately missing, so the secret is parsed as a separate property.
+        // A continuation backslash is deliberately missing, so the secret is parsed as a separate
+        // property.
         format!("ssl.keystore.key=-----BEGIN PRIVATE KEY----- \\\n AAAA\n {SECRET}\n"),
         format!("ssl.keystore.password=\n{SECRET}"),
         format!("admin-token={SECRET}"),

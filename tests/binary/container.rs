@@ -69,8 +69,8 @@ impl Profile {
     }
 }
 
-/// Compiles a filter with the action `matching` for the named syscalls and `others` for the rest. Like container
-/// runtimes, ignores names that do not exist on this architecture.
+/// Compiles a filter with the action `matching` for the named syscalls and `others` for the rest.
+/// Like container runtimes, ignores names that do not exist on this architecture.
 fn filter(names: &[&str], matching: &Value, others: &Value) -> BpfProgram {
     let compiled = |names: &[&str]| {
         let rules: Vec<_> = names.iter().map(|name| json!({"syscall": name})).collect();
@@ -91,7 +91,8 @@ fn filter(names: &[&str], matching: &Value, others: &Value) -> BpfProgram {
     filters.into_values().next().expect("one filter")
 }
 
-/// Starts a broker under `profile`, produces, kills and restarts it, produces again and shuts it down.
+/// Starts a broker under `profile`, produces, kills and restarts it, produces again and shuts it
+/// down.
 fn assert_survives_kill(profile: &Profile, change: impl Fn(Options) -> Options) {
     let dir = scratch();
     let options = change(Options::new(&dir.path().join("data")));
@@ -148,7 +149,8 @@ fn packaged_seccomp_profile_allows_the_services_process() {
     assert!(!log.contains("service"), "{log}");
 }
 
-/// The profile is Docker's default, from github.com/moby/profiles, seccomp/v0.3.0 (Apache-2.0). It blocks io_uring.
+/// The profile is Docker's default, from github.com/moby/profiles, seccomp/v0.3.0 (Apache-2.0). It
+/// blocks io_uring.
 #[test]
 fn runs_under_docker_default_seccomp_profile() {
     let profile = Profile::read("tests/seccomp/docker-default.json");

@@ -33,7 +33,8 @@ fn doctor_reports_problems_without_changing_files() {
 #[test]
 fn json_output_lists_all_checks_and_matches_exit_code() {
     let dir = scratch();
-    // `doctor` does not create a missing data directory; it checks the location where the directory would be.
+    // `doctor` does not create a missing data directory; it checks the location where the directory
+    // would be.
     let missing = dir.path().join("not/there");
     let missing = missing.to_str().expect("a path");
     let output = doctor(&["--json", "--data-dir", missing, "--shards", "1"]);

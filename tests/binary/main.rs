@@ -1,5 +1,5 @@
-//! Tests of the built `tailwater` binary. They are one executable, so that their helpers are compiled and linked once.
-//! The tests that use librdkafka are in `tests/rdkafka`.
+//! Tests of the built `tailwater` binary. They are one executable, so that their helpers are
+//! compiled and linked once. The tests that use librdkafka are in `tests/rdkafka`.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

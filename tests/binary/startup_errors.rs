@@ -1,4 +1,5 @@
-//! Startup errors. Each must print one clear message, exit with a nonzero status and leave all files unchanged.
+//! Startup errors. Each must print one clear message, exit with a nonzero status and leave all
+//! files unchanged.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -37,8 +38,8 @@ impl UsedDataDir {
         Options::new(&self.data)
     }
 
-    /// Asserts that startup with `options` fails with a message containing all of `says`, and changes nothing in the
-    /// scratch directory.
+    /// Asserts that startup with `options` fails with a message containing all of `says`, and
+    /// changes nothing in the scratch directory.
     fn assert_startup_fails(&self, options: &Options, says: &[&str]) {
         assert_startup_fails(self.dir.path(), options.command("127.0.0.1:0"), says);
     }

@@ -20,7 +20,8 @@ pub(crate) fn failed_write_stops_only_that_broker(engine: Engine) {
         for (number, path) in descriptors() {
             if path.starts_with(dir.join("wal")) && path.extension().is_some_and(|ext| ext == "wal")
             {
-                // SAFETY: both descriptors are open, and `number` remains open and owned by the broker.
+                // SAFETY: both descriptors are open, and `number` remains open and owned by the
+                // broker.
                 let replaced = unsafe { libc::dup2(full.as_raw_fd(), number) };
                 assert_eq!(replaced, number);
             }

@@ -1,8 +1,9 @@
 //! Tests of the library and of `--in-memory`.
 //!
-//! The cases run one after another on the main thread, because they compare the state of the whole process before and
-//! after a broker. Arguments select cases by name. `cargo test --release --test embedded -- --startup` measures the
-//! time to a usable broker instead.
+//! The cases run one after another on the main thread, because they compare the state of the whole
+//! process before and after a broker. Arguments select cases by name.
+//! `cargo test --release --test embedded -- --startup` measures the time to a usable broker
+//! instead.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use tailwater::Engine;
 use tailwater_kit::DEADLINE;
 
-/// Returns whether `descriptor` is an eventfd without O_NONBLOCK, as glommio's are and ours are not.
+/// Returns whether `descriptor` is an eventfd without O_NONBLOCK, as glommio's are and ours are
+/// not.
 fn is_blocking_eventfd(descriptor: i32) -> bool {
     let info =
         std::fs::read_to_string(format!("/proc/self/fdinfo/{descriptor}")).unwrap_or_default();
@@ -41,7 +42,8 @@ impl Resources {
         }
     }
 
-    /// Waits until the process has exactly these resources again. Helper threads exit shortly after their shard.
+    /// Waits until the process has exactly these resources again. Helper threads exit shortly after
+    /// their shard.
     pub(crate) fn wait_until_restored(&self) {
         let began = Instant::now();
         loop {

@@ -9,7 +9,8 @@ use crate::support::produce;
 
 const RUNS: usize = 15;
 
-/// Prints the times of the first broker in the process, and then the medians for each engine and kind of storage.
+/// Prints the times of the first broker in the process, and then the medians for each engine and
+/// kind of storage.
 pub(crate) fn measure() {
     println!(
         "{:<20}{:>12}{:>16}{:>12}",
@@ -25,7 +26,8 @@ pub(crate) fn measure() {
     }
 }
 
-/// Returns the times to start, to connect, create a topic and get a record acknowledged, and to shut down.
+/// Returns the times to start, to connect, create a topic and get a record acknowledged, and to
+/// shut down.
 fn time(builder: Builder) -> [Duration; 3] {
     let began = Instant::now();
     let broker = builder.start().unwrap();

@@ -1,5 +1,5 @@
-//! Measures one-way cross-shard message latency, as half the round trip of a call through the broker's cross-shard
-//! channels (`Mesh`). Both shards busy-poll on separate cores.
+//! Measures one-way cross-shard message latency, as half the round trip of a call through the
+//! broker's cross-shard channels (`Mesh`). Both shards busy-poll on separate cores.
 
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -47,8 +47,8 @@ impl ControlClient {
         Ok(block_on(self.client.supports_api(key, version))?)
     }
 
-    /// Fails unless the broker supports the Produce version, and with `reads` the Fetch version, that the load
-    /// generator sends.
+    /// Fails unless the broker supports the Produce version, and with `reads` the Fetch version,
+    /// that the load generator sends.
     pub(crate) fn check_versions(&mut self, reads: bool) -> anyhow::Result<()> {
         for api in [PRODUCE, FETCH] {
             let needed = api == PRODUCE || reads;
@@ -61,8 +61,8 @@ impl ControlClient {
         Ok(())
     }
 
-    /// Returns whether a broker reports an unoptimized build. Only Tailwater does, and only to a user who may describe
-    /// its configuration.
+    /// Returns whether a broker reports an unoptimized build. Only Tailwater does, and only to a
+    /// user who may describe its configuration.
     pub(crate) fn is_unoptimized(&mut self) -> anyhow::Result<bool> {
         const KEY: &str = "build.optimized";
         let brokers = block_on(self.client.describe(Some(&[])))?.brokers;

@@ -16,7 +16,8 @@ use crate::deployment::Topic;
 use crate::load::frames::{FetchFrame, ProduceFrame};
 use crate::load::{RequestShape, responses};
 
-/// A producer that sends the same acks=all request again and again: one record for each partition of a topic.
+/// A producer that sends the same acks=all request again and again: one record for each partition
+/// of a topic.
 pub(crate) struct SyncProducer {
     client: BrokerClient,
     frame: ProduceFrame,

@@ -18,7 +18,8 @@ struct PartitionProbe {
     in_flight_at: Option<i32>,
     next_request_ns: u64,
     acknowledged_ns: u64,
-    /// Whether a request that was sent since the last [`ProbeState::begin_check`] has yet to succeed.
+    /// Whether a request that was sent since the last [`ProbeState::begin_check`] has yet to
+    /// succeed.
     is_pending: bool,
     error_code: Option<i16>,
 }
@@ -105,7 +106,8 @@ impl ProbeState {
         due
     }
 
-    /// Records the outcome for one partition of a request that was in flight to `broker` during `span_ns`.
+    /// Records the outcome for one partition of a request that was in flight to `broker` during
+    /// `span_ns`.
     pub(super) fn handle_response(
         &mut self,
         broker: i32,

@@ -16,11 +16,13 @@ use super::probe_state::{ProbeState, RETRY_NS};
 use super::requests::BrokerClient;
 use crate::clock::{now_ns, unix_ms};
 
-/// Produce connections per broker. The second serves new leaderships while the first waits for a failed follower.
+/// Produce connections per broker. The second serves new leaderships while the first waits for a
+/// failed follower.
 const CONNECTIONS: usize = 2;
 const METADATA_INTERVAL: Duration = Duration::from_millis(10);
 const RETRY: Duration = Duration::from_nanos(RETRY_NS);
-/// The longest time that a check may take. Kafka needs up to 45 s to remove a follower from the ISR.
+/// The longest time that a check may take. Kafka needs up to 45 s to remove a follower from the
+/// ISR.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state that the prober shares with its threads.
@@ -31,12 +33,14 @@ struct Shared {
     is_stopped: AtomicBool,
 }
 
-/// Threads that write small acks=all records to all partitions of a topic. Each has its own connection, so a silent
-/// broker delays no other. They are not joined, because one may still be waiting for such a broker.
+/// Threads that write small acks=all records to all partitions of a topic. Each has its own
+/// connection, so a silent broker delays no other. They are not joined, because one may still be
+/// waiting for such a broker.
 pub(crate) struct Prober(Arc<Shared>);
 
 impl Prober {
-    /// Connects to `brokers`, whose IDs count from 1, and returns once every partition has acknowledged a record.
+    /// Connects to `brokers`, whose IDs count from 1, and returns once every partition has
+    /// acknowledged a record.
     pub(crate) fn start(
         brokers: &[SocketAddr],
         topic: &str,
@@ -62,7 +66,8 @@ impl Prober {
         Ok(prober)
     }
 
-    /// Waits until every partition has acknowledged a record sent after this call, and returns when the last did.
+    /// Waits until every partition has acknowledged a record sent after this call, and returns when
+    /// the last did.
     pub(crate) fn check(&self) -> anyhow::Result<u64> {
         let began = Instant::now();
         let mut state = self.0.state();
@@ -86,8 +91,8 @@ impl Prober {
         )
     }
 
-    /// Writes to all partitions continuously during `fault`, and returns the longest time that any went without an
-    /// acknowledgement, in nanoseconds.
+    /// Writes to all partitions continuously during `fault`, and returns the longest time that any
+    /// went without an acknowledgement, in nanoseconds.
     pub(crate) fn longest_stall_ns(
         self,
         fault: impl FnOnce(&Self) -> anyhow::Result<()>,

@@ -121,8 +121,8 @@ impl BrokerClient {
         self.receive::<Q>(version)
     }
 
-    /// Waits for the coordinator of a group (`key_type` 0) or a transactional ID (1). The first such request makes
-    /// the broker create the coordinators' topic.
+    /// Waits for the coordinator of a group (`key_type` 0) or a transactional ID (1). The first
+    /// such request makes the broker create the coordinators' topic.
     pub(crate) fn wait_for_coordinator(&mut self, key: &str, key_type: i8) -> Result<()> {
         let request = FindCoordinatorRequest::default()
             .with_key(text(key))
@@ -148,7 +148,8 @@ impl BrokerClient {
         Ok(partitions)
     }
 
-    /// Returns the ID of the active controller. Metadata responses name an arbitrary broker instead.
+    /// Returns the ID of the active controller. Metadata responses name an arbitrary broker
+    /// instead.
     pub(crate) fn controller(&mut self) -> Result<i32> {
         let topic = describe_quorum_request::TopicData::default()
             .with_topic_name(topic_name("__cluster_metadata"))
@@ -211,7 +212,8 @@ impl BrokerClient {
         check(self.call(2, &request)?.error_code, "ElectLeaders")
     }
 
-    /// Sends `batch` to each of `partitions` with acks=all, and returns each partition's error code.
+    /// Sends `batch` to each of `partitions` with acks=all, and returns each partition's error
+    /// code.
     pub(crate) fn produce(
         &mut self,
         topic: &str,

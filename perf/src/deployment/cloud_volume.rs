@@ -1,4 +1,5 @@
-//! An emulated cloud volume: a FUSE file in memory that responds when the simulator's model of a gp3 volume would.
+//! An emulated cloud volume: a FUSE file in memory that responds when the simulator's model of a
+//! gp3 volume would.
 
 use std::io;
 use std::path::Path;
@@ -38,7 +39,8 @@ pub(super) fn mount(path: &Path) -> Result<BackgroundSession> {
 }
 
 impl CloudVolume {
-    /// Calls `access` with a range of the volume, if that exists, and returns its result with the transfer's latency.
+    /// Calls `access` with a range of the volume, if that exists, and returns its result with the
+    /// transfer's latency.
     fn transfer<T>(
         &self,
         offset: u64,

@@ -7,8 +7,9 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use anyhow::{Context, bail};
 
-/// An ext4 file system on a loop device. A helper process owns the mount, so that it is thawed and unmounted however
-/// this process ends: a process that waits for a frozen file system cannot even be killed.
+/// An ext4 file system on a loop device. A helper process owns the mount, so that it is thawed and
+/// unmounted however this process ends: a process that waits for a frozen file system cannot even
+/// be killed.
 pub(super) struct LoopDisk {
     helper: Child,
     responses: BufReader<ChildStdout>,

@@ -78,7 +78,8 @@ pub(crate) struct Deployment {
     topics: Vec<String>,
     /// The keys of [`Deployment::prepare_once`].
     prepared: Vec<&'static str>,
-    // Dropped in this order: a node cannot exit while its disk is frozen, and its files are removed last.
+    // Dropped in this order: a node cannot exit while its disk is frozen, and its files are removed
+    // last.
     disks: Vec<LoopDisk>,
     pub(crate) nodes: Vec<Node>,
     dir: TempDir,
@@ -198,21 +199,24 @@ impl Deployment {
         &mut self.nodes[id as usize - 1].process
     }
 
-    /// Stops a standalone broker with `signal` and starts it. Returns the milliseconds from exec to its first response.
+    /// Stops a standalone broker with `signal` and starts it. Returns the milliseconds from exec to
+    /// its first response.
     pub(crate) fn restart(&mut self, signal: Signal) -> Result<f64> {
         self.process(1).stop(signal)?;
         let (elapsed_ms, ()) = timed(|| self.start_nodes())?;
         Ok(elapsed_ms)
     }
 
-    /// Kills a standalone broker and removes its data. Returns the command that [`Deployment::start_nodes`] will run.
+    /// Kills a standalone broker and removes its data. Returns the command that
+    /// [`Deployment::start_nodes`] will run.
     pub(crate) fn wipe(&mut self) -> Result<&mut Command> {
         self.process(1).stop(Signal::KILL)?;
         fs::remove_dir_all(&self.nodes[0].data_dir)?;
         Ok(&mut self.process(1).command)
     }
 
-    /// Replaces a standalone Tailwater with an empty one that has an admin API, which is otherwise off.
+    /// Replaces a standalone Tailwater with an empty one that has an admin API, which is otherwise
+    /// off.
     pub(crate) fn enable_admin(&mut self) -> Result<()> {
         let flag = format!("--admin={}", self.nodes[0].listeners.admin);
         self.wipe()?.arg(flag);
@@ -225,7 +229,8 @@ impl Deployment {
         self.nodes.iter().map(page).collect()
     }
 
-    /// Suspends or resumes a standalone server. A cluster keeps running, or its nodes would be fenced.
+    /// Suspends or resumes a standalone server. A cluster keeps running, or its nodes would be
+    /// fenced.
     pub(crate) fn set_suspended(&self, is_suspended: bool) -> Result<()> {
         match self.nodes.as_slice() {
             [node] if is_suspended => node.process.signal(Signal::STOP),
@@ -318,7 +323,8 @@ impl Deployment {
         Ok(self.topic(name, partitions, 0))
     }
 
-    /// Creates topics for the current measurement: one for each node, with `partitions` partitions in total.
+    /// Creates topics for the current measurement: one for each node, with `partitions` partitions
+    /// in total.
     pub(crate) fn create_topics(
         &mut self,
         partitions: usize,
@@ -354,7 +360,8 @@ impl Deployment {
         }
         // Kafka advertises leaders before they are ready to serve.
         Prober::start(&self.addrs, &name, replicas.len())?;
-        // A follower that was still creating its replicas may have left the ISR during those writes.
+        // A follower that was still creating its replicas may have left the ISR during those
+        // writes.
         retry(|| restore_leaders(self.addrs[0], &name))?;
         Ok(name)
     }
@@ -420,7 +427,8 @@ impl Deployment {
     }
 }
 
-/// Returns an assignment that spreads leaders, and the successors of each leader, evenly over three nodes.
+/// Returns an assignment that spreads leaders, and the successors of each leader, evenly over three
+/// nodes.
 pub(crate) fn balanced_replicas(partitions: usize) -> Vec<[i32; 3]> {
     let orders = [
         [1, 2, 3],

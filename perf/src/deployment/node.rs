@@ -196,7 +196,8 @@ impl NodePlan<'_> {
         command
     }
 
-    /// Returns the command for a script that takes a port and keeps its files in the current directory.
+    /// Returns the command for a script that takes a port and keeps its files in the current
+    /// directory.
     fn peer(&self, name: &str) -> Command {
         let mut command = self.pinned(&script(name));
         command

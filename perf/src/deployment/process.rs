@@ -1,5 +1,5 @@
-//! Child processes. The kernel kills each when the thread that started it exits, so none outlives an interrupted run,
-//! even if it is suspended.
+//! Child processes. The kernel kills each when the thread that started it exits, so none outlives
+//! an interrupted run, even if it is suspended.
 
 use std::ffi::OsStr;
 use std::fs::{self, OpenOptions};
@@ -34,7 +34,8 @@ pub(super) fn cpu_list(cpus: &[usize]) -> String {
     cpus.join(",")
 }
 
-/// Runs a command to its end and returns its output. Fails with its error output unless it succeeds.
+/// Runs a command to its end and returns its output. Fails with its error output unless it
+/// succeeds.
 pub(crate) fn output(command: &mut Command) -> Result<String> {
     let output = command
         .output()
@@ -106,7 +107,8 @@ impl Process {
         Ok(kill_process(Pid::from_child(child), signal)?)
     }
 
-    /// Sends `signal` and waits for the exit. After SIGTERM, fails if the process exits with an error.
+    /// Sends `signal` and waits for the exit. After SIGTERM, fails if the process exits with an
+    /// error.
     pub(crate) fn stop(&mut self, signal: Signal) -> Result<()> {
         self.signal(signal)?;
         let child = self.child.as_mut().expect("it received the signal");

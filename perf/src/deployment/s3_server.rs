@@ -98,7 +98,8 @@ impl S3Server {
         self.process.signal(Signal::CONT).and(result)
     }
 
-    /// Returns the URL paths of the objects under `prefix` that end with `suffix`. There is at least one.
+    /// Returns the URL paths of the objects under `prefix` that end with `suffix`. There is at
+    /// least one.
     pub(crate) fn objects(&self, prefix: &str, suffix: &str) -> Result<Vec<String>> {
         let url = format!("http://{}/{BUCKET}?list-type=2&prefix={prefix}/", self.addr);
         let page = http::get(&url)?;
@@ -133,7 +134,8 @@ pub(crate) fn environment(endpoint: SocketAddr) -> [(&'static str, String); 5] {
     ]
 }
 
-/// Starts a proxy that delays each HTTP/1 request, and returns its address. It runs until the process exits.
+/// Starts a proxy that delays each HTTP/1 request, and returns its address. It runs until the
+/// process exits.
 pub(crate) fn start_proxy(server: SocketAddr, delay: Duration) -> Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let addr = listener.local_addr()?;

@@ -72,7 +72,8 @@ pub(crate) struct Setup {
     pub(crate) nodes: usize,
     pub(crate) shards: usize,
     pub(crate) placement: Placement,
-    /// Flags of `tailwater serve`, each as `--name=value`. Kafka also gets the settings in `--set=KEY=VALUE`.
+    /// Flags of `tailwater serve`, each as `--name=value`. Kafka also gets the settings in
+    /// `--set=KEY=VALUE`.
     pub(crate) flags: Vec<String>,
     /// Whether Tailwater's `--memory` defaults to the size of Kafka's heap.
     pub(crate) matches_kafka_heap: bool,
@@ -80,7 +81,8 @@ pub(crate) struct Setup {
     pub(crate) has_tls: bool,
     /// Whether the last node's disk can be frozen.
     pub(crate) has_freezable_disk: bool,
-    /// Whether each node has an emulated gp3 volume, and is a round trip of 1 ms from the others. Not for Kafka clusters.
+    /// Whether each node has an emulated gp3 volume, and is a round trip of 1 ms from the others.
+    /// Not for Kafka clusters.
     pub(crate) is_in_cloud: bool,
     /// Whether every measurement gets new servers, without a warm-up.
     pub(crate) is_fresh: bool,

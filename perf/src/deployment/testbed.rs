@@ -62,7 +62,8 @@ impl Testbed {
         Ok(rustix::fs::syncfs(fs::File::open(self.scratch.path())?)?)
     }
 
-    /// Returns the S3 server, which is started only once because it delays writes in its first 15 seconds.
+    /// Returns the S3 server, which is started only once because it delays writes in its first 15
+    /// seconds.
     pub(crate) fn s3(&self) -> Result<&S3Server> {
         if let Some(server) = self.s3.get() {
             return Ok(server);

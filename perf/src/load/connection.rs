@@ -34,7 +34,8 @@ impl Connection {
         Ok(Self::of(stream))
     }
 
-    /// Connects, performs the TLS handshake and SASL authentication if configured, and switches to non-blocking mode.
+    /// Connects, performs the TLS handshake and SASL authentication if configured, and switches to
+    /// non-blocking mode.
     pub(crate) fn open_with_security(
         addr: SocketAddr,
         security: &ClientSecurity,
@@ -65,8 +66,8 @@ impl Connection {
         }
     }
 
-    /// Writes as much of `bytes` as fits and returns the count, which may be 0. With TLS, the ciphertext stays buffered
-    /// until the next write or [`Connection::flush`].
+    /// Writes as much of `bytes` as fits and returns the count, which may be 0. With TLS, the
+    /// ciphertext stays buffered until the next write or [`Connection::flush`].
     pub(crate) fn write(&mut self, bytes: &[u8]) -> anyhow::Result<usize> {
         if !self.flush()? {
             return Ok(0);
@@ -146,8 +147,8 @@ impl Connection {
             "frame of {wanted} bytes exceeds the size limit"
         );
 
-        // Callers take complete frames before reading more, so free space can always be found: after `end`, by
-        // compacting the buffer, or by growing it.
+        // Callers take complete frames before reading more, so free space can always be found:
+        // after `end`, by compacting the buffer, or by growing it.
         if self.begin + wanted > self.inbox.len() || self.end == self.inbox.len() {
             self.inbox.copy_within(self.begin..self.end, 0);
             self.end -= self.begin;

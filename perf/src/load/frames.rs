@@ -1,8 +1,8 @@
 //! Produce v7 and Fetch v11 requests, encoded once and patched in place for each send.
 //!
-//! Sending does not allocate: a frame is a template whose correlation id, partitions, timestamps and checksums are
-//! overwritten. Every record value starts with a timestamp ("stamp"): the *scheduled* send time of its request in
-//! nanoseconds, as eight big-endian bytes.
+//! Sending does not allocate: a frame is a template whose correlation id, partitions, timestamps
+//! and checksums are overwritten. Every record value starts with a timestamp ("stamp"): the
+//! *scheduled* send time of its request in nanoseconds, as eight big-endian bytes.
 
 use std::ops::Range;
 
@@ -59,7 +59,8 @@ struct BatchLayout {
 }
 
 impl ProduceFrame {
-    /// Encodes a request of `shape` for `topic`. Keys and values are incompressible bytes generated from `seed`.
+    /// Encodes a request of `shape` for `topic`. Keys and values are incompressible bytes generated
+    /// from `seed`.
     pub(crate) fn new(
         topic: &str,
         acks: i16,
@@ -106,8 +107,8 @@ impl ProduceFrame {
         })
     }
 
-    /// Patches in the correlation id and the scheduled send time `intended_ns`, and assigns the batches to consecutive
-    /// partitions starting at `partition`, modulo `partitions`.
+    /// Patches in the correlation id and the scheduled send time `intended_ns`, and assigns the
+    /// batches to consecutive partitions starting at `partition`, modulo `partitions`.
     pub(crate) fn stamp(
         &mut self,
         correlation: i32,
@@ -164,8 +165,8 @@ fn stamps_of(batch: &[u8]) -> anyhow::Result<Vec<usize>> {
         .collect()
 }
 
-/// Calls `stamp` with the scheduled send time stored in each record of the complete batches in `records`. Returns the
-/// offset after the last complete batch, if there is one.
+/// Calls `stamp` with the scheduled send time stored in each record of the complete batches in
+/// `records`. Returns the offset after the last complete batch, if there is one.
 pub(crate) fn read_stamps(
     records: &[u8],
     mut stamp: impl FnMut(u64),
@@ -203,8 +204,8 @@ pub(crate) struct FetchFrame {
 }
 
 impl FetchFrame {
-    /// Encodes a fetch of `partitions` that waits up to `wait_ms` for one byte. `bytes_max` limits both the
-    /// response and each partition.
+    /// Encodes a fetch of `partitions` that waits up to `wait_ms` for one byte. `bytes_max` limits
+    /// both the response and each partition.
     pub(crate) fn new(topic: &str, partitions: Range<usize>, wait_ms: i32, bytes_max: i32) -> Self {
         // The fields are the replica ID, max_wait_ms, min_bytes and max_bytes.
         let frame = request(FETCH).i32(-1).i32(wait_ms).i32(1).i32(bytes_max);

@@ -1,8 +1,10 @@
-//! Detects host pauses: periods in which no core of this virtual machine ran. A hypervisor that throttles its guests
-//! causes them at regular intervals, and they would otherwise be mistaken for the broker's tail latency.
+//! Detects host pauses: periods in which no core of this virtual machine ran. A hypervisor that
+//! throttles its guests causes them at regular intervals, and they would otherwise be mistaken for
+//! the broker's tail latency.
 //!
-//! A thread on each core sleeps in short ticks and records late wakeups. One late core is merely busy; if all are late
-//! together, the machine was paused. With a single core the two cases look the same, so detection is disabled.
+//! A thread on each core sleeps in short ticks and records late wakeups. One late core is merely
+//! busy; if all are late together, the machine was paused. With a single core the two cases look
+//! the same, so detection is disabled.
 
 use std::fmt;
 use std::ops::Range;
@@ -15,10 +17,11 @@ use crate::machine;
 
 /// Sleep time of a watcher thread. A pause may start up to this long before it is observed.
 const TICK_NS: u64 = 4_000_000;
-/// Minimum delay that counts as a late wakeup. Shorter delays may be caused by normal scheduling on a busy core.
+/// Minimum delay that counts as a late wakeup. Shorter delays may be caused by normal scheduling on
+/// a busy core.
 const LATE_NS: u64 = 4_000_000;
-/// Maximum difference between the cores' wakeup times. The host resumes all cores together, so wakeups further apart
-/// have another cause.
+/// Maximum difference between the cores' wakeup times. The host resumes all cores together, so
+/// wakeups further apart have another cause.
 const WAKEUP_SKEW_MAX_NS: u64 = LATE_NS;
 
 /// The time ranges in which all cores were paused, in order.
@@ -49,8 +52,8 @@ impl HostPauses {
         self.0.iter().map(|stop| stop.end - stop.start).sum::<u64>() as f64 / 1e6
     }
 
-    /// Returns the median interval between the ends of consecutive pauses, if most intervals (and at least three) are
-    /// within 5% of it.
+    /// Returns the median interval between the ends of consecutive pauses, if most intervals (and
+    /// at least three) are within 5% of it.
     pub(crate) fn period_ms(&self) -> Option<f64> {
         let mut intervals: Vec<u64> = self
             .0
@@ -67,8 +70,8 @@ impl HostPauses {
         (near >= 3 && 2 * near > intervals.len()).then_some(median as f64 / 1e6)
     }
 
-    /// Returns the latencies of the requests that overlap no host pause. Requests delayed only by the backlog that a
-    /// pause left are included.
+    /// Returns the latencies of the requests that overlap no host pause. Requests delayed only by
+    /// the backlog that a pause left are included.
     pub(crate) fn between(&self, requests: &[Range<u64>]) -> LatencyHistogram {
         let mut times = LatencyHistogram::default();
         for request in requests

@@ -43,9 +43,11 @@ use crate::machine;
 /// The rule that decides when requests are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LoadMode {
-    /// Closed loop: each connection keeps `depth` requests in flight and sends the next when a response arrives.
+    /// Closed loop: each connection keeps `depth` requests in flight and sends the next when a
+    /// response arrives.
     Closed { depth: usize },
-    /// Open loop: `rate` requests per second, round-robin over all connections, regardless of outstanding responses.
+    /// Open loop: `rate` requests per second, round-robin over all connections, regardless of
+    /// outstanding responses.
     Open { rate: u64 },
 }
 
@@ -54,7 +56,8 @@ pub(crate) enum LoadMode {
 pub(crate) struct Load {
     pub(crate) addr: SocketAddr,
     pub(crate) security: ClientSecurity,
-    /// The topic to produce to. It must be new, because the consumers that follow the producers start at offset 0.
+    /// The topic to produce to. It must be new, because the consumers that follow the producers
+    /// start at offset 0.
     pub(crate) topic: String,
     pub(crate) partitions: usize,
     pub(crate) acks: i16,
@@ -152,7 +155,8 @@ struct Worker {
 }
 
 impl Worker {
-    /// Opens producer connections `thread`, `thread + threads` and so on. Thread 0 also opens all consumers.
+    /// Opens producer connections `thread`, `thread + threads` and so on. Thread 0 also opens all
+    /// consumers.
     fn open(
         load: &Load,
         thread: usize,
@@ -314,7 +318,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Processes received responses and resumes blocked writes. Does not wait beyond `until_ns`, which may have passed.
+    /// Processes received responses and resumes blocked writes. Does not wait beyond `until_ns`,
+    /// which may have passed.
     fn poll_sockets(
         &mut self,
         until_ns: u64,

@@ -19,7 +19,8 @@ pub(crate) enum WaitMode {
     Park,
 }
 
-/// The maximum socket count at which a busy-polling thread reads each socket directly instead of calling epoll.
+/// The maximum socket count at which a busy-polling thread reads each socket directly instead of
+/// calling epoll.
 const READ_ALL_MAX: usize = 2;
 const EVENTS: usize = 256;
 /// Maximum time that a thread blocks in one call.
@@ -64,7 +65,8 @@ impl Poller {
         epoll::add(epoll, socket, data, epoll::EventFlags::IN).map_err(epoll_failed)
     }
 
-    /// Sets whether a socket is also polled for writability, which is needed after a write would have blocked.
+    /// Sets whether a socket is also polled for writability, which is needed after a write would
+    /// have blocked.
     pub(crate) fn blocked(
         &self,
         socket: impl AsFd,
@@ -83,7 +85,8 @@ impl Poller {
         epoll::modify(epoll, socket, data, epoll::EventFlags::IN | writable).map_err(epoll_failed)
     }
 
-    /// Returns the sockets that may be ready. With `WaitMode::Park`, blocks until one is ready or until `until_ns`.
+    /// Returns the sockets that may be ready. With `WaitMode::Park`, blocks until one is ready or
+    /// until `until_ns`.
     pub(crate) fn ready(&mut self, until_ns: u64) -> anyhow::Result<&[usize]> {
         self.ready.clear();
         let Some(epoll) = &self.epoll else {
@@ -100,7 +103,8 @@ impl Poller {
             tv_nsec: i64::try_from(sleep_ns)?,
         };
 
-        // epoll_wait rounds its timeout up to a millisecond, which would delay the requests of an open loop.
+        // epoll_wait rounds its timeout up to a millisecond, which would delay the requests of an
+        // open loop.
         if (1..SLEEP_NS_MAX).contains(&sleep_ns) {
             match poll(&mut [PollFd::new(epoll, PollFlags::IN)], Some(&timeout)) {
                 Ok(_) | Err(rustix::io::Errno::INTR) => timeout.tv_nsec = 0,

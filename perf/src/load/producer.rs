@@ -11,10 +11,12 @@ use super::recorder::LoadRecorder;
 use super::{frames, responses};
 use crate::clock;
 
-/// A producer connection. Requests are sent in schedule order, and responses arrive in the same order.
+/// A producer connection. Requests are sent in schedule order, and responses arrive in the same
+/// order.
 ///
-/// Requests that are due are queued as 8-byte timestamps, so a full socket never blocks the thread and an open loop
-/// keeps its schedule whatever the broker does. The queue is bounded by the number of scheduled requests.
+/// Requests that are due are queued as 8-byte timestamps, so a full socket never blocks the thread
+/// and an open loop keeps its schedule whatever the broker does. The queue is bounded by the number
+/// of scheduled requests.
 pub(crate) struct Producer {
     pub(crate) connection: Connection,
     frame: ProduceFrame,
@@ -99,8 +101,8 @@ impl Producer {
         }
     }
 
-    /// Processes received responses. Calls `responded` with each response's arrival time; if the callback returns a
-    /// time, schedules another request for that time.
+    /// Processes received responses. Calls `responded` with each response's arrival time; if the
+    /// callback returns a time, schedules another request for that time.
     pub(crate) fn receive(
         &mut self,
         recorder: &mut LoadRecorder,
@@ -140,7 +142,8 @@ impl Producer {
             && self.written == self.frame.bytes().len()
     }
 
-    /// Records every request without a response, sent or not, with its current age as a lower bound on its latency.
+    /// Records every request without a response, sent or not, with its current age as a lower bound
+    /// on its latency.
     pub(crate) fn give_up(&self, recorder: &mut LoadRecorder) {
         let now_ns = clock::now_ns();
         for intended_ns in self.due.iter().chain(&self.outstanding) {

@@ -16,18 +16,21 @@ pub(crate) struct LoadResult {
     pub(crate) latency: LatencyHistogram,
     /// Time from a request's scheduled send time to the start of its write: the client's own delay.
     pub(crate) send_delay: LatencyHistogram,
-    /// Time from a record's scheduled send time until a tail consumer (one that follows the log end) received it.
+    /// Time from a record's scheduled send time until a tail consumer (one that follows the log
+    /// end) received it.
     pub(crate) consume: LatencyHistogram,
     /// Records acknowledged within the measurement window.
     pub(crate) records: u64,
     /// Records acknowledged, or sent with acks=0, at any time including warm-up.
     pub(crate) handled: u64,
-    /// Requests that received no response. Each is recorded in `latency` with its age when the client stopped waiting.
+    /// Requests that received no response. Each is recorded in `latency` with its age when the
+    /// client stopped waiting.
     pub(crate) outstanding: u64,
-    /// Records that a tail consumer never received, counted once per consumer. Each is recorded in `consume` with its
-    /// age when the client stopped waiting.
+    /// Records that a tail consumer never received, counted once per consumer. Each is recorded in
+    /// `consume` with its age when the client stopped waiting.
     pub(crate) unread: u64,
-    /// Bytes of batches that consumers of old data (backfill and backlog) received within the measurement window.
+    /// Bytes of batches that consumers of old data (backfill and backlog) received within the
+    /// measurement window.
     pub(crate) read_bytes: u64,
     /// Time from the start of the load until a backlog consumer reached the end.
     pub(crate) caught_up_ns: Option<u64>,
@@ -40,7 +43,8 @@ pub(crate) struct LoadResult {
     pub(crate) read: RecordCounts,
     /// Periods in which the host paused all cores. Detected only in open loops.
     pub(crate) pauses: Option<HostPauses>,
-    /// Scheduled and completion times of the first [`SPANS_MAX`] requests in `latency`. Open loops only.
+    /// Scheduled and completion times of the first [`SPANS_MAX`] requests in `latency`. Open loops
+    /// only.
     pub(crate) spans: Vec<Range<u64>>,
 }
 
@@ -50,7 +54,8 @@ impl LoadResult {
         self.records as f64 * SECOND_NS as f64 / self.duration_ns.max(1) as f64
     }
 
-    /// Returns `latency` without the requests that overlap a host pause. Empty if there was no pause.
+    /// Returns `latency` without the requests that overlap a host pause. Empty if there was no
+    /// pause.
     pub(crate) fn latency_excluding_pauses(&self) -> LatencyHistogram {
         let pauses = self
             .pauses
@@ -77,8 +82,9 @@ impl LoadResult {
         self.spans.extend_from_slice(&other.spans);
     }
 
-    /// Adds a latency sample for every record that the `readers` tail consumers have not received by `now_ns`, using
-    /// the record's age as a lower bound. Call this on the merged results of all threads.
+    /// Adds a latency sample for every record that the `readers` tail consumers have not received
+    /// by `now_ns`, using the record's age as a lower bound. Call this on the merged results of all
+    /// threads.
     pub(crate) fn give_up_reading(&mut self, readers: u64, window: Window, now_ns: u64) {
         let sent = &self.sent.0;
         let read = &self.read.0;
@@ -95,11 +101,12 @@ impl LoadResult {
     }
 }
 
-/// Maximum number of request start and end times kept per thread (64 MiB). Later requests count only in `latency`.
+/// Maximum number of request start and end times kept per thread (64 MiB). Later requests count
+/// only in `latency`.
 const SPANS_MAX: usize = 4 << 20;
 
-/// The bucket width for counting records by scheduled send time. It limits how precisely the age of a record that was
-/// never received is known.
+/// The bucket width for counting records by scheduled send time. It limits how precisely the age of
+/// a record that was never received is known.
 const BUCKET_NS: u64 = SECOND_NS / 1000;
 
 /// Record counts by scheduled send time, in buckets of `BUCKET_NS` over the measurement window.
@@ -152,8 +159,8 @@ pub(crate) struct LoadRecorder {
 }
 
 impl LoadRecorder {
-    /// Creates a recorder for a load that starts at `start_ns`. `reads_tail` and `expects_responses` determine which
-    /// counts it keeps.
+    /// Creates a recorder for a load that starts at `start_ns`. `reads_tail` and
+    /// `expects_responses` determine which counts it keeps.
     pub(crate) fn new(
         window: Window,
         start_ns: u64,

@@ -1,5 +1,5 @@
-//! Minimal parsers for Produce and Fetch responses. A truncated response or an error code fails the benchmark with a
-//! message.
+//! Minimal parsers for Produce and Fetch responses. A truncated response or an error code fails the
+//! benchmark with a message.
 
 use anyhow::{Context, bail, ensure};
 

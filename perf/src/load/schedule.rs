@@ -2,8 +2,8 @@
 
 use crate::clock::SECOND_NS;
 
-/// The schedule of an open loop: request `k` is due at `start + k / rate`, regardless of earlier requests. Each thread
-/// sends every `step`-th request, starting at `first`.
+/// The schedule of an open loop: request `k` is due at `start + k / rate`, regardless of earlier
+/// requests. Each thread sends every `step`-th request, starting at `first`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Schedule {
     pub(crate) start_ns: u64,
@@ -14,8 +14,8 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// Returns when this thread's request number `index` is due. Each time is computed from the start, so rounding
-    /// errors do not accumulate and a late request does not delay later ones.
+    /// Returns when this thread's request number `index` is due. Each time is computed from the
+    /// start, so rounding errors do not accumulate and a late request does not delay later ones.
     pub(crate) fn due_ns(&self, index: u64) -> u64 {
         self.start_ns + (self.first + index * self.step) * SECOND_NS / self.rate
     }
@@ -50,8 +50,9 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    /// Returns when a model server responds to a request that arrives at `ns`, given that it is busy until `busy`. The
-    /// server handles one request at a time in 0.1 ms and stalls from 1 s to 1.05 s.
+    /// Returns when a model server responds to a request that arrives at `ns`, given that it is
+    /// busy until `busy`. The server handles one request at a time in 0.1 ms and stalls from 1 s to
+    /// 1.05 s.
     fn responded(ns: u64, busy: u64) -> u64 {
         let begin = ns.max(busy);
         let done = begin + MS / 10;

@@ -21,8 +21,8 @@ const RECORD: usize = 1024;
 /// Largest single write, equal to the broker's maximum WAL batch size.
 const WRITE_MAX: usize = 512 << 10;
 
-/// A zero-filled file that a blocking thread overwrites block by block with O_DIRECT writes and fdatasync. Removed on
-/// drop.
+/// A zero-filled file that a blocking thread overwrites block by block with O_DIRECT writes and
+/// fdatasync. Removed on drop.
 pub(crate) struct RawDisk {
     path: PathBuf,
 }
@@ -47,8 +47,8 @@ impl RawDisk {
         &self.path
     }
 
-    /// Measures 4 KiB writes on core `cpu` for `duration_ns`. `client_cpu` busy-polls meanwhile if it is a different
-    /// core.
+    /// Measures 4 KiB writes on core `cpu` for `duration_ns`. `client_cpu` busy-polls meanwhile if
+    /// it is a different core.
     pub(crate) fn run(
         &self,
         cpu: usize,
@@ -72,9 +72,10 @@ impl RawDisk {
 }
 
 impl RawDisk {
-    /// Measures an open loop of `rate` 1 KiB records per second with group commit: all records that are due when the
-    /// disk becomes free are written together in whole blocks, then synced. Latency is measured from each record's
-    /// scheduled time. Runs on core `cpu` while `client_cpu` busy-polls like a benchmark client.
+    /// Measures an open loop of `rate` 1 KiB records per second with group commit: all records that
+    /// are due when the disk becomes free are written together in whole blocks, then synced.
+    /// Latency is measured from each record's scheduled time. Runs on core `cpu` while `client_cpu`
+    /// busy-polls like a benchmark client.
     pub(crate) fn run_at(
         &self,
         rate: u64,
@@ -159,8 +160,9 @@ impl Drop for RawDisk {
     }
 }
 
-/// Returns the bytes per second that eight threads on core `cpu` write to new, preallocated files in `dir`, with
-/// O_DIRECT and an fdatasync after every 256 KiB. Stops after `duration_ns` or 4 GiB.
+/// Returns the bytes per second that eight threads on core `cpu` write to new, preallocated files
+/// in `dir`, with O_DIRECT and an fdatasync after every 256 KiB. Stops after `duration_ns` or 4
+/// GiB.
 pub(crate) fn bulk_writes(dir: &Path, cpu: usize, duration_ns: u64) -> anyhow::Result<f64> {
     const WRITERS: usize = 8;
     const STEP: usize = 256 << 10;

@@ -38,8 +38,8 @@ fn time_after_warm_up(
     Ok(times)
 }
 
-/// Runs `measure`, which uses core `cpu`, while `client_cpu` busy-polls like a benchmark client. If the client's core
-/// slept instead, it would be slower to handle interrupts.
+/// Runs `measure`, which uses core `cpu`, while `client_cpu` busy-polls like a benchmark client. If
+/// the client's core slept instead, it would be slower to handle interrupts.
 pub(crate) fn with_spinning_client(
     cpu: usize,
     client_cpu: usize,
@@ -51,7 +51,8 @@ pub(crate) fn with_spinning_client(
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            // If pinning fails, do not spin: an unpinned spinning thread would disturb the measurement.
+            // If pinning fails, do not spin: an unpinned spinning thread would disturb the
+            // measurement.
             let is_pinned = machine::pin(client_cpu).is_ok();
             while is_pinned && !is_over.load(Ordering::Relaxed) {
                 std::hint::spin_loop();
@@ -127,7 +128,8 @@ pub(crate) fn round_trips(
     Ok(times)
 }
 
-/// Measures one-way TCP throughput in bytes per second between two busy-polling threads, with 1 MiB per call.
+/// Measures one-way TCP throughput in bytes per second between two busy-polling threads, with 1 MiB
+/// per call.
 pub(crate) fn stream(
     server_cpu: usize,
     client_cpu: usize,

@@ -44,7 +44,8 @@ impl BarChart {
         self
     }
 
-    /// Renders the chart as a standalone SVG document. Its opaque background keeps it readable on a dark page.
+    /// Renders the chart as a standalone SVG document. Its opaque background keeps it readable on a
+    /// dark page.
     pub(crate) fn svg(&self) -> String {
         let bottom = ROWS_TOP + self.rows.len() as f64 * ROW_HEIGHT;
         let mut svg = format!(

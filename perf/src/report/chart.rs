@@ -202,7 +202,8 @@ impl Chart {
     }
 }
 
-/// Returns the values of the horizontal grid lines: the powers of ten, and steps between them if there are few.
+/// Returns the values of the horizontal grid lines: the powers of ten, and steps between them if
+/// there are few.
 fn grid_values(low: i32, high: i32) -> Vec<f64> {
     let steps: &[f64] = match high - low {
         1 => &[1.0, 1.5, 2.0, 3.0, 4.0, 5.0, 7.0],

@@ -18,7 +18,8 @@ use crate::scenarios::{self, Scenario};
 use crate::statistics::{ROUNDS_MIN, Ratio, median, range, ratio};
 use crate::store::{Outcome, ResultStore};
 
-/// Writes `report.md`, `report.html` and the charts to the results directory, and returns the Markdown.
+/// Writes `report.md`, `report.html` and the charts to the results directory, and returns the
+/// Markdown.
 pub(crate) fn write(store: &ResultStore) -> Result<String> {
     let settings = &store.configuration.settings;
     let table = scenarios::table(settings);

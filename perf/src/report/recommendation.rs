@@ -1,7 +1,8 @@
 //! Derives a recommendation for `--shards` and `--poll` from their sweeps.
 //!
-//! The rule is the same for both: take the value that uses the fewest CPUs among those that no other value clearly
-//! beats. If the measurements cannot decide, the recommendation says so and leaves the default.
+//! The rule is the same for both: take the value that uses the fewest CPUs among those that no
+//! other value clearly beats. If the measurements cannot decide, the recommendation says so and
+//! leaves the default.
 
 use std::fmt;
 
@@ -117,7 +118,8 @@ fn shards<'a>(candidates: &[Candidate<'a>], cpus: CpuCounts) -> Recommendation<'
     advice
 }
 
-/// Recommends a polling mode. `candidates` are in ascending order of CPU use and hold the p50 in µs.
+/// Recommends a polling mode. `candidates` are in ascending order of CPU use and hold the p50 in
+/// µs.
 fn poll<'a>(candidates: &[Candidate<'a>], cpus: CpuCounts) -> Recommendation<'a> {
     if cpus.broker == 0 {
         return Recommendation::keep_default(

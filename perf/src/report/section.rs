@@ -76,7 +76,8 @@ impl Section<'_> {
         Some(median(&self.store.rounds(&row.key(system, metric)))).filter(|value| value.is_finite())
     }
 
-    /// Writes a line for each metric. Another system's cell also compares the scenario's first system with it.
+    /// Writes a line for each metric. Another system's cell also compares the scenario's first
+    /// system with it.
     fn write_values(&self, page: &mut Page) {
         let systems: BTreeSet<System> = self.measurements().map(|(_, system)| system).collect();
         let mut head = vec!["Scenario", "Metric"];
@@ -254,7 +255,8 @@ fn unit(metric: &str) -> &str {
     metric.rsplit(", ").next().unwrap_or_default()
 }
 
-/// Formats the ratio of two medians, and says whether `ours` is better if the rounds show a difference.
+/// Formats the ratio of two medians, and says whether `ours` is better if the rounds show a
+/// difference.
 fn compare(metric: &str, ours: &[f64], theirs: &[f64]) -> String {
     let ratio = median(ours) / median(theirs);
     if !ratio.is_finite() || CONDITIONS.contains(&metric) {

@@ -31,7 +31,8 @@ pub(crate) enum Group {
     Workloads,
     /// Large batches: write amplification, throughput, cold reads, and small requests beside them.
     Targets,
-    /// A steady producer beside other work, on the local disk and on emulated cloud volumes, for two engines. Needs root.
+    /// A steady producer beside other work, on the local disk and on emulated cloud volumes, for
+    /// two engines. Needs root.
     Disks,
     /// An overview: `disks`, `workloads` on one node, and two sweeps of `tune`. Needs root.
     Summary,
@@ -153,7 +154,8 @@ impl Scenario {
 /// The options that choose among a group's scenarios.
 #[derive(Default, clap::Args)]
 pub(crate) struct Selection {
-    /// Scenarios to run, each given by a part of its ID. `Kafka` selects those beside Kafka. Default: all.
+    /// Scenarios to run, each given by a part of its ID. `Kafka` selects those beside Kafka.
+    /// Default: all.
     names: Vec<String>,
     /// The same as NAMES, separated by commas.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
@@ -167,7 +169,8 @@ pub(crate) struct Selection {
 }
 
 impl Selection {
-    /// Returns the chosen scenarios and those that they depend on, in table order. Fails if a name matches none.
+    /// Returns the chosen scenarios and those that they depend on, in table order. Fails if a name
+    /// matches none.
     pub(crate) fn apply(&self, settings: &Settings) -> Result<Vec<Scenario>> {
         let all = table(settings);
         let mut chosen: Vec<&Scenario> = Vec::new();

@@ -9,7 +9,8 @@ use crate::store::{MetricKey, ResultStore};
 /// A target is missed if its background load reached less than this share of the intended rate.
 const BACKGROUND_SHARE_MIN: f64 = 0.9;
 
-/// A limit for a metric, or for its ratio to a reference that differs in its scenario, system or metric.
+/// A limit for a metric, or for its ratio to a reference that differs in its scenario, system or
+/// metric.
 #[derive(Clone, Default)]
 pub(crate) struct Target {
     pub(crate) metric: &'static str,
@@ -67,7 +68,8 @@ impl Target {
         (key != row.key(row.systems[0], self.metric)).then_some(key)
     }
 
-    /// Returns the ratio over the rounds that have both results, and the verdict. A fixed limit has the reference 1.
+    /// Returns the ratio over the rounds that have both results, and the verdict. A fixed limit has
+    /// the reference 1.
     pub(crate) fn evaluate(
         &self,
         row: &Scenario,

@@ -1,5 +1,6 @@
-//! The `discard` sink: a fake broker that implements enough of the protocol for a producer, acknowledges every batch
-//! and drops it. A client's throughput against the sink is that client's upper limit.
+//! The `discard` sink: a fake broker that implements enough of the protocol for a producer,
+//! acknowledges every batch and drops it. A client's throughput against the sink is that client's
+//! upper limit.
 //!
 //! The sink is single-threaded and stores only topic names and each partition's record count.
 

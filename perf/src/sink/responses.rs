@@ -61,8 +61,8 @@ impl Topics {
         }
     }
 
-    /// Handles a request, appends the response to `outbox` and returns whether it was a Produce request. If `log`
-    /// is given, the timestamps of the records are appended to it.
+    /// Handles a request, appends the response to `outbox` and returns whether it was a Produce
+    /// request. If `log` is given, the timestamps of the records are appended to it.
     pub(super) fn respond(
         &mut self,
         frame: Bytes,

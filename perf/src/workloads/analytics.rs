@@ -1,4 +1,5 @@
-//! SQL, sinks and search on one topic of 5 million JSON orders. The broker needs the feature `full`.
+//! SQL, sinks and search on one topic of 5 million JSON orders. The broker needs the feature
+//! `full`.
 //!
 //! The baselines need Python libraries, and are in `perf/drivers/analytics`.
 
@@ -31,7 +32,8 @@ pub(crate) const PYTHON_RATE: &str = "Python sink, records/s";
 pub(super) const TOPIC: &str = "orders";
 const RECORDS: usize = 5_000_000;
 const PARTITIONS: usize = 4;
-/// The records' timestamps are spread evenly over six hours that end at this time. The topic has no retention.
+/// The records' timestamps are spread evenly over six hours that end at this time. The topic has no
+/// retention.
 const END_MS: i64 = 1_750_000_000_000;
 const SPAN_MS: i64 = 6 * 3600 * 1000;
 const PYTHON_SINK_ROWS: usize = 500_000;
@@ -155,7 +157,8 @@ impl Service {
         response["total"].as_u64().context("no total")
     }
 
-    /// Creates a job in `sinks` or `indexes`, and returns the records per second until it has committed all of them.
+    /// Creates a job in `sinks` or `indexes`, and returns the records per second until it has
+    /// committed all of them.
     fn run_job(&self, kind: &str, name: &str, mut spec: Value) -> Result<f64> {
         spec["name"] = name.into();
         spec["topic"] = TOPIC.into();
@@ -351,7 +354,8 @@ pub(crate) fn produce_during_scans(deployment: &mut Deployment) -> Result<Sample
     Ok(alongside(produce, scan)?.0)
 }
 
-/// Measures indexing, term queries for one customer in 10,000, and the time until a new record is found.
+/// Measures indexing, term queries for one customer in 10,000, and the time until a new record is
+/// found.
 pub(crate) fn search(deployment: &mut Deployment) -> Result<Sample> {
     let service = Service::start(deployment)?;
     let rate = service.run_job("indexes", TOPIC, json!({"index": {}}))?;

@@ -1,4 +1,5 @@
-//! Workloads that move much data: retention, backlogs, cold reads and large batches, and small requests beside them.
+//! Workloads that move much data: retention, backlogs, cold reads and large batches, and small
+//! requests beside them.
 
 use std::fs::File;
 use std::time::Duration;
@@ -63,7 +64,8 @@ fn evict_caches(deployment: &mut Deployment) -> Result<()> {
     Ok(())
 }
 
-/// Measures the rate at which a backlog is drained, and the latency of a steady 5 MB/s of new records meanwhile.
+/// Measures the rate at which a backlog is drained, and the latency of a steady 5 MB/s of new
+/// records meanwhile.
 pub(crate) fn backlog(deployment: &mut Deployment) -> Result<Sample> {
     let topics = deployment.create_topics(PARTITIONS, &[])?;
     let duration = deployment.duration;
@@ -87,7 +89,8 @@ pub(crate) fn backlog(deployment: &mut Deployment) -> Result<Sample> {
         .with(READ_FROM_DISK, usage.read_bytes / consumed.bytes))
 }
 
-/// Runs one uninterrupted open loop in batches of 10, and records latency and memory for each of 60 intervals.
+/// Runs one uninterrupted open loop in batches of 10, and records latency and memory for each of 60
+/// intervals.
 pub(crate) fn long_run(deployment: &mut Deployment) -> Result<Sample> {
     const INTERVALS: u64 = 60;
     let topics = deployment.create_topics(PARTITIONS, RETENTION)?;
@@ -187,7 +190,8 @@ pub(crate) fn small_requests(deployment: &mut Deployment) -> Result<Sample> {
     ))
 }
 
-/// Measures small requests beside large batches at half of the disk's write rate, which is given in MB/s.
+/// Measures small requests beside large batches at half of the disk's write rate, which is given in
+/// MB/s.
 pub(crate) fn beside_bulk_producer(deployment: &mut Deployment, disk_rate: f64) -> Result<Sample> {
     let bytes_per_second = disk_rate * 1e6 / 2.0;
     let rate = (bytes_per_second / LARGE_BATCH_BYTES as f64).ceil() as u64;
@@ -205,7 +209,8 @@ pub(crate) fn beside_bulk_producer(deployment: &mut Deployment, disk_rate: f64) 
     Ok(latencies(&result).with(BACKGROUND_SHARE, produced.per_second() / rate as f64))
 }
 
-/// Measures small requests beside a cold reader at half of the disk's read rate, which is given in MB/s.
+/// Measures small requests beside a cold reader at half of the disk's read rate, which is given in
+/// MB/s.
 pub(crate) fn beside_cold_reader(deployment: &mut Deployment, disk_rate: f64) -> Result<Sample> {
     let history = history(deployment)?;
     let small = deployment.create_topics(1, &[])?;

@@ -1,6 +1,8 @@
-//! Change data capture from PostgreSQL, beside Debezium on Kafka Connect. `perf/drivers/cdc.py` runs the database and the load.
+//! Change data capture from PostgreSQL, beside Debezium on Kafka Connect. `perf/drivers/cdc.py`
+//! runs the database and the load.
 //!
-//! `system` is `capture` or `debezium`. CPU time and memory are those of the service with its worker, or of the JVM.
+//! `system` is `capture` or `debezium`. CPU time and memory are those of the service with its
+//! worker, or of the JVM.
 
 use anyhow::Result;
 use serde::de::DeserializeOwned;
@@ -54,7 +56,8 @@ pub(crate) fn cpu_rate(
     ))
 }
 
-/// Measures the time from an insert until a `read_committed` consumer has it, at 50 commits per second.
+/// Measures the time from an insert until a `read_committed` consumer has it, at 50 commits per
+/// second.
 pub(crate) fn latency(deployment: &mut Deployment, system: &str) -> Result<Sample> {
     let mut times = LatencyHistogram::default();
     for ns in run::<Vec<u64>>(deployment, "latency", system, COMMITS)? {

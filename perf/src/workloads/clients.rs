@@ -1,8 +1,8 @@
-//! Third-party producers: librdkafka and the Java client. Each runs as a subprocess on the client's core and reports
-//! when its warm-up ends and how many records were acknowledged after that.
+//! Third-party producers: librdkafka and the Java client. Each runs as a subprocess on the client's
+//! core and reports when its warm-up ends and how many records were acknowledged after that.
 //!
-//! Both use their default settings, which include acks=all. They send incompressible 1 KiB records without keys to a
-//! topic with [`PARTITIONS`] partitions.
+//! Both use their default settings, which include acks=all. They send incompressible 1 KiB records
+//! without keys to a topic with [`PARTITIONS`] partitions.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
@@ -98,7 +98,8 @@ impl ClientProcess {
         Ok(Self(command.spawn()?))
     }
 
-    /// Reads the client's two output lines: `begin`, then `end RECORDS NANOSECONDS`. Calls `on_line` after each.
+    /// Reads the client's two output lines: `begin`, then `end RECORDS NANOSECONDS`. Calls
+    /// `on_line` after each.
     fn listen(&mut self, mut on_line: impl FnMut()) -> anyhow::Result<ProducerThroughput> {
         let output = self.0.stdout.take().context("stdout is piped")?;
         let mut lines = BufReader::new(output).lines();

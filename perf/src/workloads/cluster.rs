@@ -31,7 +31,8 @@ pub(crate) fn memory(deployment: &mut Deployment) -> Result<Sample> {
     Ok(sample)
 }
 
-/// Saturates every node with batched and unbatched loads for five standard durations, and counts changes of roles.
+/// Saturates every node with batched and unbatched loads for five standard durations, and counts
+/// changes of roles.
 pub(crate) fn saturation(deployment: &mut Deployment) -> Result<Sample> {
     let mut loads = Vec::new();
     for traffic in [BATCHED, UNBATCHED] {
@@ -100,7 +101,8 @@ fn follow_leader(
     }
 }
 
-/// Returns running totals of leader changes and, for Tailwater, of fencings, controller activations and ISR shrinks.
+/// Returns running totals of leader changes and, for Tailwater, of fencings, controller activations
+/// and ISR shrinks.
 fn role_changes(deployment: &Deployment, loads: &[(Traffic, Topic)]) -> Result<Sample> {
     let mut epochs = 0;
     for (_, topic) in loads {

@@ -45,7 +45,8 @@ impl Consumer {
         ..Self::REREADING
     };
 
-    /// Runs one consumer for each of `topics`, for `duration` or until all have drained their backlog.
+    /// Runs one consumer for each of `topics`, for `duration` or until all have drained their
+    /// backlog.
     pub(super) fn run(self, topics: &[Topic], duration: Duration) -> Result<Consumed> {
         let window = Window::of(now_ns(), 0, u64::try_from(duration.as_nanos())?);
         let bytes: u64 = in_parallel(topics, |topic| self.read(topic, window))?
@@ -69,7 +70,8 @@ impl Consumer {
 
         reader.send_request()?;
         while now_ns() < window.end_ns && recorder.progress().caught_up_ns.is_none() {
-            // The reader sends its next fetch when it receives a response, so delaying that limits its rate.
+            // The reader sends its next fetch when it receives a response, so delaying that limits
+            // its rate.
             let due_ns = recorder.progress().read_bytes as f64 * 1e9 / self.bytes_per_second_max;
             let early_ns = (window.begin_ns + due_ns as u64).saturating_sub(now_ns());
             std::thread::sleep(Duration::from_nanos(early_ns));

@@ -1,4 +1,5 @@
-//! The latency of a steady producer while the broker does other work, and loads that reach a volume's limits.
+//! The latency of a steady producer while the broker does other work, and loads that reach a
+//! volume's limits.
 
 use std::time::{Duration, Instant};
 
@@ -182,15 +183,16 @@ fn gzip_batch() -> Bytes {
     builder.build()
 }
 
-/// Measures the latency of an open loop, after a longer run in which the broker zeroes its WAL files and finds the
-/// volume's limits.
+/// Measures the latency of an open loop, after a longer run in which the broker zeroes its WAL
+/// files and finds the volume's limits.
 pub(crate) fn settled(deployment: &mut Deployment, traffic: Traffic) -> Result<Sample> {
     let topics = traffic.create_topics(deployment)?;
     traffic.run(&topics, 3 * deployment.duration)?;
     Ok(latencies(&traffic.run(&topics, deployment.duration)?))
 }
 
-/// Measures how much of a cloud volume's bandwidth 64 producers get for batches of `kib` KiB, once the WAL is in use.
+/// Measures how much of a cloud volume's bandwidth 64 producers get for batches of `kib` KiB, once
+/// the WAL is in use.
 pub(crate) fn bandwidth_share(deployment: &mut Deployment, kib: usize) -> Result<Sample> {
     let traffic = Traffic::closed(64, 1).parked().partitions(8).records(kib);
     let topics = traffic.create_topics(deployment)?;

@@ -12,7 +12,8 @@ use crate::{http, machine};
 
 const FILE: &str = "topics: {readings: {}}\nedge: {forward: {readings: {}}}";
 
-/// Measures the broker and the services process of a site that has forwarded a record. Shared pages count twice.
+/// Measures the broker and the services process of a site that has forwarded a record. Shared pages
+/// count twice.
 pub(crate) fn idle_memory(deployment: &mut Deployment) -> Result<Sample> {
     let dir = deployment.testbed.temp_dir()?;
     let tailwater = |words: &str| {

@@ -16,7 +16,8 @@ const FREEZABLE_NODE: i32 = 3;
 const FROZEN_AFTER_RECOVERY: Duration = Duration::from_secs(2);
 /// The time that a cluster gets to finish its recovery from the previous fault.
 const SETTLE: Duration = Duration::from_millis(500);
-/// The time after a leader change in which Tailwater does not remove a stalled follower from the ISR.
+/// The time after a leader change in which Tailwater does not remove a stalled follower from the
+/// ISR.
 const NEW_LEADER_GRACE: Duration = Duration::from_secs(1);
 
 /// A way for a node to fail.
@@ -31,7 +32,8 @@ pub(crate) enum NodeFault {
 impl NodeFault {
     /// Injects the fault into a healthy cluster, and measures the interruption.
     ///
-    /// Every partition is affected, because the failed node is either its leader or a member of its ISR.
+    /// Every partition is affected, because the failed node is either its leader or a member of its
+    /// ISR.
     pub(crate) fn measure(self, deployment: &mut Deployment) -> Result<Sample> {
         let partitions = deployment.scaled(PARTITIONS);
         let topic = deployment.create_assigned(&balanced_replicas(partitions), &[])?;

@@ -1,4 +1,5 @@
-//! The gateways, beside Mosquitto, RabbitMQ and Redis. The load comes from the Go program in `perf/drivers/gateways`.
+//! The gateways, beside Mosquitto, RabbitMQ and Redis. The load comes from the Go program in
+//! `perf/drivers/gateways`.
 
 use std::net::SocketAddr;
 
@@ -36,7 +37,8 @@ struct DriverResult {
     reconnect_ms: f64,
 }
 
-/// Replaces the broker with one that supervises a gateway. Returns the gateway's address and process ID.
+/// Replaces the broker with one that supervises a gateway. Returns the gateway's address and
+/// process ID.
 fn enable(deployment: &mut Deployment, protocol: &str) -> Result<(SocketAddr, u32)> {
     let addr = free_addr()?;
     deployment.wipe()?.args([
@@ -113,8 +115,9 @@ pub(crate) fn latency(deployment: &mut Deployment, protocol: &str) -> Result<Sam
     Ok(Sample::of_latency(&times))
 }
 
-/// Measures publishers that each send `depth` messages of 100 bytes and wait for the acknowledgements. The workload
-/// `publish` counts those, and `deliver` the messages that one consumer receives.
+/// Measures publishers that each send `depth` messages of 100 bytes and wait for the
+/// acknowledgements. The workload `publish` counts those, and `deliver` the messages that one
+/// consumer receives.
 pub(crate) fn throughput(
     deployment: &mut Deployment,
     protocol: &str,
@@ -130,7 +133,8 @@ pub(crate) fn throughput(
     Ok(Sample::of(RECORD_RATE, result.per_second).with(CLIENT_CPUS, result.cpus))
 }
 
-/// Measures idle MQTT connections with a persistent session and a subscription each, as many as the file limit allows.
+/// Measures idle MQTT connections with a persistent session and a subscription each, as many as the
+/// file limit allows.
 pub(crate) fn idle_connections(deployment: &mut Deployment) -> Result<Sample> {
     let files_max = getrlimit(Resource::Nofile)
         .current

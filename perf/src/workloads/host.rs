@@ -1,4 +1,5 @@
-//! The baselines of [`crate::references`] and [`crate::bare`], on a deployment's CPUs and file system.
+//! The baselines of [`crate::references`] and [`crate::bare`], on a deployment's CPUs and file
+//! system.
 
 use anyhow::Result;
 

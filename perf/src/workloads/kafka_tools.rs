@@ -1,4 +1,5 @@
-//! Runs Kafka's own `ProducerPerformance` and `ConsumerPerformance`, with the clients' default settings.
+//! Runs Kafka's own `ProducerPerformance` and `ConsumerPerformance`, with the clients' default
+//! settings.
 
 use anyhow::{Context, Result, ensure};
 
@@ -8,7 +9,8 @@ use crate::deployment::process::{command, output, script};
 use crate::deployment::{Deployment, balanced_replicas};
 use crate::sample::{GIGABYTE_CPU, P99, READ_RATE, Sample, WRITE_RATE};
 
-/// The tools take a record count instead of a duration. This many are sent for each second of `--seconds`.
+/// The tools take a record count instead of a duration. This many are sent for each second of
+/// `--seconds`.
 const RECORDS_PER_SECOND: f64 = 50_000.0;
 /// Limits three replicas, including the warm-up, to about 8 GB.
 const RECORDS_MAX: u64 = 2_000_000;
@@ -51,7 +53,8 @@ fn megabytes(records: f64) -> f64 {
     records * RECORD_BYTES as f64 / 1e6
 }
 
-/// Runs a class with its arguments on the clients' CPUs. Returns its output and the brokers' CPU time.
+/// Runs a class with its arguments on the clients' CPUs. Returns its output and the brokers' CPU
+/// time.
 fn run_tool(deployment: &Deployment, topic: &str, tool: &str) -> Result<(String, Sample)> {
     let addr = deployment.addrs[0];
     let records = records(deployment);
@@ -67,7 +70,8 @@ fn run_tool(deployment: &Deployment, topic: &str, tool: &str) -> Result<(String,
     Ok((printed, Sample::of(GIGABYTE_CPU, cost)))
 }
 
-/// Returns the records per second and the p99 in ms after the warm-up. Fails unless `records` were acknowledged.
+/// Returns the records per second and the p99 in ms after the warm-up. Fails unless `records` were
+/// acknowledged.
 fn parse_producer(output: &str, records: u64) -> Result<(f64, f64)> {
     let field = |label: &str| {
         let summary = output
@@ -86,7 +90,8 @@ fn parse_producer(output: &str, records: u64) -> Result<(f64, f64)> {
     Ok((field("records/sec")?, field("ms 99th")?))
 }
 
-/// Returns the records per second, without the time to join the group. Fails unless `records` were consumed.
+/// Returns the records per second, without the time to join the group. Fails unless `records` were
+/// consumed.
 fn parse_consumer(output: &str, records: u64) -> Result<f64> {
     let column = |name: &str| {
         let header = output.lines().find(|line| line.starts_with("start.time"));

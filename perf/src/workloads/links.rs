@@ -1,8 +1,9 @@
 //! A link and Kafka's MirrorSourceConnector, which mirror the deployed Kafka, and a switchover.
 //!
-//! The read rate is that of catching up on 2,000 MB of 1 KiB records in four partitions, from the first to the last
-//! record at the target. The latency is that of 500 records/s, from the source's acknowledgement until a consumer of
-//! the target receives the record. A link fsyncs records before they can be read; MirrorMaker's target does not.
+//! The read rate is that of catching up on 2,000 MB of 1 KiB records in four partitions, from the
+//! first to the last record at the target. The latency is that of 500 records/s, from the source's
+//! acknowledgement until a consumer of the target receives the record. A link fsyncs records before
+//! they can be read; MirrorMaker's target does not.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -89,8 +90,9 @@ pub(crate) fn link(source: &mut Deployment) -> Result<Sample> {
     mirror(source, &tail, copier, addr, None)
 }
 
-/// Switches 1,000 partitions to a second deployment of the same size. Producers write to all of them every 50 ms.
-/// Writes count as unavailable from their last acknowledgement until the command exits, which includes the reversal.
+/// Switches 1,000 partitions to a second deployment of the same size. Producers write to all of
+/// them every 50 ms. Writes count as unavailable from their last acknowledgement until the command
+/// exits, which includes the reversal.
 pub(crate) fn switchover(source: &mut Deployment) -> Result<Sample> {
     let partitions = source.scaled(1000);
     let topics = source.create_topics(partitions, &[])?;
@@ -135,7 +137,8 @@ pub(crate) fn switchover(source: &mut Deployment) -> Result<Sample> {
     .with(ELAPSED, ms))
 }
 
-/// Runs MirrorMaker with large batches, which it needs to catch up, and no linger, which would add to its latency.
+/// Runs MirrorMaker with large batches, which it needs to catch up, and no linger, which would add
+/// to its latency.
 pub(crate) fn mirror_maker(source: &mut Deployment) -> Result<Sample> {
     const CONVERTER: &str = "org.apache.kafka.connect.converters.ByteArrayConverter";
     let tail = prepare(source)?;

@@ -1,5 +1,5 @@
-//! The workloads. Each takes one measurement of a running deployment and returns a sample. Timings are never
-//! asserted, but an incorrect response is an error.
+//! The workloads. Each takes one measurement of a running deployment and returns a sample. Timings
+//! are never asserted, but an incorrect response is an error.
 
 pub(crate) mod analytics;
 pub(crate) mod bulk;

@@ -71,7 +71,8 @@ pub(crate) fn load_time(
         .with("snapshots, MB", snapshot_bytes as f64 / 1e6))
 }
 
-/// Measures scrapes of `/metrics` with a group that lags on 10,000 partitions, and produce latency meanwhile.
+/// Measures scrapes of `/metrics` with a group that lags on 10,000 partitions, and produce latency
+/// meanwhile.
 pub(crate) fn scrape(deployment: &mut Deployment) -> Result<Sample> {
     const GROUP: &str = "lagging";
     deployment.enable_admin()?;

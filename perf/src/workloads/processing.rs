@@ -161,7 +161,8 @@ pub(crate) fn jq_copy(deployment: &mut Deployment) -> Result<Sample> {
     ))
 }
 
-/// Measures the Rust template, which copies each record. It needs Cargo with the target `wasm32-unknown-unknown`.
+/// Measures the Rust template, which copies each record. It needs Cargo with the target
+/// `wasm32-unknown-unknown`.
 pub(crate) fn wasm_copy(deployment: &mut Deployment) -> Result<Sample> {
     let dir = deployment.testbed.temp_dir()?;
     output(
@@ -196,7 +197,8 @@ pub(crate) fn python_copy(deployment: &mut Deployment) -> Result<Sample> {
     Ok(Sample::of(RECORD_RATE, records as f64 * 1e3 / ms))
 }
 
-/// Measures the time from a produce request until a `read_committed` consumer has the result of a transform.
+/// Measures the time from a produce request until a `read_committed` consumer has the result of a
+/// transform.
 pub(crate) fn latency(deployment: &mut Deployment) -> Result<Sample> {
     let service = Service::start(deployment)?;
     let name = format!("pings{}", now_ns());

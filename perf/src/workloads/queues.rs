@@ -1,4 +1,5 @@
-//! Share groups. Like Java's consumer, a member takes 500 records at a time, and accepts them with its next fetch.
+//! Share groups. Like Java's consumer, a member takes 500 records at a time, and accepts them with
+//! its next fetch.
 
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::thread::sleep;
@@ -229,7 +230,8 @@ pub(crate) fn latency(deployment: &mut Deployment) -> Result<Sample> {
     Ok(Sample::default().with_percentiles(END_TO_END, &times))
 }
 
-/// Measures the growth of resident memory with 25 groups on 100 partitions, each with one idle member.
+/// Measures the growth of resident memory with 25 groups on 100 partitions, each with one idle
+/// member.
 pub(crate) fn memory(deployment: &mut Deployment) -> Result<Sample> {
     const PARTITIONS: i32 = 100;
     let topic = &deployment.create_topics(PARTITIONS as usize, &[])?[0].name;

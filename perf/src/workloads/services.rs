@@ -165,7 +165,8 @@ pub(crate) fn http_produce(deployment: &mut Deployment) -> Result<Sample> {
     closed_loop(deployment, || post_record(api, topic, &[b'x'; 1024]))
 }
 
-/// Measures the delivery of 50 records to each of 5,000 subscribers, and the memory of the services.
+/// Measures the delivery of 50 records to each of 5,000 subscribers, and the memory of the
+/// services.
 pub(crate) fn subscribers(deployment: &mut Deployment) -> Result<Sample> {
     let api = enable(deployment)?.api;
     let topic = &deployment.create_topics(1, &[])?[0].name;

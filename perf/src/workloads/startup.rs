@@ -14,7 +14,8 @@ use crate::sample::{ELAPSED, RESIDENT, Sample};
 
 pub(crate) const SHUTDOWN: &str = "SIGTERM to exit, ms";
 
-/// Returns the memory of a broker. The pinned part is registered with io_uring, and included in the resident size.
+/// Returns the memory of a broker. The pinned part is registered with io_uring, and included in the
+/// resident size.
 pub(super) fn memory(deployment: &Deployment) -> Sample {
     Sample::of(RESIDENT, deployment.memory_mb("VmRSS"))
         .with("anonymous memory, MB", deployment.memory_mb("RssAnon"))
@@ -22,7 +23,8 @@ pub(super) fn memory(deployment: &Deployment) -> Sample {
         .with("pinned memory, MB", deployment.memory_mb("VmPin"))
 }
 
-/// Measures a startup on an empty directory, the memory after one idle second, a shutdown and a second startup.
+/// Measures a startup on an empty directory, the memory after one idle second, a shutdown and a
+/// second startup.
 pub(crate) fn empty(deployment: &mut Deployment) -> Result<Sample> {
     deployment.wipe()?;
     deployment.testbed.sync()?;

@@ -17,16 +17,16 @@ use crate::sample::Sample;
 const COMPACTED: &str = "compacted";
 /// The time for compaction to start and to finish. The cleaner checks each log every 15 s.
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(360);
-/// The bytes that the broker must read from disk before compaction counts as started. Smaller amounts may be file
-/// system metadata or pages of the WAL's staging buffer.
+/// The bytes that the broker must read from disk before compaction counts as started. Smaller
+/// amounts may be file system metadata or pages of the WAL's staging buffer.
 const BEGUN_READ_BYTES: f64 = 8e6;
 /// The interval between scans of the segment files.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Compaction counts as finished when nothing has changed for this long.
 const QUIET: Duration = Duration::from_secs(2);
 
-/// Measures requests with 1 KiB for each partition. One WAL batch serves all partitions of a shard, so a request
-/// should cost one flush. The device's counter includes other processes' flushes.
+/// Measures requests with 1 KiB for each partition. One WAL batch serves all partitions of a shard,
+/// so a request should cost one flush. The device's counter includes other processes' flushes.
 pub(crate) fn flushes(deployment: &mut Deployment, partitions: usize) -> Result<Sample> {
     let topic = &deployment.create_topics(partitions, &[])?[0];
     let device = machine::block_device(deployment.dir());
@@ -63,7 +63,8 @@ fn device_flushes(device: &str) -> Option<f64> {
     stat.split_whitespace().nth(15)?.parse().ok()
 }
 
-/// Compacts 1 GiB of which nearly all is superseded, and measures a closed loop on the same shard meanwhile.
+/// Compacts 1 GiB of which nearly all is superseded, and measures a closed loop on the same shard
+/// meanwhile.
 pub(crate) fn compaction(deployment: &mut Deployment) -> Result<Sample> {
     let segment_bytes = deployment.scaled(64 << 20).max(1 << 20).to_string();
     let configs = [

@@ -1,7 +1,7 @@
 //! The broker's cost per record from producer to consumer, with default Java clients.
 //!
-//! Four producers with `linger.ms=0` send a total of 1,000 records/s of 1 KiB over 16 partitions to a group of four
-//! consumers.
+//! Four producers with `linger.ms=0` send a total of 1,000 records/s of 1 KiB over 16 partitions to
+//! a group of four consumers.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -19,7 +19,8 @@ use crate::sample::{END_TO_END, RECORD_CPU, Sample};
 
 const RECORDS_PER_SECOND: f64 = 1000.0;
 
-/// Runs `work` while warmed-up clients are running. Also returns the latencies of the records consumed meanwhile.
+/// Runs `work` while warmed-up clients are running. Also returns the latencies of the records
+/// consumed meanwhile.
 fn with_clients<T>(
     deployment: &mut Deployment,
     work: impl FnOnce(&Deployment) -> Result<T>,
@@ -69,8 +70,8 @@ pub(crate) fn cost(deployment: &mut Deployment) -> Result<Sample> {
     )
 }
 
-/// Counts system calls and allocations, which needs `perf` and permission to add probes. Inlined calls of Rust's
-/// allocator are not counted.
+/// Counts system calls and allocations, which needs `perf` and permission to add probes. Inlined
+/// calls of Rust's allocator are not counted.
 pub(crate) fn counts(deployment: &mut Deployment) -> Result<Sample> {
     let pid = deployment.process(1).pid()?;
     let seconds = deployment.duration.as_secs_f64();

@@ -28,7 +28,8 @@ const STEP: Duration = Duration::from_secs(2);
 const STORED_BYTES_MAX: u64 = 3_500_000_000;
 /// The wait after a load, so that its cost includes work that a broker defers.
 const DEFERRED_WORK: Duration = Duration::from_secs(1);
-/// The share of a cold reader's bytes that must come from the disk. Below it, the result would describe a cache.
+/// The share of a cold reader's bytes that must come from the disk. Below it, the result would
+/// describe a cache.
 const FROM_DISK_MIN: f64 = 0.75;
 /// The share of an offered rate that a broker must acknowledge for the rate to count as sustained.
 const SUSTAINED: f64 = 0.95;
@@ -44,8 +45,9 @@ pub(crate) enum Background {
     Backlog(usize),
 }
 
-/// Identical producers, each with one connection to every node, and their consumers. Unless changed, a request has
-/// one record of 1 KiB for one partition with acks=all, and the clients busy-poll.
+/// Identical producers, each with one connection to every node, and their consumers. Unless
+/// changed, a request has one record of 1 KiB for one partition with acks=all, and the clients
+/// busy-poll.
 #[derive(Clone, Copy)]
 pub(crate) struct Traffic {
     connections: usize,
@@ -217,7 +219,8 @@ impl Traffic {
             while written < share {
                 let bytes = self.produced_bytes(&self.run(topic, step)?);
                 written += bytes;
-                // Each step begins at the same partitions, so many small steps would fill them unevenly.
+                // Each step begins at the same partitions, so many small steps would fill them
+                // unevenly.
                 if bytes < share / 8.0 {
                     step *= 2;
                 }
@@ -227,7 +230,8 @@ impl Traffic {
         in_parallel(topics.chunks(1), write_share).map(drop)
     }
 
-    /// Runs the load on a new topic with one leader, and returns its latency, rate and cost per record.
+    /// Runs the load on a new topic with one leader, and returns its latency, rate and cost per
+    /// record.
     pub(crate) fn measure(&self, deployment: &mut Deployment) -> Result<Sample> {
         let reads = self.consumers > 0 || self.background.is_some();
         deployment.control()?.check_versions(reads)?;
@@ -288,7 +292,8 @@ impl Traffic {
             ))
     }
 
-    /// Runs a closed loop on new topics of all nodes, and returns its throughput, latency and cost per byte.
+    /// Runs a closed loop on new topics of all nodes, and returns its throughput, latency and cost
+    /// per byte.
     pub(crate) fn saturate(self, deployment: &mut Deployment) -> Result<Sample> {
         let topics = self.create_topics(deployment)?;
         self.saturate_topics(deployment, &topics, deployment.duration)
@@ -313,7 +318,8 @@ impl Traffic {
             for _ in 0..steps {
                 let result = self.run(topics, step)?;
                 total.merge(&result);
-                // The requests in flight at the end of a step count, and so does the time that they take.
+                // The requests in flight at the end of a step count, and so does the time that they
+                // take.
                 elapsed += step.max(Duration::from_nanos(result.last_response_ns));
                 stored_bytes = disk_space_bytes(deployment).max(stored_bytes);
                 if stored_bytes >= STORED_BYTES_MAX {
@@ -405,7 +411,8 @@ pub(crate) fn at_rate(deployment: &mut Deployment, rate: f64) -> Result<Sample> 
     Traffic::open(16, rate as u64).measure(deployment)
 }
 
-/// Doubles the rate from 250 to 8,000 records per second, and returns the highest that is sustained, or else the lowest.
+/// Doubles the rate from 250 to 8,000 records per second, and returns the highest that is
+/// sustained, or else the lowest.
 pub(crate) fn sustained_rate(deployment: &mut Deployment) -> Result<Sample> {
     let mut best = 250.0;
     for rate in [500.0, 1000.0, 2000.0, 4000.0, 8000.0] {

@@ -1,7 +1,7 @@
 //! Transactions per second, commit latency, and latency to a `read_committed` consumer.
 //!
-//! Clients use `transaction.version` 2, in which the first Produce adds its partition to the transaction. After
-//! CONCURRENT_TRANSACTIONS they retry in 20 ms.
+//! Clients use `transaction.version` 2, in which the first Produce adds its partition to the
+//! transaction. After CONCURRENT_TRANSACTIONS they retry in 20 ms.
 
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,8 @@ use crate::sample::{END_TO_END, Sample};
 
 const VALUE_BYTES: usize = 100;
 const PARTITIONS: usize = 8;
-/// COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR, CONCURRENT_TRANSACTIONS.
+/// COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR,
+/// CONCURRENT_TRANSACTIONS.
 const RETRIABLE_ERRORS: [i16; 4] = [14, 15, 16, 51];
 const READY_MAX: Duration = Duration::from_secs(60);
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
@@ -62,7 +63,8 @@ pub(crate) fn rate(
         .with_percentiles("commit", &commits))
 }
 
-/// Measures the time from sending a transaction's only record until a `read_committed` consumer receives it.
+/// Measures the time from sending a transaction's only record until a `read_committed` consumer
+/// receives it.
 pub(crate) fn read_committed(deployment: &mut Deployment) -> Result<Sample> {
     let topic = prepare(deployment)?;
     let mut producer = Producer::init(&topic, 0)?;

@@ -1,6 +1,8 @@
-//! The types that the shard runtime shares with crates that do not run on it. `tailwater-shards` re-exports them all.
+//! The types that the shard runtime shares with crates that do not run on it. `tailwater-shards`
+//! re-exports them all.
 //!
-//! They are a crate of their own so that a change to the runtime does not recompile the commands or the services.
+//! They are a crate of their own so that a change to the runtime does not recompile the commands or
+//! the services.
 
 mod affinity;
 pub mod object_store;

@@ -1,7 +1,8 @@
 //! The interface to an object store (a bucket).
 //!
-//! `tailwater-shards` implements it on a directory and in the simulator, and `tailwater-cloud` for the cloud providers.
-//! A store only moves bytes. Every decision is made by its caller, where the simulator covers it.
+//! `tailwater-shards` implements it on a directory and in the simulator, and `tailwater-cloud` for
+//! the cloud providers. A store only moves bytes. Every decision is made by its caller, where the
+//! simulator covers it.
 
 use std::fmt;
 use std::ops::Range;
@@ -13,41 +14,49 @@ use futures_util::future::LocalBoxFuture;
 /// The maximum number of objects in an [`ObjectPage`].
 pub const PAGE_OBJECTS_MAX: usize = 1000;
 
-/// The maximum number of results of [`ObjectStore::list_directories`], which fails if there are more.
+/// The maximum number of results of [`ObjectStore::list_directories`], which fails if there are
+/// more.
 pub const DIRECTORIES_MAX: usize = 1_000_000;
 
 /// The maximum length of an object name in bytes, which is the limit of S3.
 const NAME_BYTES_MAX: usize = 1024;
 
-/// A request to an [`ObjectStore`]. It is sent when first polled. Dropping it later may or may not cancel it.
+/// A request to an [`ObjectStore`]. It is sent when first polled. Dropping it later may or may not
+/// cancel it.
 pub type ObjectFuture<T> = LocalBoxFuture<'static, Result<T, ObjectError>>;
 
-/// A strongly consistent store of named objects: a get or list reflects every put and delete that has succeeded.
+/// A strongly consistent store of named objects: a get or list reflects every put and delete that
+/// has succeeded.
 ///
-/// Names are relative to the store's prefix and must pass [`check_name`]. No object may be named like a directory of
-/// another. The futures must be polled on a shard.
+/// Names are relative to the store's prefix and must pass [`check_name`]. No object may be named
+/// like a directory of another. The futures must be polled on a shard.
 pub trait ObjectStore: Send + Sync + fmt::Debug {
     /// Stores the concatenation of `data`, atomically and durably.
     ///
-    /// A put that fails or is dropped may have taken effect, or may take effect later. That includes
-    /// [`ObjectErrorKind::AlreadyExists`], since a retry can conflict with the first attempt.
+    /// A put that fails or is dropped may have taken effect, or may take effect later. That
+    /// includes [`ObjectErrorKind::AlreadyExists`], since a retry can conflict with the first
+    /// attempt.
     fn put(&self, name: &str, data: Vec<Bytes>, mode: PutMode) -> ObjectFuture<()>;
 
-    /// Returns the bytes of the object that lie in `range`, so `0..limit` reads a whole object of bounded size. The
-    /// result is empty if the range starts at or after the object's end.
+    /// Returns the bytes of the object that lie in `range`, so `0..limit` reads a whole object of
+    /// bounded size. The result is empty if the range starts at or after the object's end.
     fn get(&self, name: &str, range: Range<u64>) -> ObjectFuture<Bytes>;
 
-    /// Lists one page of the objects below `directory`, at any depth. `directory` has no trailing slash, and is empty
-    /// for the root. `after` is the previous page's [`ObjectPage::next`]. Not every provider sorts the objects.
+    /// Lists one page of the objects below `directory`, at any depth. `directory` has no trailing
+    /// slash, and is empty for the root. `after` is the previous page's [`ObjectPage::next`]. Not
+    /// every provider sorts the objects.
     fn list(&self, directory: &str, after: Option<&str>) -> ObjectFuture<ObjectPage>;
 
-    /// Returns the last name component of each immediate subdirectory of `directory` that holds objects, sorted.
+    /// Returns the last name component of each immediate subdirectory of `directory` that holds
+    /// objects, sorted.
     fn list_directories(&self, directory: &str) -> ObjectFuture<Vec<String>>;
 
-    /// Deletes an object. Succeeds if there is none. As with a put, a failed delete may still take effect.
+    /// Deletes an object. Succeeds if there is none. As with a put, a failed delete may still take
+    /// effect.
     fn delete(&self, name: &str) -> ObjectFuture<()>;
 
-    /// Returns a handle to the same objects whose requests use `lane`, or `None` if the store has no queues.
+    /// Returns a handle to the same objects whose requests use `lane`, or `None` if the store has
+    /// no queues.
     fn in_lane(&self, _lane: Lane) -> Option<Arc<dyn ObjectStore>> {
         None
     }
@@ -62,7 +71,8 @@ pub enum Lane {
     /// The lane for the requests that an unavailable diskless partition waits for. It also runs at
     /// the shards' priority.
     Takeover,
-    /// Uploads, remote reads and sweeps, which run at low priority. A newly opened store uses this lane.
+    /// Uploads, remote reads and sweeps, which run at low priority. A newly opened store uses this
+    /// lane.
     Bulk,
 }
 
@@ -155,8 +165,8 @@ impl ObjectError {
 /// Checks that `name` cannot refer to anything outside the store's prefix.
 ///
 /// # Errors
-/// [`ObjectErrorKind::Denied`] if it is longer than 1024 bytes or has a control character, or if one of its
-/// slash-separated components is empty or starts with a dot.
+/// [`ObjectErrorKind::Denied`] if it is longer than 1024 bytes or has a control character, or if
+/// one of its slash-separated components is empty or starts with a dot.
 pub fn check_name(name: &str) -> Result<(), ObjectError> {
     let is_component = |part: &str| !part.is_empty() && !part.starts_with('.');
     if name.len() <= NAME_BYTES_MAX

@@ -5,8 +5,8 @@ use std::io;
 /// The nice value that gives a thread about a tenth of a shard's scheduler weight.
 const NICE: i32 = 10;
 
-/// Lowers the calling thread's priority, so that it gets little time on a CPU that a shard needs. A priority that
-/// is already lower stays as it is.
+/// Lowers the calling thread's priority, so that it gets little time on a CPU that a shard needs. A
+/// priority that is already lower stays as it is.
 pub fn lower_thread_priority() -> io::Result<()> {
     if rustix::process::getpriority_process(None)? >= NICE {
         return Ok(());

@@ -2,7 +2,8 @@
 
 macro_rules! stages {
     ($($(#[$doc:meta])+ $variant:ident => $name:literal,)+) => {
-        /// A stage of request processing. The times of a request's stages add up to its total latency.
+        /// A stage of request processing. The times of a request's stages add up to its total
+        /// latency.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         pub enum Stage {
             $($(#[$doc])+ $variant,)+
@@ -12,8 +13,8 @@ macro_rules! stages {
             /// All stages, in processing order.
             pub const ALL: &'static [Stage] = &[$(Stage::$variant,)+];
 
-            /// Visits all stages in order. Unrolled, because a loop would double the instructions needed to record a
-            /// request.
+            /// Visits all stages in order. Unrolled, because a loop would double the instructions
+            /// needed to record a request.
             #[inline(always)]
             pub fn each(mut visit: impl FnMut(Stage)) {
                 $(visit(Stage::$variant);)+
@@ -30,7 +31,8 @@ macro_rules! stages {
 }
 
 stages! {
-    /// Waiting in the socket until the shard read it. Only waits that are long enough to measure are recorded.
+    /// Waiting in the socket until the shard read it. Only waits that are long enough to measure
+    /// are recorded.
     SocketQueue => "socket_queue",
     /// Receiving the request, from its length prefix to its last byte.
     Read => "read",
@@ -56,8 +58,8 @@ stages! {
     Journal => "journal",
     /// Waiting for the request's task to resume after the awaited event.
     Wakeup => "wakeup",
-    /// Handling a request other than Produce, including its waits. Includes a fetch's long poll, but not its wait for
-    /// other shards.
+    /// Handling a request other than Produce, including its waits. Includes a fetch's long poll,
+    /// but not its wait for other shards.
     Handle => "handle",
     /// Encoding the response and writing it to the socket, after earlier responses.
     ResponseSend => "response_send",

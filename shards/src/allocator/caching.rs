@@ -1,19 +1,21 @@
 //! A global allocator that caches freed I/O buffers per shard thread.
 //!
-//! WAL writes, segment writes and large frames each need a buffer of a few hundred KiB. glibc maps fresh memory for
-//! each, and the kernel zeroes it one page fault at a time, which takes a third of a shard's time with large batches.
-//! So each shard thread caches some freed buffers, and prefaults new ones in one call.
+//! WAL writes, segment writes and large frames each need a buffer of a few hundred KiB. glibc maps
+//! fresh memory for each, and the kernel zeroes it one page fault at a time, which takes a third of
+//! a shard's time with large batches. So each shard thread caches some freed buffers, and prefaults
+//! new ones in one call.
 //!
-//! Buffers for small WAL writes are page-aligned. glibc rarely reuses such memory: it searches for one page more than
-//! requested, and by then small allocations have taken the adjacent space. Nearly every WAL write would grow the heap,
-//! so these buffers are cached too.
+//! Buffers for small WAL writes are page-aligned. glibc rarely reuses such memory: it searches for
+//! one page more than requested, and by then small allocations have taken the adjacent space.
+//! Nearly every WAL write would grow the heap, so these buffers are cached too.
 //!
 //! Invariants:
-//! - A cached buffer comes from the C library's allocator, is page-aligned, and belongs to one thread's cache.
-//! - A thread caches at most [its limit](set_buffer_cache_limit) in at most [`CACHE_COUNT_MAX`] buffers. At the limit the
-//!   oldest is freed.
-//! - A cached buffer is reused only for an allocation at most an eighth smaller, so memory accounting by requested size
-//!   is accurate to within an eighth.
+//! - A cached buffer comes from the C library's allocator, is page-aligned, and belongs to one
+//!   thread's cache.
+//! - A thread caches at most [its limit](set_buffer_cache_limit) in at most [`CACHE_COUNT_MAX`]
+//!   buffers. At the limit the oldest is freed.
+//! - A cached buffer is reused only for an allocation at most an eighth smaller, so memory
+//!   accounting by requested size is accurate to within an eighth.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::UnsafeCell;
@@ -22,15 +24,15 @@ use std::ptr;
 
 use super::small;
 
-/// The range of allocation sizes that are cached. From [`MAPPED_BYTES`] up, all allocations qualify, because the C
-/// library would map each one afresh. Below that, only page-aligned ones do.
+/// The range of allocation sizes that are cached. From [`MAPPED_BYTES`] up, all allocations
+/// qualify, because the C library would map each one afresh. Below that, only page-aligned ones do.
 const BUFFER_BYTES: std::ops::RangeInclusive<usize> = PAGE_BYTES..=2 << 20;
 
 /// The size from which the C library maps fresh memory for an allocation.
 const MAPPED_BYTES: usize = 128 << 10;
 
-/// Buffers above [`BUFFER_BYTES`] are cached up to this size. Prefaulting, zeroing or copying one at once would stall the
-/// shard, so that is left to the kernel and the C library.
+/// Buffers above [`BUFFER_BYTES`] are cached up to this size. Prefaulting, zeroing or copying one
+/// at once would stall the shard, so that is left to the kernel and the C library.
 const LARGE_BUFFER_BYTES_MAX: usize = 16 << 20;
 
 /// The maximum number of buffers in a thread's cache.
@@ -41,8 +43,8 @@ const PAGE_BYTES: usize = 4096;
 /// The bytes of freed buffers that a shard caches unless [`set_buffer_cache_limit`] is called.
 pub const BUFFER_CACHE_BYTES_DEFAULT: usize = 5 << 20;
 
-/// The allocator to declare as `#[global_allocator]`. Wraps the system allocator with per-thread caches for I/O buffers
-/// and small allocations on shard threads.
+/// The allocator to declare as `#[global_allocator]`. Wraps the system allocator with per-thread
+/// caches for I/O buffers and small allocations on shard threads.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct CachingAllocator;
 
@@ -87,8 +89,9 @@ pub(crate) fn enable_thread_cache() -> ThreadCacheGuard {
     ThreadCacheGuard(())
 }
 
-/// Sets the bytes of freed buffers that the current shard keeps for reuse. To avoid page faults, this must cover the
-/// buffers that are in flight at once. A buffer above half of the limit is not cached.
+/// Sets the bytes of freed buffers that the current shard keeps for reuse. To avoid page faults,
+/// this must cover the buffers that are in flight at once. A buffer above half of the limit is not
+/// cached.
 pub fn set_buffer_cache_limit(bytes_max: usize) {
     with_cache(|cache| {
         cache.bytes_max = bytes_max;
@@ -114,8 +117,8 @@ impl Drop for ThreadCacheGuard {
 }
 
 fn with_cache<T>(work: impl FnOnce(&mut FreeList) -> T) -> T {
-    // SAFETY: the cache is thread-local, and no `work` closure in this file allocates, so there is no reentrant second
-    // reference.
+    // SAFETY: the cache is thread-local, and no `work` closure in this file allocates, so there is
+    // no reentrant second reference.
     CACHE.with(|cache| work(unsafe { &mut *cache.get() }))
 }
 
@@ -126,7 +129,8 @@ fn usable(block: *mut u8) -> usize {
 }
 
 impl FreeList {
-    /// Removes and returns the most recently freed buffer that holds `bytes` and is not much larger.
+    /// Removes and returns the most recently freed buffer that holds `bytes` and is not much
+    /// larger.
     fn take(&mut self, bytes: usize) -> Option<*mut u8> {
         let fits = bytes..=bytes + bytes / 8 + PAGE_BYTES;
         let mut cached = self.blocks[..self.count].iter();
@@ -175,8 +179,8 @@ impl FreeList {
     }
 }
 
-/// Prefaults all pages of a new buffer in one call. The buffer is about to be filled, which takes 50% longer with one
-/// fault per page. Has no effect before Linux 5.14.
+/// Prefaults all pages of a new buffer in one call. The buffer is about to be filled, which takes
+/// 50% longer with one fault per page. Has no effect before Linux 5.14.
 fn prefault(block: *mut c_void, bytes: usize) {
     // SAFETY: the pages belong to the allocation, and their contents do not change.
     let _ = unsafe { libc::madvise(block, bytes, libc::MADV_POPULATE_WRITE) };
@@ -194,16 +198,19 @@ fn is_cacheable(layout: Layout) -> bool {
         && (is_aligned || is_mapped)
 }
 
-/// Returns whether the layout is cacheable, and small enough to be prefaulted, zeroed or copied at once.
+/// Returns whether the layout is cacheable, and small enough to be prefaulted, zeroed or copied at
+/// once.
 fn is_buffer(layout: Layout) -> bool {
     is_cacheable(layout) && layout.size() <= *BUFFER_BYTES.end()
 }
 
-// SAFETY: buffers come from the C library, are page-aligned (which satisfies the layout) and are at least as large as
-// the layout. They are either freed to the C library or held by exactly one thread's cache until reused. The same holds
-// for small allocations, which have malloc's default alignment. Everything else goes to the system allocator. The
-// category depends only on the layout, so allocation and deallocation agree on it. A large buffer may also come from, or
-// be resized by, the system allocator. That is the C library's too, and the cache accepts only page-aligned blocks.
+// SAFETY: buffers come from the C library, are page-aligned (which satisfies the layout) and are at
+// least as large as the layout. They are either freed to the C library or held by exactly one
+// thread's cache until reused. The same holds for small allocations, which have malloc's default
+// alignment. Everything else goes to the system allocator. The category depends only on the layout,
+// so allocation and deallocation agree on it. A large buffer may also come from, or be resized by,
+// the system allocator. That is the C library's too, and the cache accepts only page-aligned
+// blocks.
 unsafe impl GlobalAlloc for CachingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if let Some(class) = small::class_of(layout.size(), layout.align()) {
@@ -214,7 +221,8 @@ unsafe impl GlobalAlloc for CachingAllocator {
             return unsafe { System.alloc(layout) };
         }
 
-        // Reuse a cached buffer if one fits. The same access to the thread-local tells whether this thread is a shard.
+        // Reuse a cached buffer if one fits. The same access to the thread-local tells whether this
+        // thread is a shard.
         let (cached, is_shard) = with_cache(|cache| (cache.take(layout.size()), cache.is_enabled));
         if let Some(block) = cached {
             return block;
@@ -236,7 +244,8 @@ unsafe impl GlobalAlloc for CachingAllocator {
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         if let Some(class) = small::class_of(layout.size(), layout.align()) {
-            // SAFETY: the caller upholds the `GlobalAlloc` contract, and the size class follows from the layout.
+            // SAFETY: the caller upholds the `GlobalAlloc` contract, and the size class follows
+            // from the layout.
             unsafe { small::dealloc(block, class) }
         } else if !is_cacheable(layout) {
             // SAFETY: the caller upholds the `GlobalAlloc` contract.
@@ -284,7 +293,8 @@ unsafe impl GlobalAlloc for CachingAllocator {
         if !moved.is_null() {
             // SAFETY: both allocations hold the copied length, and they are distinct.
             unsafe { ptr::copy_nonoverlapping(block, moved, layout.size().min(size)) };
-            // SAFETY: the caller owns `block` with this layout, and uses the new allocation from now on.
+            // SAFETY: the caller owns `block` with this layout, and uses the new allocation from
+            // now on.
             unsafe { self.dealloc(block, layout) };
         }
         moved

@@ -1,11 +1,12 @@
 //! A per-thread cache of small allocations, with one free list per size class.
 //!
-//! A request makes about ten small allocations. glibc's thread cache holds only seven per size and none over 1 KiB.
-//! With many requests in flight, nearly every malloc and free went to the heap, which cost a tenth of all instructions.
+//! A request makes about ten small allocations. glibc's thread cache holds only seven per size and
+//! none over 1 KiB. With many requests in flight, nearly every malloc and free went to the heap,
+//! which cost a tenth of all instructions.
 //!
-//! Invariants: an allocation has the full size of its class, whichever thread allocated it. A cached allocation belongs
-//! to one thread's cache. A thread caches at most [`CACHE_BYTES_MAX`] in total and [`CLASS_CACHE_BYTES_MAX`] per class; beyond
-//! that, allocations are freed.
+//! Invariants: an allocation has the full size of its class, whichever thread allocated it. A
+//! cached allocation belongs to one thread's cache. A thread caches at most [`CACHE_BYTES_MAX`] in
+//! total and [`CLASS_CACHE_BYTES_MAX`] per class; beyond that, allocations are freed.
 
 use std::cell::UnsafeCell;
 use std::ffi::c_void;
@@ -27,7 +28,8 @@ const CLASS_CACHE_BYTES_MAX: usize = 256 << 10;
 /// The alignment that malloc guarantees.
 const ALIGN: usize = 16;
 
-/// One thread's free lists. Each cached allocation starts with a pointer to the next one in its class.
+/// One thread's free lists. Each cached allocation starts with a pointer to the next one in its
+/// class.
 struct FreeList {
     /// Remaining cache capacity, in bytes.
     capacity_left: usize,
@@ -48,12 +50,13 @@ thread_local! {
 }
 
 fn with_cache<T>(work: impl FnOnce(&mut FreeList) -> T) -> T {
-    // SAFETY: the cache is thread-local, and no `work` closure in this file allocates, so there is no reentrant second
-    // reference.
+    // SAFETY: the cache is thread-local, and no `work` closure in this file allocates, so there is
+    // no reentrant second reference.
     CACHE.with(|cache| work(unsafe { &mut *cache.get() }))
 }
 
-/// Returns the size class of an allocation, or `None` if it is too large or overaligned. `bytes` must be nonzero.
+/// Returns the size class of an allocation, or `None` if it is too large or overaligned. `bytes`
+/// must be nonzero.
 pub(super) fn class_of(bytes: usize, align: usize) -> Option<usize> {
     if bytes > SMALL_BYTES_MAX || align > ALIGN {
         return None;

@@ -1,11 +1,11 @@
 //! An arena that stores copies of many small byte strings in shared chunks.
 //!
-//! An aligned one-block buffer costs two to three blocks of heap, however little of it is used. An [`Arena`] instead
-//! copies the useful bytes back to back into chunks that have no such overhead.
+//! An aligned one-block buffer costs two to three blocks of heap, however little of it is used. An
+//! [`Arena`] instead copies the useful bytes back to back into chunks that have no such overhead.
 //!
-//! Invariants: a chunk never grows, so its bytes never move. A chunk is freed, on any shard, once all its slices are
-//! dropped and the arena has moved on to another chunk. Until then, [`allocation_of`](super::allocation_of) returns the
-//! chunk for each of its slices.
+//! Invariants: a chunk never grows, so its bytes never move. A chunk is freed, on any shard, once
+//! all its slices are dropped and the arena has moved on to another chunk. Until then,
+//! [`allocation_of`](super::allocation_of) returns the chunk for each of its slices.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,12 +14,13 @@ use bytes::{Bytes, BytesMut};
 
 use super::remote_free::BufferOwner;
 
-/// One copied byte string may use at most 1/`PART_DIVISOR` of a chunk, which also limits the space wasted at the
-/// chunk's end.
+/// One copied byte string may use at most 1/`PART_DIVISOR` of a chunk, which also limits the space
+/// wasted at the chunk's end.
 const PART_DIVISOR: usize = 4;
 
-/// The largest length that the C library copies with vector instructions. Longer copies use `rep movsb`, which is
-/// slower on recently written memory and which valgrind counts per byte: see docs/decisions/small-requests.md.
+/// The largest length that the C library copies with vector instructions. Longer copies use
+/// `rep movsb`, which is slower on recently written memory and which valgrind counts per byte: see
+/// docs/decisions/small-requests.md.
 const COPY_STEP_BYTES: usize = 2048;
 
 /// An arena of small byte strings, stored in fixed-size chunks.
@@ -29,8 +30,8 @@ pub struct Arena {
     open: Option<Chunk>,
 }
 
-/// The chunk being filled. As in [`Part`], the chunk's address must be unregistered from its shard before its memory is
-/// freed.
+/// The chunk being filled. As in [`Part`], the chunk's address must be unregistered from its shard
+/// before its memory is freed.
 struct Chunk {
     registration: Arc<ChunkRegistration>,
     /// The unused remainder of the chunk.
@@ -45,14 +46,15 @@ pub struct ArenaSlice {
     pub is_first: bool,
 }
 
-/// A guard that keeps a chunk in its owning shard's index of live allocations until all its slices are dropped.
+/// A guard that keeps a chunk in its owning shard's index of live allocations until all its slices
+/// are dropped.
 struct ChunkRegistration {
     address: usize,
     owner: BufferOwner,
 }
 
-/// A slice of a chunk. Its fields drop in an order that unregisters the chunk's address before freeing the memory, so
-/// an address is never reused while it is still registered.
+/// A slice of a chunk. Its fields drop in an order that unregisters the chunk's address before
+/// freeing the memory, so an address is never reused while it is still registered.
 struct Part {
     _registration: Arc<ChunkRegistration>,
     bytes: Bytes,

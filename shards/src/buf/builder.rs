@@ -43,7 +43,8 @@ impl DmaBufBuilder {
     #[inline]
     pub(super) fn push(&mut self, piece: &[u8]) {
         let at = self.advance(piece.len());
-        // SAFETY: the piece fits from `at` on, and cannot overlap the buffer, of which no slice exists.
+        // SAFETY: the piece fits from `at` on, and cannot overlap the buffer, of which no slice
+        // exists.
         unsafe { std::ptr::copy_nonoverlapping(piece.as_ptr(), at, piece.len()) };
     }
 
@@ -52,7 +53,8 @@ impl DmaBufBuilder {
         let at = self.advance(count);
         // SAFETY: the `count` bytes from `at` are within the buffer, which is exclusively ours.
         unsafe { std::ptr::write_bytes(at, 0, count) };
-        // SAFETY: those bytes are now initialized, no other slice of them exists, and this one ends with the call.
+        // SAFETY: those bytes are now initialized, no other slice of them exists, and this one ends
+        // with the call.
         fill(unsafe { std::slice::from_raw_parts_mut(at, count) });
     }
 

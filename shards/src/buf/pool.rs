@@ -1,14 +1,15 @@
 //! A pool of small write buffers that are reused once their last write has completed.
 //!
-//! Invariant: in a pooled buffer, every byte past the end of its most recent contents is zero, so reuse has little to
-//! clear.
+//! Invariant: in a pooled buffer, every byte past the end of its most recent contents is zero, so
+//! reuse has little to clear.
 
 use std::rc::Rc;
 use std::sync::Arc;
 
 use super::{DmaBuf, SharedBuf};
 
-/// Limits on the number and size of pooled buffers. When the pool is full, the oldest buffer is dropped.
+/// Limits on the number and size of pooled buffers. When the pool is full, the oldest buffer is
+/// dropped.
 const COUNT_MAX: usize = 16;
 const BYTES_MAX: usize = 32 << 10;
 
@@ -29,8 +30,8 @@ struct PooledBuffer {
 }
 
 impl BufferPool {
-    /// Like [`DmaBuf::gathered`], but reuses a pooled buffer if possible. Before freezing the buffer, calls `finish` on
-    /// its filled part: the `head` zero bytes followed by the pieces.
+    /// Like [`DmaBuf::gathered`], but reuses a pooled buffer if possible. Before freezing the
+    /// buffer, calls `finish` on its filled part: the `head` zero bytes followed by the pieces.
     pub fn gathered<'a, T>(
         &mut self,
         len: usize,
@@ -44,7 +45,8 @@ impl BufferPool {
                 continue;
             }
 
-            // A buffer is free for reuse if the pool has its only reference and no write from it is in flight.
+            // A buffer is free for reuse if the pool has its only reference and no write from it is
+            // in flight.
             let Some(frozen) = Arc::get_mut(&mut buf.inner) else {
                 continue;
             };

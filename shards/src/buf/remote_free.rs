@@ -1,10 +1,10 @@
 //! Remote-free lists for memory that only its owning shard may free.
 //!
-//! Each non-simulated shard has a [`RemoteFreeList`]. A buffer dropped on another thread is put on the list. The owner frees it
-//! at its next I/O, or when woken because the list has grown large.
+//! Each non-simulated shard has a [`RemoteFreeList`]. A buffer dropped on another thread is put on
+//! the list. The owner frees it at its next I/O, or when woken because the list has grown large.
 //!
-//! Invariants: a payload is dropped only on its owner's thread. Payloads that arrive after the shard has exited are
-//! leaked, because io_uring may still reference them.
+//! Invariants: a payload is dropped only on its owner's thread. Payloads that arrive after the
+//! shard has exited are leaked, because io_uring may still reference them.
 
 use std::collections::BTreeMap;
 use std::mem::ManuallyDrop;
@@ -47,7 +47,8 @@ impl Payload {
 /// A payload queued for its owning shard. Other threads may only move it.
 struct InTransit(ManuallyDrop<Payload>);
 
-// SAFETY: other threads only move the payload. It is either unwrapped by `RemoteFreeList::free` on the owner's thread, or leaked.
+// SAFETY: other threads only move the payload. It is either unwrapped by `RemoteFreeList::free` on
+// the owner's thread, or leaked.
 unsafe impl Send for InTransit {}
 
 /// One shard's remote-free list, and the index of its live buffers.
@@ -55,10 +56,11 @@ pub(crate) struct RemoteFreeList {
     thread: ShardThreadId,
     /// Bytes on the list. Lets the shard see that the list is empty without locking.
     waiting_bytes: AtomicUsize,
-    /// The buffers waiting to be freed, or `None` after the shard has exited. Bounded by what the shard has allocated.
+    /// The buffers waiting to be freed, or `None` after the shard has exited. Bounded by what the
+    /// shard has allocated.
     list: Mutex<Option<List>>,
-    /// The address and length of every shared payload and of every [`Arena`](super::Arena) chunk. Other threads lock it
-    /// only briefly, to remove an entry.
+    /// The address and length of every shared payload and of every [`Arena`](super::Arena) chunk.
+    /// Other threads lock it only briefly, to remove an entry.
     registered: Mutex<BTreeMap<usize, usize>>,
 }
 
@@ -114,7 +116,8 @@ impl RemoteFreeList {
     pub(crate) fn allocation_of(&self, bytes: &[u8]) -> Option<(usize, usize)> {
         let registered = self.lock_registered();
 
-        // Allocations do not overlap, so only the last one that starts at or before `bytes` can contain them.
+        // Allocations do not overlap, so only the last one that starts at or before `bytes` can
+        // contain them.
         let address = bytes.as_ptr().addr();
         let (&start, &len) = registered.range(..=address).next_back()?;
         let is_contained = address + bytes.len() <= start + len;
@@ -189,8 +192,8 @@ impl RemoteFreeList {
 pub(crate) enum BufferOwner {
     /// A non-simulated shard.
     Shard(Arc<RemoteFreeList>),
-    /// No owner: the buffer was frozen in the simulator or outside any shard, so io_uring never sees it and its `Rc` is
-    /// never cloned.
+    /// No owner: the buffer was frozen in the simulator or outside any shard, so io_uring never
+    /// sees it and its `Rc` is never cloned.
     Unowned,
 }
 
@@ -215,7 +218,8 @@ impl BufferOwner {
         }
     }
 
-    /// Adds `bytes` bytes at `address` to the owner's index of live allocations, until they are unregistered.
+    /// Adds `bytes` bytes at `address` to the owner's index of live allocations, until they are
+    /// unregistered.
     pub(crate) fn register_range(&self, address: usize, bytes: usize) {
         if let BufferOwner::Shard(owner) = self {
             owner.register_range(address, bytes);

@@ -1,8 +1,8 @@
-//! A helper thread for calls that would block the event loop: directory operations, resizing files, and closing files
-//! (the last close of an unlinked file frees its blocks).
+//! A helper thread for calls that would block the event loop: directory operations, resizing files,
+//! and closing files (the last close of an unlinked file frees its blocks).
 //!
-//! Invariants: a shard's calls run in order, and still run if their future is dropped. The thread starts on the first
-//! call and may run on any of the process's CPUs.
+//! Invariants: a shard's calls run in order, and still run if their future is dropped. The thread
+//! starts on the first call and may run on any of the process's CPUs.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -33,8 +33,8 @@ pub(crate) struct Blocking {
 enum Helper {
     /// The thread has not been started yet.
     Idle,
-    /// The thread is running and takes jobs from this queue. Its callers bound the queue: a task has one call in
-    /// flight, and a file is closed once.
+    /// The thread is running and takes jobs from this queue. Its callers bound the queue: a task
+    /// has one call in flight, and a file is closed once.
     Running(Sender<Job>),
     /// The shard has shut down.
     Ended,

@@ -47,7 +47,8 @@ struct FlowState<T> {
     ready: VecDeque<T>,
     /// Whether one of the flow's tasks is being polled.
     is_served: bool,
-    /// The virtual finish time of the flow's last poll, or its start time while that poll is queued or running.
+    /// The virtual finish time of the flow's last poll, or its start time while that poll is queued
+    /// or running.
     virtual_time: Nanos,
     /// The cost of the flow's last poll.
     last_cost: Nanos,
@@ -117,7 +118,8 @@ impl<T> FairQueue<T> {
         }));
     }
 
-    /// Returns the next task and its flow. The caller must call [`FairQueue::charge`] before popping again.
+    /// Returns the next task and its flow. The caller must call [`FairQueue::charge`] before
+    /// popping again.
     pub(super) fn pop(&mut self) -> Option<(usize, T)> {
         let Reverse(next) = self.order.pop()?;
         self.clock = self.clock.max(next.start_tag);
@@ -132,8 +134,9 @@ impl<T> FairQueue<T> {
         self.flows[flow].ready.pop_front()
     }
 
-    /// Charges the flow (a client IP address) for a task poll that took `elapsed`. The charge is capped, so that the other
-    /// flows run for at most [`DEBT_NANOS_MAX`] in total, or one short poll each, before this flow runs again.
+    /// Charges the flow (a client IP address) for a task poll that took `elapsed`. The charge is
+    /// capped, so that the other flows run for at most [`DEBT_NANOS_MAX`] in total, or one short
+    /// poll each, before this flow runs again.
     pub(super) fn charge(&mut self, flow: usize, elapsed: Nanos) {
         let others = self.order.len() as u64 + 1;
         let cost = elapsed.min((DEBT_NANOS_MAX / others).max(POLL_NANOS_MIN));
@@ -161,8 +164,8 @@ impl<T> FairQueue<T> {
         let state = self.flows.get_mut(flow).map(std::mem::take);
         let state = state.unwrap_or_default();
         assert!(state.ready.is_empty(), "a task that has ended is not ready");
-        // Advance the virtual clock. Otherwise a flow that is recreated for every poll would always start ahead of
-        // long-lived flows.
+        // Advance the virtual clock. Otherwise a flow that is recreated for every poll would always
+        // start ahead of long-lived flows.
         self.clock = self.clock.max(state.virtual_time);
     }
 
@@ -181,8 +184,8 @@ mod tests {
 
     const US: Nanos = 1000;
 
-    /// Runs `count` polls of always-ready tasks with the given per-flow costs. Returns the flow and start time of each
-    /// poll.
+    /// Runs `count` polls of always-ready tasks with the given per-flow costs. Returns the flow and
+    /// start time of each poll.
     fn serve(queue: &mut FairQueue<()>, costs: &[Nanos], count: usize) -> Vec<(usize, Nanos)> {
         let mut now = 0;
         let serve = |_| {

@@ -27,8 +27,8 @@ impl Descriptor<'_> {
     }
 
     pub(crate) async fn truncate(self, len: u64) -> io::Result<()> {
-        // Duplicate the descriptor. If this future and the file are dropped before the blocking thread runs the call,
-        // the original number may already refer to another file.
+        // Duplicate the descriptor. If this future and the file are dropped before the blocking
+        // thread runs the call, the original number may already refer to another file.
         let fd = self.0.try_clone_to_owned()?;
         fs_ops::run_blocking(move || Ok(rustix::fs::ftruncate(fd, len)?)).await
     }
@@ -53,7 +53,8 @@ pub(super) async fn read_all(
     }
 
     let mut whole = read_once(pos, len).await?;
-    // A short read that ends on a block boundary is either the end of the file or a read that the kernel split.
+    // A short read that ends on a block boundary is either the end of the file or a read that the
+    // kernel split.
     while (1..len).contains(&whole.len()) && whole.len().is_multiple_of(BLOCK_BYTES) {
         let next = read_once(pos + whole.len() as u64, len - whole.len()).await?;
         if next.is_empty() {
@@ -64,7 +65,8 @@ pub(super) async fn read_all(
     Ok(whole)
 }
 
-/// Checks that the whole buffer was written. A direct write is short if the disk fills up during it.
+/// Checks that the whole buffer was written. A direct write is short if the disk fills up during
+/// it.
 pub(super) fn check_full_write(written: usize, pos: u64, buf: &[u8]) -> io::Result<()> {
     if written == buf.len() {
         return Ok(());

@@ -1,5 +1,5 @@
-//! Directory operations, run on the shard's blocking thread. A slow call delays other blocking calls, but never the
-//! event loop.
+//! Directory operations, run on the shard's blocking thread. A slow call delays other blocking
+//! calls, but never the event loop.
 
 use std::fs;
 use std::io;
@@ -12,7 +12,8 @@ use crate::context;
 use crate::dir::Entry;
 use crate::task::panic_message;
 
-/// Runs `call` on the blocking thread. A shard's calls run in order, and still run if the future is dropped.
+/// Runs `call` on the blocking thread. A shard's calls run in order, and still run if the future is
+/// dropped.
 pub(crate) async fn run_blocking<R: Send + 'static>(
     call: impl FnOnce() -> io::Result<R> + Send + 'static,
 ) -> io::Result<R> {

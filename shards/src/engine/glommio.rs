@@ -75,8 +75,8 @@ struct Inner {
     free_list: Arc<RemoteFreeList>,
     /// Whether the shard sleeps or busy-polls when idle.
     poll: crate::boot::PollMode,
-    /// Number of file operations whose future was dropped before they completed. The executor owns their buffers until
-    /// then.
+    /// Number of file operations whose future was dropped before they completed. The executor owns
+    /// their buffers until then.
     abandoned: Cell<u64>,
     /// File operations in flight.
     in_flight: Cell<u64>,
@@ -170,8 +170,9 @@ impl Shard {
         true
     }
 
-    /// Yields the CPU if a file operation is in flight. Fsyncs, and sometimes writes, run on an io_uring worker bound to
-    /// this CPU. A spinning thread would block that worker for its whole time slice of several milliseconds.
+    /// Yields the CPU if a file operation is in flight. Fsyncs, and sometimes writes, run on an
+    /// io_uring worker bound to this CPU. A spinning thread would block that worker for its whole
+    /// time slice of several milliseconds.
     fn yield_to_io_workers(&self) {
         if self.inner.in_flight.get() > 0 {
             rustix::thread::sched_yield();
@@ -243,7 +244,8 @@ impl Shard {
         self.inner.free_list.free();
     }
 
-    /// Waits up to [`DRAIN_MAX`] for the file operations that have outlived their tasks; see [`Shard::file_operation`].
+    /// Waits up to [`DRAIN_MAX`] for the file operations that have outlived their tasks; see
+    /// [`Shard::file_operation`].
     async fn drain_file_operations(&self) {
         let until = crate::now() + DRAIN_MAX;
         while self.inner.in_flight.get() > 0 && crate::now() < until {
@@ -293,8 +295,9 @@ impl Shard {
     }
 }
 
-/// A guard that counts a file operation as abandoned unless it is marked complete. A closed io_uring releases its
-/// buffers at an unknown later time, so an executor with an abandoned operation is never dropped.
+/// A guard that counts a file operation as abandoned unless it is marked complete. A closed
+/// io_uring releases its buffers at an unknown later time, so an executor with an abandoned
+/// operation is never dropped.
 struct InFlight {
     shard: Shard,
     completed: bool,

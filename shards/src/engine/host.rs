@@ -7,7 +7,8 @@ use crate::embedded::{self, Embedded};
 /// The exit code of a process ended by `fatal` (EX_IOERR).
 const FATAL_EXIT_CODE: i32 = 74;
 
-/// The origin of all instants. It is process-wide, so instants from different shards are comparable.
+/// The origin of all instants. It is process-wide, so instants from different shards are
+/// comparable.
 static BASE_NANOS: AtomicU64 = AtomicU64::new(0);
 
 /// A kernel clock whose value is non-negative and fits in `u64` nanoseconds (584 years).
@@ -22,7 +23,8 @@ pub(crate) enum Clock {
 }
 
 impl Clock {
-    /// Reads the clock, in nanoseconds. Calls the C library, which also works under valgrind, where the vDSO is hidden.
+    /// Reads the clock, in nanoseconds. Calls the C library, which also works under valgrind, where
+    /// the vDSO is hidden.
     pub(crate) fn nanos(self) -> u64 {
         let mut time = libc::timespec {
             tv_sec: 0,
@@ -37,7 +39,8 @@ impl Clock {
     }
 }
 
-/// Sets the clock's origin to now, unless it is already set. Each shard calls this before reading the clock.
+/// Sets the clock's origin to now, unless it is already set. Each shard calls this before reading
+/// the clock.
 pub(crate) fn begin() {
     let now = Clock::Monotonic.nanos();
     let _first = BASE_NANOS.compare_exchange(0, now, Ordering::AcqRel, Ordering::Acquire);
@@ -54,7 +57,8 @@ pub(crate) fn wall_clock_ms() -> i64 {
 pub(crate) fn random_u64() -> u64 {
     let mut bytes = [0; 8];
     let got = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
-    // `getrandom` waits until the kernel has entropy, and then never returns short for up to 256 bytes.
+    // `getrandom` waits until the kernel has entropy, and then never returns short for up to 256
+    // bytes.
     assert_eq!(got, Ok(bytes.len()), "getrandom failed");
     u64::from_ne_bytes(bytes)
 }

@@ -1,5 +1,5 @@
-//! Staging memory (memory that survives a process kill) for the non-simulated engines: memory-mapped files backed by
-//! the page cache.
+//! Staging memory (memory that survives a process kill) for the non-simulated engines:
+//! memory-mapped files backed by the page cache.
 
 use std::ffi::c_void;
 use std::fs;
@@ -14,12 +14,12 @@ use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
 use super::fs_ops::run_blocking;
 
-/// statfs(2) magic numbers of the file systems that overwrite in place: tmpfs, ext4 and XFS. On others, a store to the
-/// mapping may need new space, and kills the process if there is none.
+/// statfs(2) magic numbers of the file systems that overwrite in place: tmpfs, ext4 and XFS. On
+/// others, a store to the mapping may need new space, and kills the process if there is none.
 const IN_PLACE_FILE_SYSTEMS: [u32; 3] = [0x0102_1994, 0xef53, 0x5846_5342];
 
-/// Permissions of a staging file: owner only, because records may be confidential and the directory is shared by all
-/// users.
+/// Permissions of a staging file: owner only, because records may be confidential and the directory
+/// is shared by all users.
 const MODE: u32 = 0o600;
 
 /// A mapped file, unmapped when dropped.
@@ -46,11 +46,11 @@ impl Mapped {
     pub(crate) fn write(&self, at: usize, from: &[u8]) {
         // SAFETY: `at` lies within the mapping.
         let to = unsafe { self.data.add(at) };
-        // SAFETY: the range lies within the writable mapping. The mapping is never read here and no reference to it
-        // exists, so `from` cannot overlap it.
+        // SAFETY: the range lies within the writable mapping. The mapping is never read here and no
+        // reference to it exists, so `from` cannot overlap it.
         unsafe { to.copy_from_nonoverlapping(NonNull::from(from).cast(), from.len()) };
-        // Keep stores in program order, because if this process is killed, its successor reads whatever was stored so
-        // far.
+        // Keep stores in program order, because if this process is killed, its successor reads
+        // whatever was stored so far.
         compiler_fence(Ordering::SeqCst);
     }
 }
@@ -98,7 +98,8 @@ fn map(file: &fs::File, bytes: usize) -> io::Result<Mapped> {
     fallocate(file, FallocateFlags::empty(), 0, bytes as u64)?;
 
     let access = ProtFlags::READ | ProtFlags::WRITE;
-    // SAFETY: this creates a new mapping, at an address chosen by the kernel, of a fully allocated file.
+    // SAFETY: this creates a new mapping, at an address chosen by the kernel, of a fully allocated
+    // file.
     let data = unsafe { mmap(null_mut(), bytes, access, MapFlags::SHARED, file, 0)? };
     let data = NonNull::new(data.cast()).ok_or(io::ErrorKind::OutOfMemory)?;
     Ok(Mapped { data, bytes })

@@ -1,16 +1,18 @@
 //! The RLIMIT_MEMLOCK requirements of glommio and io_uring.
 //!
-//! Registered memory counts against the limit, summed over all of the user's processes. So do the rings themselves, on
-//! kernels before 5.12 and again on recent ones.
+//! Registered memory counts against the limit, summed over all of the user's processes. So do the
+//! rings themselves, on kernels before 5.12 and again on recent ones.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::boot::{BootError, Engine};
 
-/// The lowest RLIMIT_MEMLOCK with which glommio starts. It checks this even for root, to whom the limit does not apply.
+/// The lowest RLIMIT_MEMLOCK with which glommio starts. It checks this even for root, to whom the
+/// limit does not apply.
 const GLOMMIO_FLOOR_BYTES: u64 = 512 * 1024;
 
-/// Locked memory per `glommio` shard: three rings of 128 entries, each with 64 KiB of registered memory.
+/// Locked memory per `glommio` shard: three rings of 128 entries, each with 64 KiB of registered
+/// memory.
 const GLOMMIO_SHARD_BYTES: u64 = 256 * 1024;
 
 /// Locked memory per `uring` shard, in pages of 4 KiB: 16 KiB of submission entries, 36 KiB for the

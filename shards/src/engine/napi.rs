@@ -1,12 +1,14 @@
-//! NAPI busy polling (Linux 6.9): before a shard sleeps, the kernel polls the receive queues of its sockets, instead of
-//! waiting for the network card's interrupt. See Documentation/networking/napi.rst in the kernel's sources.
+//! NAPI busy polling (Linux 6.9): before a shard sleeps, the kernel polls the receive queues of its
+//! sockets, instead of waiting for the network card's interrupt. See
+//! Documentation/networking/napi.rst in the kernel's sources.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 
 const IORING_REGISTER_NAPI: libc::c_uint = 27;
 
-/// The kernel's `io_uring_napi`. With zeros in its other fields, the kernel tracks the sockets' queues.
+/// The kernel's `io_uring_napi`. With zeros in its other fields, the kernel tracks the sockets'
+/// queues.
 #[repr(C)]
 struct RingParams {
     busy_poll_us: u32,
@@ -29,7 +31,8 @@ pub(super) fn enable_for_ring(ring: RawFd, busy_poll_us: u32) -> io::Result<()> 
         busy_poll_us,
         other_fields: [0; 3],
     };
-    // SAFETY: the kernel reads and writes one `io_uring_napi`, and rejects a descriptor that is not a ring.
+    // SAFETY: the kernel reads and writes one `io_uring_napi`, and rejects a descriptor that is not
+    // a ring.
     check(unsafe {
         libc::syscall(
             libc::SYS_io_uring_register,

@@ -1,7 +1,9 @@
-//! Tailwater's own executor: an event loop over tasks, timers and I/O completions on each shard's thread.
+//! Tailwater's own executor: an event loop over tasks, timers and I/O completions on each shard's
+//! thread.
 //!
-//! The `uring` and `epoll` engines share this executor and differ only in their I/O backend ([`kernel`]). All use of
-//! io_uring and epoll is in this module. For the rationale, see docs/decisions/uring-engine.md and epoll-engine.md.
+//! The `uring` and `epoll` engines share this executor and differ only in their I/O backend
+//! ([`kernel`]). All use of io_uring and epoll is in this module. For the rationale, see
+//! docs/decisions/uring-engine.md and epoll-engine.md.
 //!
 //! - [`queue`]: the run queue, and wakeups from other threads.
 //! - scheduler.rs: fair scheduling of client tasks, built on fair_queue.rs.
@@ -11,8 +13,8 @@
 //! - event_loop.rs: the event loop.
 //! - [`mod@file`], [`net`]: the implementations of the public file and socket types.
 //!
-//! Invariant: everything except [`queue::RunQueue`] and the jobs that [`kernel`] gives to worker threads stays on the
-//! shard's thread.
+//! Invariant: everything except [`queue::RunQueue`] and the jobs that [`kernel`] gives to worker
+//! threads stays on the shard's thread.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -72,7 +74,8 @@ struct Inner {
     /// Whether the shard sleeps or busy-polls when idle.
     poll: crate::PollMode,
     spinning: AdaptiveSpin,
-    /// Whether the file I/O workers run on this shard's CPU, so that the shard must sleep to let them run.
+    /// Whether the file I/O workers run on this shard's CPU, so that the shard must sleep to let
+    /// them run.
     shares_with_workers: bool,
 }
 
@@ -160,7 +163,8 @@ impl Shard {
     }
 }
 
-/// A task's future together with its registration. Wrapping it in an async block instead would store the future twice.
+/// A task's future together with its registration. Wrapping it in an async block instead would
+/// store the future twice.
 struct RegisteredTask<F> {
     /// Declared first, so that it is dropped before the task is unregistered.
     future: F,
@@ -172,8 +176,8 @@ impl<F: Future> Future for RegisteredTask<F> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        // SAFETY: `future` is structurally pinned: nothing moves it out, and this type has no manual `Unpin` or `Drop`
-        // impl.
+        // SAFETY: `future` is structurally pinned: nothing moves it out, and this type has no
+        // manual `Unpin` or `Drop` impl.
         unsafe { self.map_unchecked_mut(|task| &mut task.future) }.poll(cx)
     }
 }

@@ -21,8 +21,8 @@ const KERNEL_MIN: (u32, u32) = (5, 8);
 /// The queue size of the ring that is created only to test io_uring.
 const PROBE_RING_ENTRIES: u32 = 8;
 
-/// Checks that this process can create the io_uring instances of `engine` for `shards` shards. Raises
-/// the locked memory limit if necessary, unless the shards are embedded.
+/// Checks that this process can create the io_uring instances of `engine` for `shards` shards.
+/// Raises the locked memory limit if necessary, unless the shards are embedded.
 pub(crate) fn rings(engine: Engine, shards: usize, is_embedded: bool) -> Result<(), BootError> {
     let needed_bytes = memlock::needed_bytes(engine, shards);
     if is_embedded {
@@ -83,8 +83,8 @@ pub(super) fn version(release: &str) -> Option<(u32, u32)> {
     Some((major, minor))
 }
 
-/// Returns an error for a kernel that is too old, on which glommio would terminate the process. An unparsable release
-/// is accepted.
+/// Returns an error for a kernel that is too old, on which glommio would terminate the process. An
+/// unparsable release is accepted.
 fn check_kernel_release(release: &str) -> Result<(), BootError> {
     match version(release) {
         Some(version) if version < KERNEL_MIN => Err(BootError::KernelTooOld {
@@ -112,7 +112,8 @@ pub(crate) fn direct_io(dir: &Path) -> Result<(), BootError> {
     }
 }
 
-/// Returns whether `dir` supports direct I/O, using only an unnamed file. Fails with `Unsupported` without O_TMPFILE.
+/// Returns whether `dir` supports direct I/O, using only an unnamed file. Fails with `Unsupported`
+/// without O_TMPFILE.
 pub(crate) fn unnamed_direct_io(dir: &Path) -> io::Result<bool> {
     match try_open_unnamed(dir) {
         Ok(()) => Ok(true),

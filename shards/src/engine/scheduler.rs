@@ -20,8 +20,9 @@ use super::fair_queue::FairQueue;
 
 pub(super) type Nanos = u64;
 
-/// The most CPU time that other flows (client IP addresses) may use before a flow whose last poll was long runs again.
-/// This penalty is capped because the flow may not be at fault: the machine can pause in the middle of a poll.
+/// The most CPU time that other flows (client IP addresses) may use before a flow whose last poll
+/// was long runs again. This penalty is capped because the flow may not be at fault: the machine
+/// can pause in the middle of a poll.
 pub(super) const DEBT_NANOS_MAX: Nanos = 20_000_000;
 
 /// The time slice for client tasks between two I/O polls.
@@ -76,7 +77,8 @@ impl<T> Default for FairScheduler<T> {
 }
 
 impl<T> FairScheduler<T> {
-    /// Registers a task for `address`. Returns the flow id, which is valid until [`FairScheduler::leave`].
+    /// Registers a task for `address`. Returns the flow id, which is valid until
+    /// [`FairScheduler::leave`].
     pub(super) fn join(&mut self, address: IpAddr) -> usize {
         let flows = &mut self.flows;
         let insert_flow = || flows.insert(Flow { address, tasks: 0 });
@@ -144,8 +146,9 @@ impl<T> FairScheduler<T> {
         Some(task)
     }
 
-    /// Calls [`FairScheduler::charge`] and then [`FairScheduler::pop`]. As a shortcut, if the flow being served is in
-    /// the interactive queue and no other flow is waiting, returns that flow's next ready task without charging it.
+    /// Calls [`FairScheduler::charge`] and then [`FairScheduler::pop`]. As a shortcut, if the flow
+    /// being served is in the interactive queue and no other flow is waiting, returns that flow's
+    /// next ready task without charging it.
     pub(super) fn pop_after(&mut self, elapsed: Nanos) -> Option<T> {
         if let Some(served) = self.served
             && served.is_interactive
@@ -204,7 +207,8 @@ mod tests {
 
     #[test]
     fn interactive_flow_has_priority_without_starving_bulk_flows() {
-        // 200 always-busy flows, and one interactive flow that wants more CPU time than any of them gets.
+        // 200 always-busy flows, and one interactive flow that wants more CPU time than any of them
+        // gets.
         let mut flows = FairScheduler::default();
         for number in 0..200 {
             let id = flows.join(address(number));

@@ -92,7 +92,8 @@ impl Descriptor<'_> {
         Ok(Duration::from_millis(info.tcpi_last_data_recv.into()))
     }
 
-    /// Returns whether the peer has closed its side or the connection is broken. Earlier data may still be unread.
+    /// Returns whether the peer has closed its side or the connection is broken. Earlier data may
+    /// still be unread.
     pub(crate) fn peer_has_closed(self) -> io::Result<bool> {
         let ended = PollFlags::RDHUP | PollFlags::ERR | PollFlags::HUP;
         let mut requested = [PollFd::from_borrowed_fd(self.0, PollFlags::RDHUP)];
@@ -108,7 +109,8 @@ impl Descriptor<'_> {
         Ok(count)
     }
 
-    /// Appends up to `bytes_max` of the bytes that have arrived to the spare capacity of `buf`, without blocking.
+    /// Appends up to `bytes_max` of the bytes that have arrived to the spare capacity of `buf`,
+    /// without blocking.
     pub(crate) fn try_append(self, buf: &mut Vec<u8>, bytes_max: usize) -> io::Result<usize> {
         let spare = &mut buf.spare_capacity_mut()[..bytes_max];
         let count = rustix::io::retry_on_intr(|| {

@@ -16,22 +16,23 @@ use super::host::{self, Clock};
 use crate::busy_time::{self, BusyTime};
 use crate::counters::{Counter, count};
 
-/// A poll longer than this counts as a stall. Everything else on the shard waits for it, including other connections'
-/// acknowledgements.
+/// A poll longer than this counts as a stall. Everything else on the shard waits for it, including
+/// other connections' acknowledgements.
 const STALL_THRESHOLD: Duration = Duration::from_millis(10);
 
-/// The maximum number of stalls logged per second. At that rate, stalls already take a fifth of the shard's time.
-/// Further stalls are counted and reported in the next log line.
+/// The maximum number of stalls logged per second. At that rate, stalls already take a fifth of the
+/// shard's time. Further stalls are counted and reported in the next log line.
 const LOGS_PER_SECOND_MAX: u32 = 20;
 
 /// The length of the window in which [`LOGS_PER_SECOND_MAX`] applies.
 const LOG_WINDOW_NANOS: u64 = 1_000_000_000;
 
-/// The awake time between two samples of the thread's CPU time. A poll at least this long also triggers a sample, to
-/// detect preemption.
+/// The awake time between two samples of the thread's CPU time. A poll at least this long also
+/// triggers a sample, to detect preemption.
 const SAMPLE_INTERVAL_NANOS: u64 = 1_000_000;
 
-/// The CPU time that a shard that sleeps when idle is assumed to spend in the kernel between two event loop iterations.
+/// The CPU time that a shard that sleeps when idle is assumed to spend in the kernel between two
+/// event loop iterations.
 const KERNEL_WORK_NANOS: u64 = 20_000;
 
 /// The most recent sample of the thread's CPU time, and when it was taken.
@@ -129,8 +130,8 @@ impl StallDetector {
         self.is_idle_poll.set(true);
     }
 
-    /// Samples the thread's CPU time. Returns how long the thread was preempted while polling tasks since the last
-    /// sample.
+    /// Samples the thread's CPU time. Returns how long the thread was preempted while polling tasks
+    /// since the last sample.
     fn sample_cpu_time(&self, now: u64) -> u64 {
         let cpu_nanos = Clock::ThreadCpu.nanos();
         let sample = self.sample.replace(CpuSample {
@@ -144,7 +145,8 @@ impl StallDetector {
         polling_nanos.saturating_sub(cpu_nanos - sample.cpu_nanos)
     }
 
-    /// Reports a long poll if it is a stall. Returns the poll's CPU time, which excludes preemption.
+    /// Reports a long poll if it is a stall. Returns the poll's CPU time, which excludes
+    /// preemption.
     #[cold]
     fn handle_long_poll(&self, name: &'static str, now: u64, elapsed: u64) -> u64 {
         let preempted = self.sample_cpu_time(now).min(elapsed);

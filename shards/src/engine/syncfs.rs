@@ -1,4 +1,5 @@
-//! Syncs many files with one syncfs(2), where that is as safe as an fsync of each and does not take long.
+//! Syncs many files with one syncfs(2), where that is as safe as an fsync of each and does not take
+//! long.
 
 use std::fs;
 use std::io;
@@ -14,7 +15,8 @@ const SUPPORTED_FILE_SYSTEMS: [u32; 2] = [0xef53, 0x5846_5342];
 /// The first Linux version in which syncfs reports a failed journal commit.
 const KERNEL_MIN: (u32, u32) = (5, 17);
 
-/// The most dirty page cache with which syncfs is used, because it also waits for other processes' data.
+/// The most dirty page cache with which syncfs is used, because it also waits for other processes'
+/// data.
 const DIRTY_KIB_MAX: u64 = 64 << 10;
 
 /// See [`crate::dir::try_sync_file_system`].

@@ -3,7 +3,8 @@
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The id of a thread that runs or has run a shard. Unlike thread-local addresses, ids are never reused.
+/// The id of a thread that runs or has run a shard. Unlike thread-local addresses, ids are never
+/// reused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ShardThreadId(u64);
 

@@ -36,8 +36,8 @@ pub(crate) trait ThreadEngine: 'static {
     /// Runs all checks that can fail before any thread is spawned.
     fn prepare(cfg: &RunConfig) -> Result<Self::Prepared, BootError>;
 
-    /// Runs one shard on its thread, inside its context: reports readiness through `thread`, waits for the other
-    /// shards, and runs `main`. Returns the panic message if `main` panics.
+    /// Runs one shard on its thread, inside its context: reports readiness through `thread`, waits
+    /// for the other shards, and runs `main`. Returns the panic message if `main` panics.
     fn run_shard(
         thread: &ShardThread,
         prepared: Arc<Self::Prepared>,
@@ -248,8 +248,8 @@ impl ShardThread {
         context
     }
 
-    /// Reports that the shard is ready, and blocks until all are. Returns false if another shard failed and this one
-    /// must exit.
+    /// Reports that the shard is ready, and blocks until all are. Returns false if another shard
+    /// failed and this one must exit.
     pub(crate) fn wait_until_all_ready(&self) -> bool {
         self.started.report(Ok(()));
         self.barrier.wait()

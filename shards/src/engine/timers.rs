@@ -17,7 +17,8 @@ use slab::Slab;
 
 use super::host;
 
-/// The longest single sleep. A deadline may be further away than the kernel's timeout can represent.
+/// The longest single sleep. A deadline may be further away than the kernel's timeout can
+/// represent.
 const SLEEP_MAX: Duration = Duration::from_secs(3_600);
 
 /// A time longer than any iteration of an event loop is expected to take.

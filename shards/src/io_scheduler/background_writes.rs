@@ -30,7 +30,8 @@ use crate::time::{Instant, now, sleep_until};
 pub(super) const STEP_BYTES_MIN: u64 = 32 << 10;
 const STEP_BYTES_MAX: u64 = 1 << 20;
 
-/// The size of a [merged](WriteDemand::merged) step. It is moderate, because other shards use the same device.
+/// The size of a [merged](WriteDemand::merged) step. It is moderate, because other shards use the
+/// same device.
 const MERGED_STEP_BYTES: u64 = 128 << 10;
 
 /// The pause after the smallest step, during which the WAL has the device to itself.
@@ -46,7 +47,8 @@ const CATCH_UP_MS: u64 = 64;
 /// The factor by which a writer with a deadline exceeds the rate that would just meet the deadline.
 const DEADLINE_SPEEDUP: u64 = 4;
 
-/// The WAL headroom below which writes are urgent. A fast device fills this much in a few milliseconds.
+/// The WAL headroom below which writes are urgent. A fast device fills this much in a few
+/// milliseconds.
 const HEADROOM_BYTES_MIN: u64 = 2 << 20;
 
 /// How fast a background writer must proceed.
@@ -71,7 +73,8 @@ impl WriteDemand {
         step_bytes_min: OPERATION_BYTES_MAX as u64,
     };
 
-    /// Returns the demand for `backlog` bytes, when `headroom` more bytes can be appended before appends block.
+    /// Returns the demand for `backlog` bytes, when `headroom` more bytes can be appended before
+    /// appends block.
     pub fn for_backlog(backlog: u64, headroom: u64) -> Self {
         Self::at_rate(backlog / CATCH_UP_MS, headroom)
     }
@@ -126,7 +129,8 @@ pub struct WriteStep {
 }
 
 impl WriteStep {
-    /// Returns a step for a range of `range_bytes`. Higher rates first shorten the pause, and then enlarge the write.
+    /// Returns a step for a range of `range_bytes`. Higher rates first shorten the pause, and then
+    /// enlarge the write.
     pub(super) fn new(device: Arc<IoDevice>, demand: WriteDemand, range_bytes: u64) -> Self {
         let Some(bytes_per_ms) = demand.bytes_per_ms else {
             return Self {
@@ -151,7 +155,8 @@ impl WriteStep {
         let bytes = single_step_bytes * merged_steps;
         let pause_min = PAUSE * merged_steps as u32 / steps_per_ms as u32;
 
-        // Other writers may lengthen the pause up to the time that this step may take at the demanded rate.
+        // Other writers may lengthen the pause up to the time that this step may take at the
+        // demanded rate.
         let period = Duration::from_micros(1000 * bytes / bytes_per_ms.max(1));
         Self {
             bytes,

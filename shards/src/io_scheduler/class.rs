@@ -43,10 +43,11 @@ impl IoClass {
         }
     }
 
-    /// Returns the class's limit on in-flight operations across all shards, or `None` if it is unlimited.
+    /// Returns the class's limit on in-flight operations across all shards, or `None` if it is
+    /// unlimited.
     ///
-    /// An NVMe device serves a few dozen requests in parallel. Further requests queue inside it and delay WAL writes,
-    /// so the limits add up to 64.
+    /// An NVMe device serves a few dozen requests in parallel. Further requests queue inside it and
+    /// delay WAL writes, so the limits add up to 64.
     pub const fn device_in_flight_max(self) -> Option<u64> {
         match self {
             IoClass::Wal | IoClass::Bypass => None,
@@ -57,9 +58,9 @@ impl IoClass {
         }
     }
 
-    /// Returns the minimum fraction of time, in thousandths, that the class may run when it is throttled because
-    /// acknowledgements are late. WAL space must still be freed, and consumers that are nearly caught up must not fall
-    /// behind.
+    /// Returns the minimum fraction of time, in thousandths, that the class may run when it is
+    /// throttled because acknowledgements are late. WAL space must still be freed, and consumers
+    /// that are nearly caught up must not fall behind.
     pub(super) const fn share_min(self) -> u32 {
         match self {
             IoClass::Wal | IoClass::Bypass => FULL_SHARE,
@@ -91,7 +92,8 @@ impl IoClass {
     }
 }
 
-/// One class's I/O counters on one shard since startup. Failed operations are counted, with zero bytes.
+/// One class's I/O counters on one shard since startup. Failed operations are counted, with zero
+/// bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct ClassStats {
     /// Completed reads.

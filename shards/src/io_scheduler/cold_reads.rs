@@ -30,10 +30,12 @@ const IDLE_NANOS_MAX: u64 = 1_000_000_000;
 /// The number of intervals between WAL writes after which the WAL counts as idle.
 const IDLE_INTERVALS: u64 = 2;
 
-/// The latest WAL write contributes 1/`LATENCY_SMOOTHING` to the moving average of WAL write durations.
+/// The latest WAL write contributes 1/`LATENCY_SMOOTHING` to the moving average of WAL write
+/// durations.
 const LATENCY_SMOOTHING: u64 = 8;
 
-/// The maximum time that a cold read waits for a gap between WAL writes, however slow the previous read was.
+/// The maximum time that a cold read waits for a gap between WAL writes, however slow the previous
+/// read was.
 const WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// A WAL write that overlaps a cold read counts as delayed if it takes this many times as long as
@@ -47,10 +49,12 @@ const PROBE_WRITES: u32 = 256;
 /// The maximum number of concurrent cold reads while the WAL is active.
 const DEPTH_MAX: u64 = 8;
 
-/// The granularity of [`ColdReadLimit::wal_idle_from_nanos`], so that WAL writes seldom write to its cache line.
+/// The granularity of [`ColdReadLimit::wal_idle_from_nanos`], so that WAL writes seldom write to
+/// its cache line.
 const IDLE_STEP_NANOS: u64 = 10_000_000;
 
-/// A device's limit on concurrent cold reads, which all shards adjust. A race only loses one adjustment.
+/// A device's limit on concurrent cold reads, which all shards adjust. A race only loses one
+/// adjustment.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(super) struct ColdReadLimit {
@@ -95,7 +99,8 @@ pub(super) struct ColdReadQueue {
     limit: Arc<ColdReadLimit>,
     wal_writes_in_flight: Cell<u32>,
     last_wal_write_began: Cell<Option<Instant>>,
-    /// The longest recent interval between WAL writes. It shrinks by the time that passes with shorter intervals.
+    /// The longest recent interval between WAL writes. It shrinks by the time that passes with
+    /// shorter intervals.
     wal_interval_nanos: Cell<u64>,
     /// The moving average of a WAL write's duration without cold reads, or 0 if unknown.
     usual_wal_nanos: Cell<u64>,
@@ -105,7 +110,8 @@ pub(super) struct ColdReadQueue {
     read_duration: Cell<Duration>,
 }
 
-/// A guard that marks an operation as in flight until it is dropped, with the operation's start time.
+/// A guard that marks an operation as in flight until it is dropped, with the operation's start
+/// time.
 pub(super) enum InFlight<'a> {
     Wal(&'a ColdReadQueue, Instant),
     Read(&'a ColdReadQueue, Instant),
@@ -123,7 +129,8 @@ impl ColdReadQueue {
         }
     }
 
-    /// Returns how many cold reads may run concurrently on the device, or `None` if every WAL is idle.
+    /// Returns how many cold reads may run concurrently on the device, or `None` if every WAL is
+    /// idle.
     pub(super) fn depth_max(&self) -> Option<u64> {
         let is_wal_idle = now().as_nanos() >= self.limit.wal_idle_from_nanos.load(Relaxed);
         if is_wal_idle {
@@ -176,7 +183,8 @@ impl ColdReadQueue {
         let usual = self.usual_wal_nanos.get();
         let overlapped_read = self.limit.has_read_since(began);
 
-        // Average the writes that no read overlapped. A fast write always counts, because a continuous reader overlaps every write, and a stale average would never be corrected.
+        // Average the writes that no read overlapped. A fast write always counts, because a
+        // continuous reader overlaps every write, and a stale average would never be corrected.
         if !overlapped_read || nanos < usual || usual == 0 {
             let average = if usual == 0 { nanos } else { usual };
             self.usual_wal_nanos
@@ -216,7 +224,8 @@ impl ColdReadQueue {
 }
 
 impl Drop for InFlight<'_> {
-    /// Ends the operation. There is no clock if the shard has exited and its tasks are being dropped.
+    /// Ends the operation. There is no clock if the shard has exited and its tasks are being
+    /// dropped.
     fn drop(&mut self) {
         match *self {
             InFlight::Wal(queue, began) => queue.end_wal_write(began),

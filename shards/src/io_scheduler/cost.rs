@@ -5,7 +5,8 @@ use std::ops::{Index, IndexMut};
 /// The largest transfer that cloud volumes count as one operation.
 pub(crate) const OPERATION_BYTES_MAX: usize = 256 << 10;
 
-/// The rate of WAL writes at which an append waits about as long for the next write as a write takes on a cloud volume.
+/// The rate of WAL writes at which an append waits about as long for the next write as a write
+/// takes on a cloud volume.
 const WAL_WRITES_PER_S_PER_SHARD: f64 = 750.0;
 
 /// Something of which a device provides a limited amount per second.
@@ -29,7 +30,8 @@ impl IoResource {
         }
     }
 
-    /// Returns the lowest supported limit per second. Below it, requests and heartbeats would time out.
+    /// Returns the lowest supported limit per second. Below it, requests and heartbeats would time
+    /// out.
     pub const fn limit_min(self) -> u64 {
         match self {
             IoResource::Operations => 100,
@@ -106,13 +108,15 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    /// The cost of syncing a file that has grown: a journal commit, which concurrent syncs partly share.
+    /// The cost of syncing a file that has grown: a journal commit, which concurrent syncs partly
+    /// share.
     const JOURNAL_COMMIT: Cost = Cost {
         operations: 2,
         bytes: 8 << 10,
     };
 
-    /// Returns the cost. Syncing the WAL costs nothing extra, because it overwrites allocated blocks.
+    /// Returns the cost. Syncing the WAL costs nothing extra, because it overwrites allocated
+    /// blocks.
     pub(super) fn cost(self, is_wal: bool) -> Cost {
         let len = match self {
             Operation::Read(len) | Operation::Write(len) | Operation::DurableWrite(len) => len,

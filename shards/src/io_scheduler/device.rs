@@ -47,7 +47,8 @@ const QUEUED_NANOS_MIN: u64 = 400_000;
 /// The fraction of its limit from which a resource counts as used up.
 const EXHAUSTED_FROM: f64 = 0.85;
 
-/// The fraction of the bandwidth above which scarce bandwidth stays scarce. Below this fraction, twice the load fits.
+/// The fraction of the bandwidth above which scarce bandwidth stays scarce. Below this fraction,
+/// twice the load fits.
 const SCARCE_ABOVE: f64 = 0.45;
 
 /// How long bandwidth counts as scarce after the last window that showed it to be scarce.
@@ -191,10 +192,12 @@ impl IoDevice {
             && now().as_nanos() < self.bandwidth_scarce_until_nanos.load(Relaxed)
     }
 
-    /// Returns the best size for a background write that is in no hurry, from 32 to 256 KiB. Small writes delay the WAL
-    /// least on a fast device. On a distant device, or one with few IOPS, they only waste operations.
+    /// Returns the best size for a background write that is in no hurry, from 32 to 256 KiB. Small
+    /// writes delay the WAL least on a fast device. On a distant device, or one with few IOPS, they
+    /// only waste operations.
     pub(super) fn step_bytes(&self) -> u64 {
-        // A write should transfer what a modest device could transfer during the fastest write so far.
+        // A write should transfer what a modest device could transfer during the fastest write so
+        // far.
         let for_latency = self.writes.0.load(Relaxed) / MODEST_NANOS_PER_BYTE;
 
         // A write should also be large enough that the IOPS limit does not restrict the bandwidth.
@@ -259,7 +262,8 @@ impl IoDevice {
             .sum()
     }
 
-    /// Ends the current window at `now` (in nanoseconds), and updates the estimates and the budgets.
+    /// Ends the current window at `now` (in nanoseconds), and updates the estimates and the
+    /// budgets.
     #[cold]
     fn end_window(&self, now: u64) {
         // Another shard may be ending the window, or may just have ended it.
@@ -281,7 +285,8 @@ impl IoDevice {
         });
         let is_throttled = PerResource::from_fn(|resource| self.take_is_throttled(resource));
 
-        // By Little's law, the total latency over the window's length is the mean number of operations in flight.
+        // By Little's law, the total latency over the window's length is the mean number of
+        // operations in flight.
         let is_busy =
             samples >= SAMPLES_MIN && 10 * latency_nanos >= BUSY_DEPTH_TENTHS_MIN * length_nanos;
         let window = Window {
@@ -312,7 +317,8 @@ impl IoDevice {
         is_throttled
     }
 
-    /// Records which resources were used up in a window that ended at `now`, and whether bandwidth is scarce.
+    /// Records which resources were used up in a window that ended at `now`, and whether bandwidth
+    /// is scarce.
     fn record_exhaustion(
         &self,
         estimation: &mut Estimation,
@@ -328,7 +334,8 @@ impl IoDevice {
                 estimation.exhausted[resource] += Duration::from_nanos(length_nanos);
             }
 
-            // Bandwidth becomes scarce when it is used up, and stays scarce until twice the load would fit.
+            // Bandwidth becomes scarce when it is used up, and stays scarce until twice the load
+            // would fit.
             let stays_scarce =
                 used > SCARCE_ABOVE && self.is_bandwidth_scarce(|| Instant::from_nanos(now));
             if resource == IoResource::Bytes && (is_exhausted || stays_scarce) {

@@ -14,7 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::sync::{Permit, Semaphore};
 
-/// The number of shards that have operations of one class in flight or waiting. Clones share the count.
+/// The number of shards that have operations of one class in flight or waiting. Clones share the
+/// count.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BusyShards(Arc<AtomicU64>);
 
@@ -48,8 +49,8 @@ impl DeviceLimit {
         self.busy_shards.0.load(Ordering::Relaxed) as u32
     }
 
-    /// Waits in FIFO order until this shard has fewer operations in flight than its part of the limit, which
-    /// `depth_max` can lower. One operation is always allowed.
+    /// Waits in FIFO order until this shard has fewer operations in flight than its part of the
+    /// limit, which `depth_max` can lower. One operation is always allowed.
     pub(super) async fn acquire(&self, depth_max: Option<u64>) -> DeviceSlot<'_> {
         // The shard counts as busy from its first operation on.
         self.operations.update(|operations| operations + 1);

@@ -18,7 +18,8 @@ use crate::ShardId;
 use crate::sync::Semaphore;
 use crate::time::{Instant, now, sleep, sleep_until};
 
-/// The shortest sleep. WAL writes keep postponing a reservation, which would otherwise wake its shard ever more often.
+/// The shortest sleep. WAL writes keep postponing a reservation, which would otherwise wake its
+/// shard ever more often.
 const SLEEP_MIN: Duration = Duration::from_micros(100);
 
 /// One shard's access to a device.
@@ -92,7 +93,8 @@ impl DeviceQueue {
             })
     }
 
-    /// Returns the reservation for the next WAL write, and makes one of `cost` if there is none yet.
+    /// Returns the reservation for the next WAL write, and makes one of `cost` if there is none
+    /// yet.
     pub(super) fn reserve_wal_write(&self, cost: Cost) -> WalReservation {
         if let Some(reservation) = self.next_wal_write.get() {
             return reservation;
@@ -116,12 +118,14 @@ impl DeviceQueue {
         }
     }
 
-    /// Waits for a WAL write's reservation, and then postpones all other operations by the write's cost.
+    /// Waits for a WAL write's reservation, and then postpones all other operations by the write's
+    /// cost.
     async fn acquire_for_wal(&self, cost: Cost) {
         let reservation = self.reserve_wal_write(cost);
         self.next_wal_write.set(None);
 
-        // The batch may have grown since its reservation. Reserve the difference too, but let it delay later writes instead of this write.
+        // The batch may have grown since its reservation. Reserve the difference too, but let it
+        // delay later writes instead of this write.
         let growth =
             Cost::from_fn(|resource| cost[resource].saturating_sub(reservation.cost[resource]));
         self.reserve_for_wal(growth);

@@ -1,8 +1,9 @@
 //! A duty-cycle limiter that throttles an I/O class by pausing after each operation.
 //!
-//! With a share of a quarter, the class is active a quarter of the time: a 1 ms operation is followed by a 3 ms pause
-//! in which no operation of the class starts. Concurrent operations each add their fraction of the pause. Unlike a
-//! concurrency limit, this throttles sequential and parallel readers equally.
+//! With a share of a quarter, the class is active a quarter of the time: a 1 ms operation is
+//! followed by a 3 ms pause in which no operation of the class starts. Concurrent operations each
+//! add their fraction of the pause. Unlike a concurrency limit, this throttles sequential and
+//! parallel readers equally.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -16,7 +17,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The maximum accumulated pause.
 const TOTAL_PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// The interval at which a paused operation rechecks its class's allowed share of the time, which may have been raised.
+/// The interval at which a paused operation rechecks its class's allowed share of the time, which
+/// may have been raised.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The duty-cycle state of one I/O class.
@@ -38,8 +40,8 @@ pub(crate) struct DutyCycleGuard<'a> {
 }
 
 impl DutyCycle {
-    /// Waits for the current pause to end and starts an operation. Calls `share` on every recheck, and returns `None`
-    /// as soon as the class is unthrottled.
+    /// Waits for the current pause to end and starts an operation. Calls `share` on every recheck,
+    /// and returns `None` as soon as the class is unthrottled.
     pub(super) async fn begin(&self, share: impl Fn() -> u32) -> Option<DutyCycleGuard<'_>> {
         loop {
             let current_share = share();

@@ -44,7 +44,8 @@ const TOLERANCE: f64 = 0.04;
 /// The weight of a known limit, relative to a window that confirms it, when the two are averaged.
 const KNOWN_LIMIT_WEIGHT: f64 = 3.0;
 
-/// The fraction of the allowed rate from which the scheduler, and not the device, determines the rate.
+/// The fraction of the allowed rate from which the scheduler, and not the device, determines the
+/// rate.
 const PACED_FROM: f64 = 0.98;
 
 /// The relative spread of rates that a run of saturated windows may have, for each window after the
@@ -67,20 +68,25 @@ const UNEVEN_WINDOWS_MIN: usize = 8;
 /// The [utilization](Estimator::utilization) from which a resource may be the one that has run out.
 const SUSPECT_FROM: f64 = 0.8;
 
-/// After a resource has been refuted, the other resource is blamed if its utilization exceeds this fraction of the refuted resource's utilization.
+/// After a resource has been refuted, the other resource is blamed if its utilization exceeds this
+/// fraction of the refuted resource's utilization.
 const AFTER_REFUTATION_FRACTION: f64 = 0.5;
 
-/// A limit is doubtful, and is probed at once, if the other resource may have been the one that ran out. At saturation that resource must have been above the first fraction of its [`TYPICAL`] limit, and it must since have fallen below the second fraction of that rate.
+/// A limit is doubtful, and is probed at once, if the other resource may have been the one that ran
+/// out. At saturation that resource must have been above the first fraction of its [`TYPICAL`]
+/// limit, and it must since have fallen below the second fraction of that rate.
 const DOUBT_TYPICAL_FRACTION_MIN: f64 = 0.5;
 const DOUBT_REMAINING_FRACTION_MAX: f64 = 0.25;
 
-/// A small cloud volume's limits. Until more is known, their ratio decides which resource has run out.
+/// A small cloud volume's limits. Until more is known, their ratio decides which resource has run
+/// out.
 const TYPICAL: PerResource<f64> = PerResource {
     operations: 3_000.0,
     bytes: (125 << 20) as f64,
 };
 
-/// The range of the number of windows between two probes, and between two attempts to limit a slow device.
+/// The range of the number of windows between two probes, and between two attempts to limit a slow
+/// device.
 const BACKOFF_WINDOWS_MIN: u32 = 10;
 const BACKOFF_WINDOWS_MAX: u32 = 300;
 
@@ -97,7 +103,8 @@ const PROBE_FACTOR_MAX: f64 = 2.0;
 /// The fraction of a new limit that is used until the device's queue is gone.
 const DRAIN_UTILIZATION: f64 = 0.7;
 
-/// Draining has failed after this many windows in which the latency fell by less than [`DRAIN_PROGRESS_MIN`].
+/// Draining has failed after this many windows in which the latency fell by less than
+/// [`DRAIN_PROGRESS_MIN`].
 const DRAIN_ATTEMPTS: u32 = 4;
 const DRAIN_PROGRESS_MIN: Duration = Duration::from_millis(10);
 
@@ -128,7 +135,8 @@ struct Estimate {
     windows_left: u32,
 }
 
-/// The phase after a limit has been measured, in which the resource is used less until the device's queue is gone.
+/// The phase after a limit has been measured, in which the resource is used less until the device's
+/// queue is gone.
 #[derive(Clone, Copy, Debug)]
 struct Drain {
     resource: IoResource,
@@ -178,7 +186,8 @@ impl Estimator {
         Some((limit as f64 * utilization) as u64)
     }
 
-    /// Returns the lower of the configured limit and the `value` of the estimate, as far as they exist.
+    /// Returns the lower of the configured limit and the `value` of the estimate, as far as they
+    /// exist.
     fn bounded(&self, resource: IoResource, value: impl Fn(Estimate) -> f64) -> Option<u64> {
         let estimated = self.estimates[resource].map(|estimate| value(estimate) as u64);
         match (estimated, self.configured[resource]) {
@@ -236,7 +245,8 @@ impl Estimator {
         None
     }
 
-    /// Returns whether the scheduler, and not the device, determined the resource's rate in this window. Such a rate is constant, but says nothing about the device's limit.
+    /// Returns whether the scheduler, and not the device, determined the resource's rate in this
+    /// window. Such a rate is constant, but says nothing about the device's limit.
     fn is_paced(&self, resource: IoResource, window: &Window) -> bool {
         let Some(allowed) = self.rate(resource) else {
             return false;
@@ -244,12 +254,14 @@ impl Estimator {
         window.is_throttled[resource] && window.rates[resource] >= PACED_FROM * allowed as f64
     }
 
-    /// Sets a limit and starts a drain if a saturated window agrees with the known limit, or with the `run` of saturated windows before it. Otherwise the window only extends the run.
+    /// Sets a limit and starts a drain if a saturated window agrees with the known limit, or with
+    /// the `run` of saturated windows before it. Otherwise the window only extends the run.
     fn measure(&mut self, resource: IoResource, window: &Window, mut run: Vec<PerResource<f64>>) {
         run.truncate(RUN_WINDOWS_MAX - 1);
         run.insert(0, window.rates);
 
-        // One window confirms a known limit, and the next probe then comes later. A different limit needs a steady run, and is probed at once.
+        // One window confirms a known limit, and the next probe then comes later. A different limit
+        // needs a steady run, and is probed at once.
         let rate = window.rates[resource];
         let mut hold_windows = 0;
         let measured = match self.estimates[resource] {
@@ -344,7 +356,8 @@ impl Estimator {
         self.ignored_windows_left = self.backoff_windows;
     }
 
-    /// Raises a limit that has held operations back for long enough, and drops it once it is far exceeded.
+    /// Raises a limit that has held operations back for long enough, and drops it once it is far
+    /// exceeded.
     fn probe(&mut self, resource: IoResource, window: &Window) {
         if !window.is_throttled[resource] {
             return;
@@ -353,7 +366,8 @@ impl Estimator {
             return;
         };
 
-        // Hold the limit for a while, unless it is doubtful: the other resource may have been the one that ran out, and is now used much less.
+        // Hold the limit for a while, unless it is doubtful: the other resource may have been the
+        // one that ran out, and is now used much less.
         let other = resource.other();
         let other_at_saturation = estimate.saturated_at[other];
         let is_doubtful = other_at_saturation > TYPICAL[other] * DOUBT_TYPICAL_FRACTION_MIN
@@ -373,7 +387,8 @@ impl Estimator {
     }
 }
 
-/// Returns the mean rate of the longest steady sequence of the newest windows in `run`, or `None` if there is no such sequence of at least `windows_min` windows.
+/// Returns the mean rate of the longest steady sequence of the newest windows in `run`, or `None`
+/// if there is no such sequence of at least `windows_min` windows.
 fn steady_rate(run: &[PerResource<f64>], resource: IoResource, windows_min: usize) -> Option<f64> {
     for count in (windows_min..=run.len()).rev() {
         let windows = &run[..count];
@@ -394,7 +409,8 @@ fn is_steady(windows: &[PerResource<f64>], resource: IoResource) -> bool {
         return true;
     }
 
-    // Large operations make single windows uneven, so the two halves of a long run may agree instead.
+    // Large operations make single windows uneven, so the two halves of a long run may agree
+    // instead.
     if windows.len() < UNEVEN_WINDOWS_MIN {
         return false;
     }
@@ -415,7 +431,8 @@ fn back_off(windows: u32) -> u32 {
 mod tests {
     use super::*;
 
-    /// Shows the estimator saturated windows with these operations and MiB per second, as measured on a gp3 volume.
+    /// Shows the estimator saturated windows with these operations and MiB per second, as measured
+    /// on a gp3 volume.
     fn observe(estimator: &mut Estimator, rates: &[(u32, u32)], is_bandwidth_throttled: bool) {
         for (operations, mib) in rates {
             estimator.observe(&Window {

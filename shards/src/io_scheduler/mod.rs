@@ -91,8 +91,8 @@ pub fn io_stats() -> IoStats {
     context::with(|context| context.io.stats())
 }
 
-/// Tells the current shard's scheduler the `limits` of the data directory's device. If `wal_dir` is on another file
-/// system, files that are opened there from now on get budgets of their own.
+/// Tells the current shard's scheduler the `limits` of the data directory's device. If `wal_dir` is
+/// on another file system, files that are opened there from now on get budgets of their own.
 ///
 /// # Errors
 /// Fails if there is a `wal_dir` and either directory cannot be examined.

@@ -22,10 +22,12 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 
-/// The unused time that each queue may catch up on. It absorbs late timers, and must stay below a device's own burst.
+/// The unused time that each queue may catch up on. It absorbs late timers, and must stay below a
+/// device's own burst.
 const BURST_NANOS: i64 = 4_000_000;
 
-/// While other operations are waiting, a WAL write reserves this multiple of its own time, which leaves half of the rate to them.
+/// While other operations are waiting, a WAL write reserves this multiple of its own time, which
+/// leaves half of the rate to them.
 const CONTENDED_WAL_FACTOR: i64 = 2;
 
 const NANOS_PER_S: u64 = 1_000_000_000;

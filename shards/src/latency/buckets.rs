@@ -1,7 +1,7 @@
 //! The fixed log-linear buckets of all latency histograms.
 //!
-//! There are eight buckets per power of two, so a bucket's width is at most an eighth of its value. Below 2 µs, buckets
-//! are 256 ns wide. The last bucket also holds everything above 4.5 minutes.
+//! There are eight buckets per power of two, so a bucket's width is at most an eighth of its value.
+//! Below 2 µs, buckets are 256 ns wide. The last bucket also holds everything above 4.5 minutes.
 
 /// Number of buckets.
 pub(super) const BUCKETS: usize = 224;
@@ -34,7 +34,8 @@ pub(super) fn bucket_starts_at(bucket: usize) -> u64 {
     }
 }
 
-/// Returns a bucket's exclusive upper bound in nanoseconds. For the open-ended last bucket, returns the nominal bound.
+/// Returns a bucket's exclusive upper bound in nanoseconds. For the open-ended last bucket, returns
+/// the nominal bound.
 pub(super) fn bucket_ends_at(bucket: usize) -> u64 {
     // Invert `bucket_of` for the next bucket, which starts where this bucket ends.
     let next = bucket as u64 + 1;

@@ -1,11 +1,11 @@
 //! Per-shard histograms of request latency, in total and by stage.
 //!
-//! Each histogram cell is an atomic counter that only its shard writes and any thread may read. Recording is a few
-//! plain adds, and reading costs the shard nothing. Request kinds are opaque numbers here; the reader maps them to
-//! names.
+//! Each histogram cell is an atomic counter that only its shard writes and any thread may read.
+//! Recording is a few plain adds, and reading costs the shard nothing. Request kinds are opaque
+//! numbers here; the reader maps them to names.
 //!
-//! Limits: a kind's histograms (about 40 KiB) are allocated on its first use, and there are at most [`KINDS_MAX`]
-//! kinds. Memory does not grow after that.
+//! Limits: a kind's histograms (about 40 KiB) are allocated on its first use, and there are at most
+//! [`KINDS_MAX`] kinds. Memory does not grow after that.
 
 mod buckets;
 mod packed;
@@ -58,7 +58,8 @@ impl StageTimes {
         self.slowest_node = node;
     }
 
-    /// Returns the node for which [`Stage::Replication`] waited longest, or `None` if the request skipped that stage.
+    /// Returns the node for which [`Stage::Replication`] waited longest, or `None` if the request
+    /// skipped that stage.
     pub fn slowest_node(&self) -> Option<i32> {
         self.of(Stage::Replication).map(|_| self.slowest_node)
     }
@@ -86,8 +87,8 @@ fn zeros<const N: usize>() -> [AtomicU64; N] {
     std::array::from_fn(|_| AtomicU64::new(0))
 }
 
-/// Adds to one atomic counter of a histogram. Only the owning shard may call this; with a single writer, a separate
-/// load and store cannot lose an update.
+/// Adds to one atomic counter of a histogram. Only the owning shard may call this; with a single
+/// writer, a separate load and store cannot lose an update.
 fn add(cell: &AtomicU64, count: u64) {
     cell.store(
         cell.load(Ordering::Relaxed).wrapping_add(count),
@@ -128,7 +129,8 @@ impl Kind {
 /// One shard's histograms, indexed by request kind.
 struct Row(Box<[OnceLock<Box<Kind>>]>);
 
-/// The latency histograms of all shards in a process. Clones share the histograms, and any thread may read them.
+/// The latency histograms of all shards in a process. Clones share the histograms, and any thread
+/// may read them.
 #[derive(Clone)]
 pub struct Latencies {
     rows: Arc<[Row]>,
@@ -204,14 +206,15 @@ impl Histogram {
         self.counts.iter().sum()
     }
 
-    /// Returns the number of samples below `nanos`, which must be a bucket boundary. All powers of two from 256 up are
-    /// boundaries.
+    /// Returns the number of samples below `nanos`, which must be a bucket boundary. All powers of
+    /// two from 256 up are boundaries.
     pub fn count_below(&self, nanos: u64) -> u64 {
         let last = bucket_of(nanos.saturating_sub(1));
         self.counts.iter().take(last + 1).sum()
     }
 
-    /// Returns the lower bound, upper bound (both in nanoseconds) and count of each non-empty bucket.
+    /// Returns the lower bound, upper bound (both in nanoseconds) and count of each non-empty
+    /// bucket.
     pub fn buckets(&self) -> impl Iterator<Item = (u64, u64, u64)> + '_ {
         let nonempty = self
             .counts
@@ -293,7 +296,8 @@ impl Snapshot {
         }
     }
 
-    /// Returns the bucket that contains the `percent` percentile, or `None` if there are no requests.
+    /// Returns the bucket that contains the `percent` percentile, or `None` if there are no
+    /// requests.
     pub fn at_percentile(&self, percent: f64) -> Option<PercentileBucket> {
         let count = self.count();
         if count == 0 {

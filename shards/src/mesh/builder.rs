@@ -1,4 +1,5 @@
-//! Creates the endpoints of a mesh (request-reply messaging between shards), which are then moved to their shards.
+//! Creates the endpoints of a mesh (request-reply messaging between shards), which are then moved
+//! to their shards.
 
 use std::fmt;
 use std::rc::Rc;
@@ -9,11 +10,12 @@ use super::handle::Mesh;
 use super::link::{Links, links};
 use crate::{ShardId, shard, spawn};
 
-/// Creates a mesh of `shards` shards for requests `Q` and replies `A`. Returns one endpoint per shard, in shard order.
+/// Creates a mesh of `shards` shards for requests `Q` and replies `A`. Returns one endpoint per
+/// shard, in shard order.
 ///
-/// A shard has at most `capacity` requests in flight to each other shard. There are `shards * (shards - 1)` rings. Each
-/// has `2 * capacity` slots (rounded up to a power of two) that fit the larger of `Q` and `A`. Ring memory is touched
-/// only when used.
+/// A shard has at most `capacity` requests in flight to each other shard. There are
+/// `shards * (shards - 1)` rings. Each has `2 * capacity` slots (rounded up to a power of two) that
+/// fit the larger of `Q` and `A`. Ring memory is touched only when used.
 pub fn mesh<Q: Send + 'static, A: Send + 'static>(
     shards: u16,
     capacity: usize,
@@ -43,8 +45,8 @@ impl<Q: Send + 'static, A: Send + 'static> UnattachedMesh<Q, A> {
         self.me
     }
 
-    /// Attaches the endpoint and starts the task that drains its inbound messages. Panics unless called on the
-    /// endpoint's own shard.
+    /// Attaches the endpoint and starts the task that drains its inbound messages. Panics unless
+    /// called on the endpoint's own shard.
     pub fn attach(self) -> Mesh<Q, A> {
         assert_eq!(
             self.me,

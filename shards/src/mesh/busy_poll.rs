@@ -1,9 +1,10 @@
 //! Busy-polling for the drain task, which reads a spinning shard's messages from other shards.
 //!
-//! Instead of sleeping, the task stays ready, and every other ready task runs between two of its polls. This is many
-//! times cheaper for both the sending and the receiving shard: no wakeup is needed, and the engine does not poll for
-//! I/O in between. To delay I/O by no more than a few microseconds, the task allows an I/O poll after every
-//! [`POLLS_PER_IO_POLL`] polls, which together take about as long as one I/O poll.
+//! Instead of sleeping, the task stays ready, and every other ready task runs between two of its
+//! polls. This is many times cheaper for both the sending and the receiving shard: no wakeup is
+//! needed, and the engine does not poll for I/O in between. To delay I/O by no more than a few
+//! microseconds, the task allows an I/O poll after every [`POLLS_PER_IO_POLL`] polls, which
+//! together take about as long as one I/O poll.
 
 use std::task::Context;
 use std::time::Duration;
@@ -20,8 +21,8 @@ pub(super) struct BusyPoll {
     polls: u32,
     /// Whether a message has arrived since the last empty poll.
     had_activity: bool,
-    /// With `PollMode::Adaptive`, the time at which to stop polling and sleep. `None` if no message has arrived since the
-    /// last sleep.
+    /// With `PollMode::Adaptive`, the time at which to stop polling and sleep. `None` if no message
+    /// has arrived since the last sleep.
     until: Option<Instant>,
 }
 
@@ -41,8 +42,8 @@ impl BusyPoll {
         self.had_activity = true;
     }
 
-    /// Handles an empty poll. Returns true if the task has been rescheduled to poll again, and false if it should
-    /// sleep.
+    /// Handles an empty poll. Returns true if the task has been rescheduled to poll again, and
+    /// false if it should sleep.
     pub(super) fn poll_again(&mut self, cx: &mut Context<'_>) -> bool {
         let poll = self.poll;
         match poll {

@@ -2,7 +2,8 @@
 
 use std::ops::Deref;
 
-/// A value on its own cache lines. Aligned to 128 bytes, because current x86 cores prefetch lines in pairs.
+/// A value on its own cache lines. Aligned to 128 bytes, because current x86 cores prefetch lines
+/// in pairs.
 #[repr(align(128))]
 pub(super) struct CacheLine<T>(pub(super) T);
 

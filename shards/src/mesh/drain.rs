@@ -24,16 +24,17 @@ const MESSAGES_PER_PEER: usize = 32;
 /// Number of messages handled before yielding to the shard's other tasks.
 const POLL_MESSAGES: usize = 256;
 
-/// The time spent handling messages before yielding to other tasks and I/O. Needed in addition to the count, because
-/// one message may be expensive.
+/// The time spent handling messages before yielding to other tasks and I/O. Needed in addition to
+/// the count, because one message may be expensive.
 const POLL_MAX: Duration = Duration::from_micros(250);
 
-/// The drain task's future. Completes when this shard's endpoint is closed, and closes the endpoint if dropped earlier.
+/// The drain task's future. Completes when this shard's endpoint is closed, and closes the endpoint
+/// if dropped earlier.
 pub(super) struct Drain<Q: 'static, A: 'static> {
     endpoint: Rc<Endpoint<Q, A>>,
     busy_poll: BusyPoll,
-    /// The sender of the latest message. It stays active while its ring is empty, so that two shards that exchange
-    /// messages do not write to each other's inboxes.
+    /// The sender of the latest message. It stays active while its ring is empty, so that two
+    /// shards that exchange messages do not write to each other's inboxes.
     last_sender: Option<ShardId>,
 }
 
@@ -86,7 +87,8 @@ impl<Q, A> Drain<Q, A> {
         !self.endpoint.active_peers().any(Peer::has_work)
     }
 
-    /// Busy-polls or prepares to sleep after finding no messages. Returns false if a message has arrived meanwhile.
+    /// Busy-polls or prepares to sleep after finding no messages. Returns false if a message has
+    /// arrived meanwhile.
     fn idle(&mut self, cx: &mut Context<'_>) -> bool {
         if self.busy_poll.poll_again(cx) {
             return true;

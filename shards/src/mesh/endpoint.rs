@@ -49,8 +49,8 @@ pub struct MeshStats {
     pub messages_sent: u64,
     /// Number of sent messages that had to wake the receiving shard.
     pub wakes: u64,
-    /// Number of requests that had to wait for a flow-control credit, because too many were in flight to the same
-    /// shard.
+    /// Number of requests that had to wait for a flow-control credit, because too many were in
+    /// flight to the same shard.
     pub credit_waits: u64,
     /// Number of times that an inbound ring was polled for messages.
     pub ring_polls: u64,
@@ -65,7 +65,8 @@ pub(super) struct Endpoint<Q, A> {
     inbox: Arc<Inbox>,
     replies: Rc<Replies<A>>,
     handler: RefCell<Option<Handler<Q, A>>>,
-    /// Requests that arrived before a handler was set. Bounded by the peers' limits on in-flight requests.
+    /// Requests that arrived before a handler was set. Bounded by the peers' limits on in-flight
+    /// requests.
     early_requests: RefCell<VecDeque<EarlyRequest<Q>>>,
     messages_sent: Cell<u64>,
     wakes: Cell<u64>,
@@ -87,7 +88,8 @@ pub(super) struct Peer<Q, A> {
 }
 
 impl<Q, A> Peer<Q, A> {
-    /// Returns whether the peer has sent a message, or has left the mesh and is yet to be disconnected.
+    /// Returns whether the peer has sent a message, or has left the mesh and is yet to be
+    /// disconnected.
     pub(super) fn has_work(&self) -> bool {
         !self.link.is_empty() || (self.link.is_finished() && !self.credits.is_closed())
     }
@@ -157,7 +159,8 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         self.replies.entries_in_use()
     }
 
-    /// Returns the peer for `shard`, or `None` for this shard itself. Panics if there is no such shard.
+    /// Returns the peer for `shard`, or `None` for this shard itself. Panics if there is no such
+    /// shard.
     fn peer(&self, shard: ShardId) -> Option<&Peer<Q, A>> {
         assert!(shard.0 < self.shards(), "{shard} of {}", self.shards());
         // Peers are in shard order, without an entry for this shard.
@@ -202,8 +205,8 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         reply
     }
 
-    /// Calls this shard's own handler directly, without a ring or a credit. The caller must limit the number of such
-    /// requests.
+    /// Calls this shard's own handler directly, without a ring or a credit. The caller must limit
+    /// the number of such requests.
     fn send_to_self(self: &Rc<Self>, request: Q) -> PendingReply<A> {
         if self.is_closed() {
             return self.replies.closed();
@@ -297,11 +300,13 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
             replied: false,
         };
 
-        // Call the handler, and poll its future once, because many futures complete without waiting.
+        // Call the handler, and poll its future once, because many futures complete without
+        // waiting.
         let result = catch_unwind(AssertUnwindSafe(|| match handler(from, request) {
             MeshReply::Now(reply) => MeshReply::Now(reply),
             MeshReply::Later(mut future) => {
-                // A no-op waker is enough: a pending future is polled again immediately by its own task.
+                // A no-op waker is enough: a pending future is polled again immediately by its own
+                // task.
                 let mut cx = Context::from_waker(Waker::noop());
                 match future.as_mut().poll(&mut cx) {
                     Poll::Ready(reply) => MeshReply::Now(reply),
@@ -360,7 +365,8 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         }
         self.replies.fail_all(self.me);
 
-        // Drop the handler and the unhandled requests with nothing borrowed, because their destructors may send.
+        // Drop the handler and the unhandled requests with nothing borrowed, because their
+        // destructors may send.
         let handler = self.handler.borrow_mut().take();
         let early_requests = std::mem::take(&mut *self.early_requests.borrow_mut());
         drop(handler);
@@ -375,8 +381,8 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
     }
 }
 
-/// A guard for a request that still needs a reply. If dropped without one, after a panic or a cancellation, it sends
-/// the caller an error.
+/// A guard for a request that still needs a reply. If dropped without one, after a panic or a
+/// cancellation, it sends the caller an error.
 struct ReplyGuard<Q: 'static, A: 'static> {
     endpoint: Rc<Endpoint<Q, A>>,
     from: ShardId,

@@ -9,8 +9,9 @@ use super::endpoint::{Endpoint, MeshReply, MeshStats};
 use super::reply::{MeshClosed, PendingReply};
 use crate::{ShardId, Task};
 
-/// This shard's handle for cross-shard requests. The shard leaves the mesh when the last clone is dropped, or on
-/// [`close`](Self::close). A handler that owns a clone forms a reference cycle, so call `close` in that case.
+/// This shard's handle for cross-shard requests. The shard leaves the mesh when the last clone is
+/// dropped, or on [`close`](Self::close). A handler that owns a clone forms a reference cycle, so
+/// call `close` in that case.
 pub struct Mesh<Q: 'static, A: 'static> {
     pub(super) handle: Rc<Handle<Q, A>>,
 }
@@ -53,17 +54,19 @@ impl<Q: 'static, A: 'static> Mesh<Q, A> {
         }
     }
 
-    /// Sends `request` to shard `to` and returns once it is queued. Each in-flight request holds a flow-control credit; if
-    /// none is free, senders wait for one in the order in which they were first polled. A request to this shard calls
-    /// the handler directly and needs no credit.
+    /// Sends `request` to shard `to` and returns once it is queued. Each in-flight request holds a
+    /// flow-control credit; if none is free, senders wait for one in the order in which they were
+    /// first polled. A request to this shard calls the handler directly and needs no credit.
     ///
-    /// The reply is [`MeshClosed`] if the target has left the mesh. Panics if there is no such shard.
+    /// The reply is [`MeshClosed`] if the target has left the mesh. Panics if there is no such
+    /// shard.
     pub async fn send(&self, to: ShardId, request: Q) -> PendingReply<A> {
         self.handle.endpoint.send(to, request, false).await
     }
 
-    /// Like [`send`](Self::send), but if `is_urgent`, the request may use the [reserved](Self::reserve_credits) credits,
-    /// and gets a credit before ordinary requests that are waiting.
+    /// Like [`send`](Self::send), but if `is_urgent`, the request may use the
+    /// [reserved](Self::reserve_credits) credits, and gets a credit before ordinary requests that
+    /// are waiting.
     pub fn send_with_urgency(
         &self,
         to: ShardId,
@@ -81,7 +84,8 @@ impl<Q: 'static, A: 'static> Mesh<Q, A> {
         self.handle.endpoint.reserve_credits(credits);
     }
 
-    /// Like [`send`](Self::send), but returns `request` if no credit is free or other senders are waiting.
+    /// Like [`send`](Self::send), but returns `request` if no credit is free or other senders are
+    /// waiting.
     pub fn try_send(&self, to: ShardId, request: Q) -> Result<PendingReply<A>, Q> {
         self.handle.endpoint.try_send(to, request)
     }
@@ -91,16 +95,17 @@ impl<Q: 'static, A: 'static> Mesh<Q, A> {
         self.handle.endpoint.send(to, request, false).await.await
     }
 
-    /// Installs `handler`, which receives each request and its source shard. The handler and the first poll of its
-    /// future run in request order. A future that is still pending continues in its own task. A panic is logged, and
-    /// the caller gets [`MeshClosed`].
+    /// Installs `handler`, which receives each request and its source shard. The handler and the
+    /// first poll of its future run in request order. A future that is still pending continues in
+    /// its own task. A panic is logged, and the caller gets [`MeshClosed`].
     ///
     /// Requests that arrived earlier are handled now. Panics if called twice.
     pub fn serve(&self, handler: impl Fn(ShardId, Q) -> LocalBoxFuture<'static, A> + 'static) {
         self.serve_replies(move |from, request| MeshReply::Later(handler(from, request)));
     }
 
-    /// Like [`serve`](Self::serve), for handlers that can often reply immediately. [`MeshReply::Now`] does not allocate.
+    /// Like [`serve`](Self::serve), for handlers that can often reply immediately.
+    /// [`MeshReply::Now`] does not allocate.
     pub fn serve_replies(&self, handler: impl Fn(ShardId, Q) -> MeshReply<A> + 'static) {
         self.handle.endpoint.serve(Rc::new(handler));
     }
@@ -120,8 +125,8 @@ impl<Q: 'static, A: 'static> Mesh<Q, A> {
         self.handle.endpoint.stats()
     }
 
-    /// Leaves the mesh. Unhandled requests are dropped, and pending calls to and from this shard fail with
-    /// [`MeshClosed`]. Handlers that are already running continue.
+    /// Leaves the mesh. Unhandled requests are dropped, and pending calls to and from this shard
+    /// fail with [`MeshClosed`]. Handlers that are already running continue.
     pub fn close(&self) {
         self.handle.endpoint.close();
     }

@@ -1,12 +1,12 @@
 //! The state through which peers tell a shard that they have sent it messages.
 //!
-//! A shard polls only the rings of its *active* senders, so receiving a message costs the same with any number of
-//! shards. A sender activates itself after each push, and the receiver deactivates it when its ring is empty. While a
-//! sender stays active, neither side writes to the set.
+//! A shard polls only the rings of its *active* senders, so receiving a message costs the same with
+//! any number of shards. A sender activates itself after each push, and the receiver deactivates it
+//! when its ring is empty. While a sender stays active, neither side writes to the set.
 //!
-//! No message is missed. The sender has a `SeqCst` fence between its push and its load of the set, and the receiver has
-//! one between clearing the bit and checking the ring again. So either the sender sees the cleared bit, or the receiver
-//! sees the message, and whichever does sets the bit.
+//! No message is missed. The sender has a `SeqCst` fence between its push and its load of the set,
+//! and the receiver has one between clearing the bit and checking the ring again. So either the
+//! sender sees the cleared bit, or the receiver sees the message, and whichever does sets the bit.
 
 use super::cache_line::CacheLine;
 use super::sync::{AtomicU64, Ordering, fence};
@@ -30,8 +30,8 @@ impl Inbox {
         }
     }
 
-    /// Activates `sender` and wakes the receiver if it is asleep. Returns true if this call woke it. Call this after
-    /// pushing to the ring or closing it.
+    /// Activates `sender` and wakes the receiver if it is asleep. Returns true if this call woke
+    /// it. Call this after pushing to the ring or closing it.
     pub(super) fn notify(&self, sender: ShardId) -> bool {
         let (word, bit) = self.bit_of(sender);
         fence(Ordering::SeqCst);
@@ -43,7 +43,8 @@ impl Inbox {
         self.wake_cell.notify_after_fence()
     }
 
-    /// Deactivates `sender`, unless `has_work` then finds something in its ring. Only the receiver may call this.
+    /// Deactivates `sender`, unless `has_work` then finds something in its ring. Only the receiver
+    /// may call this.
     pub(super) fn deactivate(&self, sender: ShardId, has_work: impl FnOnce() -> bool) {
         let (word, bit) = self.bit_of(sender);
         word.fetch_and(!bit, Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! A link to one peer shard: an outbound message ring, an inbound message ring, and the peer's `Inbox`.
+//! A link to one peer shard: an outbound message ring, an inbound message ring, and the peer's
+//! `Inbox`.
 
 use super::inbox::Inbox;
 use super::reply::ReplySlot;
@@ -6,7 +7,8 @@ use super::ring::{Consumer, Producer, ring};
 use super::sync::Arc;
 use crate::ShardId;
 
-/// A ring message: a request from the sending shard, or its reply to one of the receiver's requests.
+/// A ring message: a request from the sending shard, or its reply to one of the receiver's
+/// requests.
 pub(super) enum Message<Q, A> {
     Request(ReplySlot, Q),
     Reply(ReplySlot, A),
@@ -40,8 +42,8 @@ impl<Q, A> Link<Q, A> {
         }
     }
 
-    /// Sends a message, and returns true if that woke the peer. Panics if the ring is full, which credit-based flow
-    /// control prevents.
+    /// Sends a message, and returns true if that woke the peer. Panics if the ring is full, which
+    /// credit-based flow control prevents.
     pub(super) fn push(&self, message: Message<Q, A>) -> bool {
         if self.out.push(message).is_err() {
             unreachable!("a credit reserves a slot for a request and one for its reply");

@@ -1,11 +1,11 @@
 //! The mesh: request-reply messaging between shards.
 //!
-//! [`mesh()`] creates one endpoint per shard, and each shard attaches its endpoint to get a [`Mesh`].
-//! The mesh consists of one bounded single-producer, single-consumer ring per ordered pair of
-//! shards, and one inbox per shard that tells which rings have messages. Each shard runs a *drain
-//! task* that reads its inbound rings, passes requests to the handler, and completes the futures
-//! that wait for replies. Coalescing readiness flags ([`ReadySet`]) are a cheaper alternative to
-//! messages. The mesh is generic over the message types.
+//! [`mesh()`] creates one endpoint per shard, and each shard attaches its endpoint to get a
+//! [`Mesh`]. The mesh consists of one bounded single-producer, single-consumer ring per ordered
+//! pair of shards, and one inbox per shard that tells which rings have messages. Each shard runs a
+//! *drain task* that reads its inbound rings, passes requests to the handler, and completes the
+//! futures that wait for replies. Coalescing readiness flags ([`ReadySet`]) are a cheaper
+//! alternative to messages. The mesh is generic over the message types.
 //!
 //! The lock-free parts are [`ring`], [`inbox`], [`wake_cell`] and [`ready_set`]; `tests/loom`
 //! model-checks them together with the links and credits.

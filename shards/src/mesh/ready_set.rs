@@ -1,11 +1,13 @@
 //! Cross-shard readiness flags: which partitions have new data, and how many bytes in total.
 //!
-//! A delayed fetch creates a [`ReadySet`] with one slot per partition and gives each partition's owning shard a
-//! [`ReadyMarker`], with which it marks its slot when data arrives. Marks coalesce: any number of them before the next
-//! [`ReadySet::take`] become one bit and one byte total. The waiter is woken only when the total reaches its threshold.
+//! A delayed fetch creates a [`ReadySet`] with one slot per partition and gives each partition's
+//! owning shard a [`ReadyMarker`], with which it marks its slot when data arrives. Marks coalesce:
+//! any number of them before the next [`ReadySet::take`] become one bit and one byte total. The
+//! waiter is woken only when the total reaches its threshold.
 //!
-//! No mark is lost. A marker sets its bit before adding its bytes, and `take` reads the total before clearing the bits.
-//! So `reset_total` subtracts only bytes whose bits `take` has visited, and the others stay in the total.
+//! No mark is lost. A marker sets its bit before adding its bytes, and `take` reads the total
+//! before clearing the bits. So `reset_total` subtracts only bytes whose bits `take` has visited,
+//! and the others stay in the total.
 //!
 //! A set uses `slots / 8` bytes plus a few words, however often it is marked.
 
@@ -81,11 +83,11 @@ impl ReadySet {
         }
     }
 
-    /// Clears the marks and visits each marked slot in ascending order. A slot that is marked concurrently is visited
-    /// by this call or the next.
+    /// Clears the marks and visits each marked slot in ascending order. A slot that is marked
+    /// concurrently is visited by this call or the next.
     pub fn take(&self, mut visit: impl FnMut(usize)) {
-        // Swap instead of storing, so that this also acquires the slot's bit, which `mark_urgent` sets before the
-        // urgent flag.
+        // Swap instead of storing, so that this also acquires the slot's bit, which `mark_urgent`
+        // sets before the urgent flag.
         self.shared.urgent.swap(false, Ordering::AcqRel);
         self.taken.set(self.shared.total.load(Ordering::Acquire));
 
@@ -114,15 +116,16 @@ impl ReadySet {
         self.shared.total.load(Ordering::Acquire)
     }
 
-    /// Sets the byte total at which [`wait`](Self::wait) completes. With zero it completes immediately.
+    /// Sets the byte total at which [`wait`](Self::wait) completes. With zero it completes
+    /// immediately.
     pub fn set_needed(&self, bytes: u64) {
         // `prepare_sleep` issues a fence between this store and the load of the total.
         self.shared.needed.store(bytes, Ordering::Relaxed);
     }
 
-    /// Waits until the total reaches the threshold or an urgent mark arrives. Consumes nothing: it keeps completing
-    /// immediately until [`take`](Self::take) and [`reset_total`](Self::reset_total) are called. Panics on concurrent
-    /// waits.
+    /// Waits until the total reaches the threshold or an urgent mark arrives. Consumes nothing: it
+    /// keeps completing immediately until [`take`](Self::take) and
+    /// [`reset_total`](Self::reset_total) are called. Panics on concurrent waits.
     pub fn wait(&self) -> impl Future<Output = ()> {
         assert!(!self.waiting.replace(true), "a ready set has one waiter");
         Wait { set: self }
@@ -179,8 +182,9 @@ impl Drop for Wait<'_> {
 }
 
 impl ReadyMarker {
-    /// Marks the slot, adds `bytes`, and wakes a sleeping waiter if the threshold is reached. Returns true if this call
-    /// woke it. Call this after publishing the data that the waiter will read.
+    /// Marks the slot, adds `bytes`, and wakes a sleeping waiter if the threshold is reached.
+    /// Returns true if this call woke it. Call this after publishing the data that the waiter will
+    /// read.
     pub fn mark(&self, bytes: u64) -> bool {
         self.set_bit();
         let previous_total = self.shared.total.fetch_add(bytes, Ordering::AcqRel);
@@ -194,8 +198,8 @@ impl ReadyMarker {
         self.shared.waiter.notify_after_fence()
     }
 
-    /// Marks the slot and wakes the waiter regardless of the byte threshold. Used when the slot's partition has an
-    /// error or is removed.
+    /// Marks the slot and wakes the waiter regardless of the byte threshold. Used when the slot's
+    /// partition has an error or is removed.
     pub fn mark_urgent(&self) -> bool {
         self.set_bit();
         // Swap, as in `take`, so that whichever runs second synchronizes with the first.
@@ -209,7 +213,8 @@ impl ReadyMarker {
     }
 
     fn set_bit(&self) {
-        // Always use a read-modify-write, even if the bit is already set, because it publishes earlier writes.
+        // Always use a read-modify-write, even if the bit is already set, because it publishes
+        // earlier writes.
         self.shared.words[self.slot / 64].fetch_or(1 << (self.slot % 64), Ordering::AcqRel);
     }
 }

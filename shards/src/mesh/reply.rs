@@ -1,8 +1,9 @@
 //! The single-threaded table of replies that this shard awaits from all peers.
 //!
-//! An entry lives from the send until the reply has arrived (or failed) and its receiver has taken it or been dropped.
-//! Entries are reused, so requests do not allocate here in the steady state. The table grows to the peak number of
-//! outstanding replies. Credits limit those in flight, and callers limit those that have arrived but are unread.
+//! An entry lives from the send until the reply has arrived (or failed) and its receiver has taken
+//! it or been dropped. Entries are reused, so requests do not allocate here in the steady state.
+//! The table grows to the peak number of outstanding replies. Credits limit those in flight, and
+//! callers limit those that have arrived but are unread.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -13,8 +14,8 @@ use std::task::{Context, Poll, Waker};
 
 use crate::ShardId;
 
-/// The error for a request that gets no reply, because the peer has left the mesh or its handler panicked. The request
-/// may or may not have been handled.
+/// The error for a request that gets no reply, because the peer has left the mesh or its handler
+/// panicked. The request may or may not have been handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("no reply from the target shard: it has shut down or its handler panicked")]
 pub struct MeshClosed;

@@ -3,11 +3,11 @@
 //! Invariants:
 //! - One thread pushes and one pops. The two halves are neither `Clone` nor `Sync`.
 //! - `head <= tail <= head + capacity`, counted in items since creation (both wrap).
-//! - Slots in `head..tail` hold an item and belong to the consumer. The others are empty and belong to the producer.
-//!   Each half hands over a slot by storing its own counter with `Release`.
+//! - Slots in `head..tail` hold an item and belong to the consumer. The others are empty and belong
+//!   to the producer. Each half hands over a slot by storing its own counter with `Release`.
 //!
-//! If the ring is full, `push` returns the item. That never happens in the mesh: every message is covered by a credit,
-//! and there is a slot for each.
+//! If the ring is full, `push` returns the item. That never happens in the mesh: every message is
+//! covered by a credit, and there is a slot for each.
 
 use std::cell::Cell;
 use std::mem::MaybeUninit;
@@ -27,8 +27,8 @@ struct Ring<T> {
     slots: Box<[UnsafeCell<MaybeUninit<T>>]>,
 }
 
-// SAFETY: each item is moved in by one thread and out by another, so `T: Send` is enough. `head` and `tail` give each
-// slot to exactly one thread at a time.
+// SAFETY: each item is moved in by one thread and out by another, so `T: Send` is enough. `head`
+// and `tail` give each slot to exactly one thread at a time.
 unsafe impl<T: Send> Sync for Ring<T> {}
 
 /// The pushing half of a ring.
@@ -142,8 +142,8 @@ impl<T> Consumer<T> {
             return None;
         }
         let head = self.head.get();
-        // SAFETY: `head` is within `head..tail`, so the slot is ours and holds an item. The item is moved out only
-        // once, because `head` advances before the next access.
+        // SAFETY: `head` is within `head..tail`, so the slot is ours and holds an item. The item is
+        // moved out only once, because `head` advances before the next access.
         let item = self.ring.slot(head).with(|slot| unsafe { slot.read() });
 
         let head = head.wrapping_add(1) & COUNT_MASK;
@@ -153,8 +153,8 @@ impl<T> Consumer<T> {
         Some(unsafe { item.assume_init() })
     }
 
-    /// Returns whether the ring is empty. Reloads the producer's counter only after all previously seen items have been
-    /// popped.
+    /// Returns whether the ring is empty. Reloads the producer's counter only after all previously
+    /// seen items have been popped.
     pub(super) fn is_empty(&self) -> bool {
         if self.head.get() == self.tail_seen.get() {
             // `Acquire`: makes the producer's writes to the slots visible.
@@ -173,7 +173,8 @@ impl<T> Consumer<T> {
 
 impl<T> Drop for Ring<T> {
     fn drop(&mut self) {
-        // `Acquire` is not strictly needed: both halves are gone, and dropping the last `Arc` has synchronized.
+        // `Acquire` is not strictly needed: both halves are gone, and dropping the last `Arc` has
+        // synchronized.
         let tail = self.tail.load(Ordering::Acquire) >> 1;
         let mut head = self.head.load(Ordering::Acquire);
         while head != tail {

@@ -1,7 +1,8 @@
 //! The synchronization primitives used by the lock-free parts of the mesh.
 //!
-//! ring.rs, inbox.rs, wake_cell.rs and ready_set.rs take their atomics, `Arc` and `UnsafeCell` only from this module.
-//! The `tailwater-loom` package includes the same files with its own `sync` module, which substitutes loom's primitives.
+//! ring.rs, inbox.rs, wake_cell.rs and ready_set.rs take their atomics, `Arc` and `UnsafeCell` only
+//! from this module. The `tailwater-loom` package includes the same files with its own `sync`
+//! module, which substitutes loom's primitives.
 
 pub(super) use std::sync::Arc;
 pub(super) use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
@@ -25,7 +26,8 @@ impl<T> UnsafeCell<T> {
     }
 }
 
-/// Yields the CPU. Used only to wait for another thread that has a few instructions or one wakeup left to finish.
+/// Yields the CPU. Used only to wait for another thread that has a few instructions or one wakeup
+/// left to finish.
 pub(super) fn relax() {
     std::thread::yield_now();
 }

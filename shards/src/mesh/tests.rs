@@ -18,7 +18,8 @@ const ONE: ShardId = ShardId(1);
 
 type Plain = Mesh<u32, u32>;
 
-/// Runs `main` on each shard with its mesh handle. All shards stay in the mesh until shard 0's `main` returns.
+/// Runs `main` on each shard with its mesh handle. All shards stay in the mesh until shard 0's
+/// `main` returns.
 fn run<F>(shards: u16, capacity: usize, main: impl Fn(Plain) -> F + 'static)
 where
     F: Future<Output = ()> + 'static,
@@ -33,7 +34,8 @@ where
     });
 }
 
-/// Like [`run`], with unattached endpoints. Each result of `main` is kept alive until shard 0's `main` returns.
+/// Like [`run`], with unattached endpoints. Each result of `main` is kept alive until shard 0's
+/// `main` returns.
 fn run_with_ends<F: Future + 'static>(
     shards: u16,
     capacity: usize,

@@ -1,16 +1,18 @@
 //! The sleep and wake protocol between one task and other threads.
 //!
-//! There is one **sleeper** (a task that stays on one thread) and any number of **notifiers** (on any thread). A
-//! notifier publishes its work (a message in a ring, a bit in a set) and then calls [`WakeCell::notify`], which costs
-//! one fence and one load while the sleeper is awake. A sleeper that finds no work calls [`WakeCell::prepare_sleep`],
-//! **checks for work again**, and only then returns `Poll::Pending`.
+//! There is one **sleeper** (a task that stays on one thread) and any number of **notifiers** (on
+//! any thread). A notifier publishes its work (a message in a ring, a bit in a set) and then calls
+//! [`WakeCell::notify`], which costs one fence and one load while the sleeper is awake. A sleeper
+//! that finds no work calls [`WakeCell::prepare_sleep`], **checks for work again**, and only then
+//! returns `Poll::Pending`.
 //!
-//! No wakeup is lost. The notifier has a `SeqCst` fence between publishing and loading the state, and the sleeper has
-//! one between storing the state and its second check. If the notifier's fence comes first, the second check finds the
-//! work. Otherwise the notifier sees that the sleeper is asleep, or that another notifier is already waking it.
+//! No wakeup is lost. The notifier has a `SeqCst` fence between publishing and loading the state,
+//! and the sleeper has one between storing the state and its second check. If the notifier's fence
+//! comes first, the second check finds the work. Otherwise the notifier sees that the sleeper is
+//! asleep, or that another notifier is already waking it.
 //!
-//! The waker stays in the cell and is woken by reference. So an unchanged waker is not cloned on each sleep, and it is
-//! dropped on the sleeper's own thread.
+//! The waker stays in the cell and is woken by reference. So an unchanged waker is not cloned on
+//! each sleep, and it is dropped on the sleeper's own thread.
 
 use std::task::Waker;
 
@@ -46,9 +48,11 @@ impl WakeCell {
         self.notify_after_fence()
     }
 
-    /// Like [`notify`](Self::notify), for a caller that has issued a `SeqCst` fence since publishing its work.
+    /// Like [`notify`](Self::notify), for a caller that has issued a `SeqCst` fence since
+    /// publishing its work.
     pub(crate) fn notify_after_fence(&self) -> bool {
-        // Load before the compare-exchange, so that the cache line stays shared while the sleeper is awake.
+        // Load before the compare-exchange, so that the cache line stays shared while the sleeper
+        // is awake.
         if self.state.load(Ordering::Relaxed) != ASLEEP {
             return false;
         }
@@ -62,8 +66,8 @@ impl WakeCell {
         }
 
         self.waker.with(|waker| {
-            // SAFETY: no thread writes to the slot in state `WAKING`. The compare-exchange above acquired the writer's
-            // `Release` store of `ASLEEP`.
+            // SAFETY: no thread writes to the slot in state `WAKING`. The compare-exchange above
+            // acquired the writer's `Release` store of `ASLEEP`.
             let waker = unsafe { &*waker };
             if let Some(waker) = waker {
                 waker.wake_by_ref();
@@ -73,8 +77,8 @@ impl WakeCell {
         true
     }
 
-    /// Registers `waker` to be woken by any later notification. The caller must then check for work again before
-    /// sleeping.
+    /// Registers `waker` to be woken by any later notification. The caller must then check for work
+    /// again before sleeping.
     ///
     /// # Safety
     /// Only the single sleeper may call this, from one thread at a time.
@@ -82,8 +86,9 @@ impl WakeCell {
         // SAFETY: the caller guarantees that it is the only sleeper.
         unsafe { self.cancel_sleep() };
         if self.state.load(Ordering::Acquire) != AWAKE {
-            // A notifier is still in `WAKING`, and its wakeup may be the reason that this task is running. The notifier
-            // is one instruction from finishing, unless it was preempted there.
+            // A notifier is still in `WAKING`, and its wakeup may be the reason that this task is
+            // running. The notifier is one instruction from finishing, unless it was preempted
+            // there.
             relax();
             if self.state.load(Ordering::Acquire) != AWAKE {
                 // Do not block the shard's other tasks. Retry after they have run.
@@ -113,8 +118,8 @@ impl WakeCell {
         }
     }
 
-    /// Marks the sleeper as awake and returns the stored waker, so that it is dropped on the sleeper's thread. Waits
-    /// for a concurrent notifier to finish its wakeup.
+    /// Marks the sleeper as awake and returns the stored waker, so that it is dropped on the
+    /// sleeper's thread. Waits for a concurrent notifier to finish its wakeup.
     ///
     /// # Safety
     /// Only the single sleeper may call this, from one thread at a time.

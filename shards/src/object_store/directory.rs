@@ -23,10 +23,11 @@ const THREADS: usize = 8;
 /// unavailable.
 const REQUESTS_MAX: usize = 4096;
 
-/// An [`ObjectStore`] that keeps each object in a file of the same name. Processes may share the directory.
+/// An [`ObjectStore`] that keeps each object in a file of the same name. Processes may share the
+/// directory.
 ///
-/// The file system must support hard links. All I/O runs on the store's own threads, which start with the first
-/// request of their [`Lane`], so a hung network file system delays nothing else.
+/// The file system must support hard links. All I/O runs on the store's own threads, which start
+/// with the first request of their [`Lane`], so a hung network file system delays nothing else.
 #[derive(Clone, Debug)]
 pub struct DirectoryStore {
     state: Arc<StoreState>,
@@ -49,8 +50,8 @@ struct RequestQueue {
 }
 
 impl DirectoryStore {
-    /// Creates a store in `root` without any I/O. The first put creates the directory. The store's threads get the
-    /// CPU affinity of the calling thread.
+    /// Creates a store in `root` without any I/O. The first put creates the directory. The store's
+    /// threads get the CPU affinity of the calling thread.
     pub fn new(root: impl Into<PathBuf>) -> DirectoryStore {
         let state = Arc::new(StoreState {
             files: Arc::new(ObjectFiles::new(root.into())),
@@ -78,7 +79,8 @@ impl DirectoryStore {
                 return Err(ObjectError::new(ObjectErrorKind::Unavailable, detail));
             }
 
-            // The queue holds a weak reference, so that a put that times out frees its data at once.
+            // The queue holds a weak reference, so that a put that times out frees its data at
+            // once.
             let operation = Arc::new(operation);
             let queued = Arc::downgrade(&operation);
             let files = Arc::clone(&state.files);

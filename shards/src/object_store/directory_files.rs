@@ -88,7 +88,8 @@ impl ObjectFiles {
         result
     }
 
-    /// Creates the root and removes the temporary files of dead processes, unless that has been done.
+    /// Creates the root and removes the temporary files of dead processes, unless that has been
+    /// done.
     fn prepare(&self) -> io::Result<()> {
         if self.is_prepared.load(Ordering::Acquire) {
             return Ok(());
@@ -122,7 +123,8 @@ impl ObjectFiles {
         Ok(())
     }
 
-    /// Returns a file without a name and a path through which it can be linked, if the system supports both.
+    /// Returns a file without a name and a path through which it can be linked, if the system
+    /// supports both.
     fn create_unnamed(&self) -> Option<(File, PathBuf)> {
         let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
         let file = rustix::fs::open(&self.root, flags, Mode::from_raw_mode(FILE_MODE)).ok()?;
@@ -143,12 +145,14 @@ impl ObjectFiles {
             }
         }
 
-        // Sync every level, and also after a conflict: whoever created an entry may not have synced it yet.
+        // Sync every level, and also after a conflict: whoever created an entry may not have synced
+        // it yet.
         self.sync_path_to(name)?;
         linked
     }
 
-    /// Creates the directories of `name` and calls `link` with its path. Fails with `NotFound` if a concurrent delete removes one of the directories.
+    /// Creates the directories of `name` and calls `link` with its path. Fails with `NotFound` if a
+    /// concurrent delete removes one of the directories.
     fn link_in_directories(
         &self,
         name: &str,

@@ -20,8 +20,8 @@ use crate::time::Instant;
 /// The virtual time after which `run_until` and related methods fail the test.
 const RUN_MAX: Duration = Duration::from_secs(3600);
 
-/// Simulates CPU work by advancing the clock by `time` while nothing else runs. Otherwise, simulated code takes no
-/// time.
+/// Simulates CPU work by advancing the clock by `time` while nothing else runs. Otherwise,
+/// simulated code takes no time.
 ///
 /// # Panics
 /// Outside a simulated shard or client task.
@@ -30,7 +30,8 @@ pub fn work_for(time: Duration) {
     shared.world(|world| world.pass(time));
 }
 
-/// Returns the machine on which the caller runs, or `None` in a client task and outside a simulated shard.
+/// Returns the machine on which the caller runs, or `None` in a client task and outside a simulated
+/// shard.
 pub fn current_machine() -> Option<MachineId> {
     match &context::try_current()?.engine {
         EngineHandle::Sim(shard) if shard.process() != CLIENTS => Some(shard.machine),
@@ -54,14 +55,15 @@ impl Simulation {
         self.first_machine().wall_clock_ms()
     }
 
-    /// Moves the wall clock forward, or back if `by_ms` is negative. The monotonic clock is unaffected.
+    /// Moves the wall clock forward, or back if `by_ms` is negative. The monotonic clock is
+    /// unaffected.
     pub fn jump_wall_clock(&mut self, by_ms: i64) {
         self.shared
             .world(|world| world.machine(MachineId::FIRST).wall_offset_ms += by_ms);
     }
 
-    /// Runs until no task is ready and no disk or network operation is in flight. Timers may remain. Like the other
-    /// `run_until` methods, panics after an hour of virtual time.
+    /// Runs until no task is ready and no disk or network operation is in flight. Timers may
+    /// remain. Like the other `run_until` methods, panics after an hour of virtual time.
     pub fn run_until_idle(&mut self) {
         let end = (self.now() + RUN_MAX).as_nanos();
         loop {
@@ -145,14 +147,16 @@ impl Simulation {
         self.exit_reason(process).is_none()
     }
 
-    /// Simulates `kill -9`. Completed writes remain. In-flight writes complete later (possibly after a restart) or
-    /// never, and hold the process's file locks until then. Its sockets are closed.
+    /// Simulates `kill -9`. Completed writes remain. In-flight writes complete later (possibly
+    /// after a restart) or never, and hold the process's file locks until then. Its sockets are
+    /// closed.
     pub fn kill(&mut self, process: Process) {
         self.end(process.id(), ProcessExit::Killed);
     }
 
-    /// Stops running the tasks of a process, as SIGSTOP does. Its timers expire, its disk operations complete, and its
-    /// sockets accept connections and buffer data. Does nothing if the process has exited.
+    /// Stops running the tasks of a process, as SIGSTOP does. Its timers expire, its disk
+    /// operations complete, and its sockets accept connections and buffer data. Does nothing if the
+    /// process has exited.
     pub fn pause(&mut self, process: Process) {
         for key in self.shards_of(process.id()) {
             self.shared.ready().pause(key);
@@ -187,20 +191,22 @@ impl Simulation {
         Machine::new(self.shared.clone(), MachineId::FIRST)
     }
 
-    /// Simulates a brief power loss of the first machine. Its processes exit, and each unsynced change is lost, torn or
-    /// kept. Clients keep running and see their connections reset a few seconds later.
+    /// Simulates a brief power loss of the first machine. Its processes exit, and each unsynced
+    /// change is lost, torn or kept. Clients keep running and see their connections reset a few
+    /// seconds later.
     pub fn power_cut(&mut self) {
         self.lose_power(MachineId::FIRST, false);
     }
 
-    /// Cuts a machine's power, with the effects of [`Self::power_cut`] on its processes and its disk. Until it is
-    /// powered on, it neither refuses nor resets connections: its peers only see timeouts.
+    /// Cuts a machine's power, with the effects of [`Self::power_cut`] on its processes and its
+    /// disk. Until it is powered on, it neither refuses nor resets connections: its peers only see
+    /// timeouts.
     pub fn power_off(&mut self, machine: &Machine) {
         self.lose_power(machine.id(), true);
     }
 
-    /// Restores a machine's power. It refuses connections until a process listens, and resets its old connections
-    /// within a second.
+    /// Restores a machine's power. It refuses connections until a process listens, and resets its
+    /// old connections within a second.
     pub fn power_on(&mut self, machine: &Machine) {
         self.shared.world(|world| {
             let had_power = std::mem::replace(&mut world.machine(machine.id()).has_power, true);
@@ -230,8 +236,8 @@ impl Simulation {
         }
     }
 
-    /// Schedules a crash at the `nth` disk-modifying or sync operation from now, counted from 1; see
-    /// [`IoCounts::changes`]. A crash at submission stops the submitting task immediately.
+    /// Schedules a crash at the `nth` disk-modifying or sync operation from now, counted from 1;
+    /// see [`IoCounts::changes`]. A crash at submission stops the submitting task immediately.
     pub fn cut_at_io(&mut self, nth: u64, moment: CutMoment, kind: CutKind) {
         self.first_machine().cut_at_io(nth, moment, kind);
     }

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use super::machine::MachineId;
 use super::world::Shared;
 
-/// A view of the data that would survive any power loss; see `Simulation::durable_view`. It covers durable bytes that no
-/// unsynced change touches, in files whose entire path is durable. It reads only the disk, not any process's state.
+/// A view of the data that would survive any power loss; see `Simulation::durable_view`. It covers
+/// durable bytes that no unsynced change touches, in files whose entire path is durable. It reads
+/// only the disk, not any process's state.
 #[derive(Clone)]
 pub struct DurableView {
     shared: Arc<Shared>,
@@ -18,8 +19,8 @@ impl DurableView {
         DurableView { shared, machine }
     }
 
-    /// Returns whether `visit` accepts any contiguous range of durable bytes in a file. Holes and zero blocks end a
-    /// range.
+    /// Returns whether `visit` accepts any contiguous range of durable bytes in a file. Holes and
+    /// zero blocks end a range.
     pub fn any_run(&self, visit: impl FnMut(&[u8]) -> bool) -> bool {
         self.shared
             .world(|world| world.machine(self.machine).disk.any_durable_extent(visit))

@@ -1,8 +1,8 @@
 //! The simulator's task scheduler, and task cleanup at process exit.
 //!
-//! The next shard is chosen at random among those with a ready task. Within a shard, a newly ready task may overtake up
-//! to `OVERTAKEN_MAX` others, so code cannot rely on any order between tasks. A task that yields runs after all tasks
-//! that were ready at that time, as `yield_now` guarantees.
+//! The next shard is chosen at random among those with a ready task. Within a shard, a newly ready
+//! task may overtake up to `OVERTAKEN_MAX` others, so code cannot rely on any order between tasks.
+//! A task that yields runs after all tasks that were ready at that time, as `yield_now` guarantees.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -65,7 +65,8 @@ struct LiveTask {
 /// The ready tasks of all shards.
 pub(crate) struct Ready {
     queues: BTreeMap<ShardKey, ShardQueue>,
-    /// The shards that have a ready task and are not paused, sorted. A step therefore never visits idle shards.
+    /// The shards that have a ready task and are not paused, sorted. A step therefore never visits
+    /// idle shards.
     runnable: Vec<ShardKey>,
     paused: BTreeSet<ShardKey>,
     rng: Rng,
@@ -85,7 +86,8 @@ impl Ready {
         }
     }
 
-    /// Queues a ready task. A task that `yielded` gets the longest delay, so that it overtakes no other task.
+    /// Queues a ready task. A task that `yielded` gets the longest delay, so that it overtakes no
+    /// other task.
     fn push(&mut self, key: ShardKey, runnable: Runnable<TaskMeta>, yielded: bool) {
         let arrival = self.next_arrival;
         self.next_arrival += 1;

@@ -108,7 +108,8 @@ impl FaultRules {
     }
 }
 
-/// A handle for injecting faults into one machine's disk; see `Machine::faults`. Faults persist across process restarts.
+/// A handle for injecting faults into one machine's disk; see `Machine::faults`. Faults persist
+/// across process restarts.
 #[derive(Clone)]
 pub struct Faults {
     shared: Arc<Shared>,
@@ -131,8 +132,8 @@ impl Faults {
             .world(|world| world.machine(self.machine).faults.rules.push(rule));
     }
 
-    /// Fails the `nth` matching operation from now, counted from 0, with `errno`. A failed write may have written a
-    /// prefix. Data covered by a failed sync can never be made durable.
+    /// Fails the `nth` matching operation from now, counted from 0, with `errno`. A failed write
+    /// may have written a prefix. Data covered by a failed sync can never be made durable.
     pub fn fail(&self, matching: Matching, nth: u64, errno: i32) {
         self.add(matching, nth, 1, Effect::error(errno));
     }
@@ -213,7 +214,8 @@ impl Faults {
         self.with_file(path, |file| file.make_unreadable(offset))
     }
 
-    /// Makes the 4 KiB block at `offset` readable again, with `bytes` (at most one block) padded with zeros.
+    /// Makes the 4 KiB block at `offset` readable again, with `bytes` (at most one block) padded
+    /// with zeros.
     pub fn restore(&self, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let is_within_file = self.with_file(path, |file| file.restore(offset, bytes))?;
         if !is_within_file {
@@ -222,15 +224,15 @@ impl Faults {
         Ok(())
     }
 
-    /// Injects a fault: syncs report success without making anything durable. A durability test that still passes with
-    /// this fault is ineffective.
+    /// Injects a fault: syncs report success without making anything durable. A durability test
+    /// that still passes with this fault is ineffective.
     pub fn fake_syncs(&self, enabled: bool) {
         self.shared
             .world(|world| world.machine(self.machine).faults.fake_syncs = enabled);
     }
 
-    /// Makes `write_durable` cover only its own bytes, as with O_DSYNC or FUA, instead of all earlier writes to the
-    /// file. A real engine may behave either way.
+    /// Makes `write_durable` cover only its own bytes, as with O_DSYNC or FUA, instead of all
+    /// earlier writes to the file. A real engine may behave either way.
     pub fn durable_write_covers_itself_only(&self, only: bool) {
         self.shared.world(|world| {
             world

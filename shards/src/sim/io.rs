@@ -24,8 +24,8 @@ use super::trace::TraceKind;
 use super::world::{CLIENTS, Event, EventKey, ProcessId, Shared, World};
 use rustix::io::Errno;
 
-/// The maximum time that a killed process's operations stay in flight. Less than the 5 s that startup waits for the
-/// directory lock.
+/// The maximum time that a killed process's operations stay in flight. Less than the 5 s that
+/// startup waits for the directory lock.
 const ORPHAN_DELAY_MAX: Duration = Duration::from_secs(4);
 
 /// The transfer rate of the simulated disk, which corresponds to 2 GB/s.
@@ -34,7 +34,8 @@ const BYTES_PER_NANO: u64 = 2;
 /// The point in an operation at which an injected crash happens.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CutMoment {
-    /// The crash happens just after submission. The operation may take effect fully, partly or not at all.
+    /// The crash happens just after submission. The operation may take effect fully, partly or not
+    /// at all.
     Submitted,
     /// The crash happens just after the operation takes effect, before its task is woken.
     Completed,
@@ -60,8 +61,8 @@ pub(crate) struct CutPlan {
 /// Counts of disk operations by processes (not by clients).
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct IoCounts {
-    /// Submitted operations that modify or sync the disk, as counted by `Simulation::cut_at_io`. A `write_durable`
-    /// counts twice.
+    /// Submitted operations that modify or sync the disk, as counted by `Simulation::cut_at_io`. A
+    /// `write_durable` counts twice.
     pub changes: u64,
     /// All submitted operations.
     pub submitted: u64,
@@ -194,7 +195,8 @@ impl World {
         self.trace.step(TraceKind::IoStart, now, id);
         self.trace.word(op.kind() as u64);
 
-        // The latency is the disk's own, plus injected delays, plus any wait for the volume's limits.
+        // The latency is the disk's own, plus injected delays, plus any wait for the volume's
+        // limits.
         let path = self.machine(machine).disk.path_of(&op);
         let effect = self.machine(machine).faults.effect(op.kind(), &path);
         let mut delay = latency(&op, &mut self.rng.disk) + effect.delay;
@@ -299,7 +301,8 @@ impl World {
         let result = self.io_perform(machine, &op, process, fault);
         self.io_trace(&op, &result);
 
-        // A successful durable write continues as a sync with the same id, unless a crash comes in between.
+        // A successful durable write continues as a sync with the same id, unless a crash comes in
+        // between.
         if let Op::Write {
             fd,
             then_sync: true,
@@ -366,7 +369,8 @@ impl World {
                 data,
                 then_sync,
             } => {
-                // Simulate a partial write: some leading blocks may reach the disk before the injected error.
+                // Simulate a partial write: some leading blocks may reach the disk before the
+                // injected error.
                 let blocks = data.len() / BLOCK_BYTES;
                 let written = self.rng.disk.index(blocks + 1) * BLOCK_BYTES;
                 if written > 0 {
@@ -455,7 +459,8 @@ impl World {
         Poll::Pending
     }
 
-    /// Handles a dropped future. The operation still runs, and any descriptor that it opens is closed.
+    /// Handles a dropped future. The operation still runs, and any descriptor that it opens is
+    /// closed.
     pub(crate) fn io_forget(&mut self, machine: MachineId, id: u64) {
         if let Some(in_flight) = self.machine(machine).ios.in_flight.get_mut(&id) {
             in_flight.waker = None;
@@ -473,7 +478,8 @@ impl World {
         }
     }
 
-    /// Decides for each in-flight operation of an exiting process whether it takes effect later or never.
+    /// Decides for each in-flight operation of an exiting process whether it takes effect later or
+    /// never.
     pub(crate) fn io_process_ends(&mut self, process: ProcessId) {
         let machine = self.machine_of(process);
         let is_owned = |in_flight: &InFlight| in_flight.process == process && !in_flight.orphaned;
@@ -498,8 +504,8 @@ impl World {
             // An operation that modifies the disk takes effect with a probability of one half.
             let is_applied = in_flight.op.changes_the_disk() && self.rng.disk.coin();
             if is_applied && in_flight.op.fd().is_none() {
-                // A directory operation is a synchronous system call, so it finishes before the process releases its
-                // descriptors and locks.
+                // A directory operation is a synchronous system call, so it finishes before the
+                // process releases its descriptors and locks.
                 self.io_perform_orphaned(machine, &in_flight.op);
                 self.io_release(machine, &in_flight.op);
             } else if is_applied {
@@ -514,7 +520,8 @@ impl World {
         self.machine(machine).disk.close_all(process);
     }
 
-    /// Applies a random subset of the in-flight operations in random order, just before a power loss.
+    /// Applies a random subset of the in-flight operations in random order, just before a power
+    /// loss.
     pub(crate) fn io_power_cut(&mut self, machine: MachineId) {
         let mut remaining: Vec<InFlight> = std::mem::take(&mut self.machine(machine).ios.in_flight)
             .into_values()

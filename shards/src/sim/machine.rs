@@ -110,8 +110,8 @@ impl Machine {
         self.id
     }
 
-    /// Returns the address at which other machines and clients reach this one. Loopback addresses are private to each
-    /// machine.
+    /// Returns the address at which other machines and clients reach this one. Loopback addresses
+    /// are private to each machine.
     pub fn ip(&self) -> IpAddr {
         self.id.ip()
     }
@@ -151,8 +151,8 @@ impl Machine {
         DurableView::new(Arc::clone(&self.shared), self.id)
     }
 
-    /// Schedules a crash at the `nth` disk-modifying or sync operation from now, counted from 1. After a
-    /// [`CutKind::PowerCut`], the machine stays off until it is powered on.
+    /// Schedules a crash at the `nth` disk-modifying or sync operation from now, counted from 1.
+    /// After a [`CutKind::PowerCut`], the machine stays off until it is powered on.
     pub fn cut_at_io(&self, nth: u64, moment: CutMoment, kind: CutKind) {
         assert!(nth > 0, "operations are counted from 1");
         self.state(|state| {

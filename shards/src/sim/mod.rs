@@ -1,8 +1,9 @@
 //! The deterministic simulator: many shards on one thread, in virtual time, driven by one seed.
 //!
-//! A [`Simulation`] starts as one machine with a disk and a network. Processes can be started sequentially or concurrently and
-//! then killed, or the machine can lose power; the disk persists. Client tasks run outside any process. The seed
-//! determines everything: the same seed and test give the same [`Simulation::trace_hash`].
+//! A [`Simulation`] starts as one machine with a disk and a network. Processes can be started
+//! sequentially or concurrently and then killed, or the machine can lose power; the disk persists.
+//! Client tasks run outside any process. The seed determines everything: the same seed and test
+//! give the same [`Simulation::trace_hash`].
 //!
 //! ```
 //! use std::time::Duration;
@@ -15,7 +16,8 @@
 //! assert!(!sim.is_running(process));
 //! ```
 //!
-//! [`Simulation::add_machine`] adds a [`Machine`] with its own disk, IP address, wall clock and power:
+//! [`Simulation::add_machine`] adds a [`Machine`] with its own disk, IP address, wall clock and
+//! power:
 //!
 //! ```
 //! use std::time::Duration;
@@ -30,7 +32,8 @@
 //! assert!(sim.is_running(process));
 //! ```
 //!
-//! This module models time, the disk and the network, and is independent of the code that runs on it.
+//! This module models time, the disk and the network, and is independent of the code that runs on
+//! it.
 
 mod client;
 mod control;

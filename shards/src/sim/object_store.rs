@@ -1,7 +1,8 @@
 //! The simulated object store. It belongs to no machine, so it survives kills and power cuts.
 //!
-//! A request takes effect at a random moment between being sent and being answered. Puts and deletes are queued in
-//! the store, so they take effect even if their caller has timed out or died in the meantime.
+//! A request takes effect at a random moment between being sent and being answered. Puts and
+//! deletes are queued in the store, so they take effect even if their caller has timed out or died
+//! in the meantime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,14 +26,15 @@ const DEFAULT_LATENCY: Range<Duration> = Duration::from_millis(1)..Duration::fro
 /// The faults of a [`SimObjectStore`]. The default has none. Rates are per 1000 requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ObjectFaults {
-    /// Every request fails with this error: `Unavailable` is an outage, and `Denied` means invalid credentials.
+    /// Every request fails with this error: `Unavailable` is an outage, and `Denied` means invalid
+    /// credentials.
     pub fail_all: Option<ObjectErrorKind>,
     /// Every put fails with this error, such as `Full`.
     pub fail_puts: Option<ObjectErrorKind>,
     /// The rate of requests that fail without any effect.
     pub fail_before_per_1000: u64,
-    /// The rate of puts and deletes that take effect and then fail. Half of these create-only puts report
-    /// `AlreadyExists`, as they do when an HTTP client retries them.
+    /// The rate of puts and deletes that take effect and then fail. Half of these create-only puts
+    /// report `AlreadyExists`, as they do when an HTTP client retries them.
     pub fail_after_per_1000: u64,
     /// The rate of puts and deletes that fail, and take effect up to `late_max` afterwards.
     pub late_per_1000: u64,
@@ -57,7 +59,8 @@ pub struct ObjectRequestCounts {
 
 /// A deterministic [`ObjectStore`] in memory. Clones share its contents.
 ///
-/// The inherent methods are for tests. They take no time, never fail, and may be called outside a shard.
+/// The inherent methods are for tests. They take no time, never fail, and may be called outside a
+/// shard.
 #[derive(Clone, Default)]
 pub struct SimObjectStore(Arc<Mutex<StoreState>>);
 
@@ -110,7 +113,8 @@ impl SimObjectStore {
         SimObjectStore::default()
     }
 
-    /// Sets the round-trip time of later requests. If the range is empty, they take exactly its start.
+    /// Sets the round-trip time of later requests. If the range is empty, they take exactly its
+    /// start.
     pub fn set_latency(&self, latency: Range<Duration>) {
         self.state().latency = Some(latency);
     }

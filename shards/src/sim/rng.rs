@@ -1,7 +1,7 @@
 //! The simulator's only source of randomness: xoshiro256++, seeded through SplitMix64.
 //!
-//! The scheduler, the disk, the network and the simulated programs each use a separate stream, so that an extra draw in
-//! one does not change the others.
+//! The scheduler, the disk, the network and the simulated programs each use a separate stream, so
+//! that an extra draw in one does not change the others.
 
 use std::ops::Range;
 
@@ -44,8 +44,8 @@ impl Rng {
         result
     }
 
-    /// Returns a number in `range`, which must not be empty. The bias is below 2^-32 for the ranges used here, which is
-    /// negligible.
+    /// Returns a number in `range`, which must not be empty. The bias is below 2^-32 for the ranges
+    /// used here, which is negligible.
     pub(crate) fn range(&mut self, range: Range<u64>) -> u64 {
         assert!(range.start < range.end, "the range must not be empty");
         let width = u128::from(range.end - range.start);

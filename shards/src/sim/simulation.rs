@@ -29,7 +29,8 @@ use crate::metrics::ShardMetrics;
 use crate::task::{CatchPanic, TaskPanicked, panic_message};
 use crate::time::Instant;
 
-/// Number of consecutive polls without an event after which the clock advances by [`BUSY_LOOP_ADVANCE_NANOS`]. This lets a loop that checks the clock and yields terminate.
+/// Number of consecutive polls without an event after which the clock advances by
+/// [`BUSY_LOOP_ADVANCE_NANOS`]. This lets a loop that checks the clock and yields terminate.
 const POLLS_PER_INSTANT_MAX: u32 = 1000;
 const BUSY_LOOP_ADVANCE_NANOS: u64 = 1000;
 
@@ -91,7 +92,8 @@ type Main = Rc<dyn Fn(ShardId) -> LocalBoxFuture<'static, ()>>;
 
 /// Simulated machines with their processes and disks, client tasks, and the network between them.
 ///
-/// Methods that take no [`Machine`] act on the first machine, whose disk and wall clock the client tasks also use.
+/// Methods that take no [`Machine`] act on the first machine, whose disk and wall clock the client
+/// tasks also use.
 pub struct Simulation {
     pub(super) shared: Arc<Shared>,
     contexts: BTreeMap<ShardKey, Rc<ShardContext>>,
@@ -134,8 +136,9 @@ impl Simulation {
         self.contexts.insert(key, context);
     }
 
-    /// Starts a process with `shards` shards that each run `main`. Nothing executes until the simulation is run. A
-    /// shard's other tasks are dropped when its `main` returns, and the process exits when all have returned.
+    /// Starts a process with `shards` shards that each run `main`. Nothing executes until the
+    /// simulation is run. A shard's other tasks are dropped when its `main` returns, and the
+    /// process exits when all have returned.
     pub fn boot<F, Fut>(&mut self, shards: u16, main: F) -> Process
     where
         F: Fn(ShardId) -> Fut + 'static,
@@ -156,8 +159,9 @@ impl Simulation {
         self.start(machine.id(), shards, &main)
     }
 
-    /// Calls `inspect` in the context of a shard, between two steps, so that a test can read state that needs the
-    /// shard's clock or id. Works on a paused process. Returns `None` if the process has exited.
+    /// Calls `inspect` in the context of a shard, between two steps, so that a test can read state
+    /// that needs the shard's clock or id. Works on a paused process. Returns `None` if the process
+    /// has exited.
     pub fn enter<R>(
         &self,
         process: Process,
@@ -206,7 +210,8 @@ impl Simulation {
         executor::spawn(&self.shared, key, "main", body).detach();
     }
 
-    /// Spawns a client task outside any process. This crate's free functions work in it as on a shard.
+    /// Spawns a client task outside any process. This crate's free functions work in it as on a
+    /// shard.
     pub fn spawn<F>(&mut self, name: &'static str, future: F) -> ClientTask<F::Output>
     where
         F: Future + 'static,
@@ -226,12 +231,14 @@ impl Simulation {
         self.on_step = Some(Box::new(check));
     }
 
-    /// Makes exactly one step: polls one task or fires one event. Returns false if nothing is left to do.
+    /// Makes exactly one step: polls one task or fires one event. Returns false if nothing is left
+    /// to do.
     pub fn step_once(&mut self) -> bool {
         self.step(u64::MAX)
     }
 
-    /// From now on, only counts panics in the tasks of simulated processes. By default such a panic fails the test.
+    /// From now on, only counts panics in the tasks of simulated processes. By default such a panic
+    /// fails the test.
     pub fn expect_panics(&mut self) {
         self.panics_expected = true;
     }
@@ -248,7 +255,8 @@ impl Simulation {
         let is_event_due = next_event_at.is_some_and(|at| at <= now);
         let has_ready = self.shared.ready().has_ready();
 
-        // Choose at random between an event that is due and a ready task. With neither, jump to the next event.
+        // Choose at random between an event that is due and a ready task. With neither, jump to the
+        // next event.
         let kind = if is_event_due && (!has_ready || self.shared.ready().coin()) {
             self.event()
         } else if has_ready {
@@ -407,8 +415,8 @@ impl Simulation {
         }
     }
 
-    /// Terminates a process. It is marked as dead before its tasks are dropped, so that their destructors have no
-    /// effect.
+    /// Terminates a process. It is marked as dead before its tasks are dropped, so that their
+    /// destructors have no effect.
     pub(super) fn end(&mut self, process: ProcessId, exit: ProcessExit) {
         if self.mains.remove(&process).is_none() {
             return;

@@ -1,6 +1,7 @@
 //! A hash over all events in order, used to check that two runs are identical.
 
-/// A running 64-bit hash of the simulation's steps. Not cryptographic; it only has to detect differences.
+/// A running 64-bit hash of the simulation's steps. Not cryptographic; it only has to detect
+/// differences.
 #[derive(Debug, Default)]
 pub(crate) struct Trace {
     hash: u64,

@@ -1,4 +1,5 @@
-//! A model of a cloud volume, which serves reads and writes in arrival order within limits on IOPS and bandwidth.
+//! A model of a cloud volume, which serves reads and writes in arrival order within limits on IOPS
+//! and bandwidth.
 
 use std::time::Duration;
 
@@ -66,7 +67,8 @@ impl VolumeModel {
     }
 }
 
-/// Appends `units` to a queue that serves `units_per_s` and is busy until `done_nanos`. Returns the time from now until they are served.
+/// Appends `units` to a queue that serves `units_per_s` and is busy until `done_nanos`. Returns the
+/// time from now until they are served.
 fn enqueue(done_nanos: &mut u64, now_nanos: u64, units: usize, units_per_s: u64) -> Duration {
     let start_nanos = now_nanos.saturating_sub(BURST_NANOS).max(*done_nanos);
     *done_nanos = start_nanos + units as u64 * 1_000_000_000 / units_per_s;

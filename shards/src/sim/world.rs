@@ -35,7 +35,8 @@ const DISK_STREAM: u64 = 1;
 const NET_STREAM: u64 = 2;
 const PROGRAMS_STREAM: u64 = 3;
 
-/// The place of an event in the queue, with which the event can be cancelled. The order of the fields defines the order of the queue.
+/// The place of an event in the queue, with which the event can be cancelled. The order of the
+/// fields defines the order of the queue.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct EventKey {
     at: u64,
@@ -242,8 +243,8 @@ impl World {
         }
     }
 
-    /// Marks the process as exited and releases its disk and network resources. The executor drops its tasks
-    /// separately.
+    /// Marks the process as exited and releases its disk and network resources. The executor drops
+    /// its tasks separately.
     pub(crate) fn process_ends(&mut self, process: ProcessId, exit: ProcessExit) {
         let power_fails = exit == ProcessExit::PowerCut;
         let state = self
@@ -261,7 +262,8 @@ impl World {
         self.net_process_ends(process, power_fails);
     }
 
-    /// Applies a power loss to a machine's disk and staging memory. All its processes must have exited.
+    /// Applies a power loss to a machine's disk and staging memory. All its processes must have
+    /// exited.
     pub(crate) fn disk_loses_power(&mut self, machine: MachineId) {
         self.io_power_cut(machine);
         let state = &mut self.machines[machine.index()];
@@ -302,7 +304,8 @@ impl Shared {
     }
 }
 
-/// Unlocks the world and wakes the collected wakers. Non-generic, to avoid compiling it for hundreds of closures.
+/// Unlocks the world and wakes the collected wakers. Non-generic, to avoid compiling it for
+/// hundreds of closures.
 fn wake(mut world: MutexGuard<'_, World>) {
     let to_wake = std::mem::take(&mut world.to_wake);
     drop(world);

@@ -22,7 +22,8 @@ struct Inner {
 }
 
 impl Budget {
-    /// Creates a budget from semaphores whose permits are bytes. Pools are identified by their index.
+    /// Creates a budget from semaphores whose permits are bytes. Pools are identified by their
+    /// index.
     pub fn new(pools: impl IntoIterator<Item = Semaphore>) -> Self {
         Self {
             inner: Rc::new(Inner {
@@ -38,8 +39,8 @@ impl Budget {
         self.inner.pools[pool].try_acquire(bytes)
     }
 
-    /// Waits for `bytes` from `pool`, or for the whole pool if it is smaller. The future is queued from its first poll
-    /// until it completes or is dropped.
+    /// Waits for `bytes` from `pool`, or for the whole pool if it is smaller. The future is queued
+    /// from its first poll until it completes or is dropped.
     pub async fn take(&self, pool: usize, bytes: u64) -> Permit {
         let mut waiting = pin!(self.inner.pools[pool].acquire(bytes));
 

@@ -1,7 +1,7 @@
 //! Task notification within one shard.
 //!
-//! Invariant: a wakeup is never lost. If a waiter woken by `notify_one` is dropped before it is polled, the
-//! notification passes to the next waiter.
+//! Invariant: a wakeup is never lost. If a waiter woken by `notify_one` is dropped before it is
+//! polled, the notification passes to the next waiter.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -14,8 +14,9 @@ use slab::Slab;
 
 /// A signal that lets tasks on one shard wait for each other.
 ///
-/// If no task is waiting, `notify_one` stores a permit that the next waiter takes immediately; multiple permits
-/// coalesce into one. `notify_all` wakes only the current waiters and stores no permit.
+/// If no task is waiting, `notify_one` stores a permit that the next waiter takes immediately;
+/// multiple permits coalesce into one. `notify_all` wakes only the current waiters and stores no
+/// permit.
 #[derive(Default)]
 pub struct Notify {
     state: RefCell<WaitList>,

@@ -12,15 +12,15 @@ use std::task::{Context, Poll, Waker};
 
 /// A semaphore that limits concurrent use of a resource within one shard. Clones share the permits.
 ///
-/// With [`Semaphore::new`] it is FIFO: a large request at the head blocks smaller ones behind it, so none starves. With
-/// [`Semaphore::smallest_first`], small requests go first.
+/// With [`Semaphore::new`] it is FIFO: a large request at the head blocks smaller ones behind it,
+/// so none starves. With [`Semaphore::smallest_first`], small requests go first.
 #[derive(Clone)]
 pub struct Semaphore {
     inner: Rc<Inner>,
 }
 
-/// In smallest-first mode, the oldest waiter gets priority once the permits granted to newer waiters reach this
-/// multiple of its own request.
+/// In smallest-first mode, the oldest waiter gets priority once the permits granted to newer
+/// waiters reach this multiple of its own request.
 const PASSED_TIMES_MAX: u64 = 8;
 
 struct Inner {
@@ -65,8 +65,8 @@ impl Semaphore {
         }
     }
 
-    /// Waits for `wanted` permits at once. A request larger than the total is reduced to the total, so it cannot block
-    /// forever.
+    /// Waits for `wanted` permits at once. A request larger than the total is reduced to the total,
+    /// so it cannot block forever.
     pub fn acquire(&self, wanted: u64) -> Acquire {
         Acquire {
             inner: Rc::clone(&self.inner),
@@ -130,7 +130,8 @@ impl Inner {
         }
     }
 
-    /// Grants permits to the next waiter and removes it from the queue. Returns `None` if there is no waiter, or if its request does not fit.
+    /// Grants permits to the next waiter and removes it from the queue. Returns `None` if there is
+    /// no waiter, or if its request does not fit.
     fn grant_next(&self) -> Option<Rc<Waiter>> {
         let mut waiters = self.waiters.borrow_mut();
         let index = self.next(&waiters)?;
@@ -174,7 +175,8 @@ impl fmt::Debug for Semaphore {
     }
 }
 
-/// The future returned by [`Semaphore::acquire`]. It joins the queue on its first poll, and leaves it when dropped.
+/// The future returned by [`Semaphore::acquire`]. It joins the queue on its first poll, and leaves
+/// it when dropped.
 #[must_use = "a wait does nothing unless awaited"]
 pub struct Acquire {
     inner: Rc<Inner>,

@@ -79,7 +79,8 @@ fn dropped_write_keeps_its_buffer_alive() {
                 let buf = filled(65536, round as u8).freeze();
                 let last = buf.bytes();
                 let mut write = Box::pin(file.write(IoClass::Wal, round * 65536, &buf));
-                // Submit the write and drop its future, so that the other shard holds the last reference.
+                // Submit the write and drop its future, so that the other shard holds the last
+                // reference.
                 let polled = futures_util::poll!(&mut write);
                 assert!(polled.is_pending());
                 shards::yield_now().await;

@@ -89,7 +89,8 @@ fn read_is_short_only_at_eof() {
         assert_eq!(read[..], buf[4096..9000]);
         let beyond = file.read(IoClass::ColdRead, 12288, 4096).await.unwrap();
         assert!(beyond.is_empty());
-        // A read past the end also returns just the file's bytes when the file ends on a block boundary.
+        // A read past the end also returns just the file's bytes when the file ends on a block
+        // boundary.
         file.truncate(8192).await.unwrap();
         let read = file.read(IoClass::ColdRead, 0, 1 << 20).await.unwrap();
         assert_eq!(read[..], buf[..8192]);

@@ -28,7 +28,8 @@ fn write_to_half_closed_peer_waits_without_spinning() {
         });
         let waited = shards::timeout(Duration::from_millis(100), write).await;
         assert!(waited.is_err());
-        // Expect one initial poll and one for the timeout. The kernel may free buffer space once or twice.
+        // Expect one initial poll and one for the timeout. The kernel may free buffer space once or
+        // twice.
         assert!(polls < 10, "{polls} polls while the socket was full");
     })
     .unwrap();

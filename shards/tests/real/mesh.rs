@@ -21,8 +21,9 @@ fn attach(ends: &Ends, id: ShardId) -> Mesh<u64, u64> {
     end.unwrap().attach()
 }
 
-/// Has every shard call every other, with fewer credits than calls and handlers that sometimes yield or sleep. A lost
-/// wakeup or credit would hang the test, and a lost or duplicate reply would fail it.
+/// Has every shard call every other, with fewer credits than calls and handlers that sometimes
+/// yield or sleep. A lost wakeup or credit would hang the test, and a lost or duplicate reply would
+/// fail it.
 fn all_to_all_calls(shards: u16, poll: PollMode) {
     const ROUNDS: u64 = 40;
     const CALLS: u64 = 50;
@@ -99,8 +100,8 @@ fn slow_messages_yield_to_other_tasks() {
             } else {
                 let mut polls = 0;
                 while handled.get() < MESSAGES {
-                    // Count how often this task runs between messages. Without yielding, it would run once for all of
-                    // them.
+                    // Count how often this task runs between messages. Without yielding, it would
+                    // run once for all of them.
                     shards::yield_now().await;
                     polls += u64::from(handled.get() > 0);
                 }

@@ -76,8 +76,8 @@ fn sleeps_while_idle(poll: PollMode) -> u64 {
 
 #[test]
 fn idle_shard_sleeps_only_in_park_mode() {
-    // The bounds are loose: on a busy machine some timers expire before the shard sleeps, and a page fault or kernel
-    // lock may put any thread to sleep.
+    // The bounds are loose: on a busy machine some timers expire before the shard sleeps, and a
+    // page fault or kernel lock may put any thread to sleep.
     assert!(sleeps_while_idle(PollMode::Park) >= 5);
     assert!(sleeps_while_idle(PollMode::Spin) < 5);
 }

@@ -1,4 +1,5 @@
-//! Tests of stall detection: a poll that blocks the event loop is counted and logged, and a waiting task is not.
+//! Tests of stall detection: a poll that blocks the event loop is counted and logged, and a waiting
+//! task is not.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -65,7 +66,8 @@ fn block_event_loop(duration: Duration) {
 
 #[test]
 fn stall_is_counted_and_logged_with_task_and_duration() {
-    // Retry, because concurrent tests install and remove subscribers, which can drop a log line here.
+    // Retry, because concurrent tests install and remove subscribers, which can drop a log line
+    // here.
     let line = (0..20).find_map(|_| {
         let (counted, output) = stalls_of("hog", || async {
             shards::yield_now().await;
@@ -97,7 +99,8 @@ fn stall_logs_are_rate_limited_but_all_counted() {
 
 #[test]
 fn waiting_task_is_not_a_stall() {
-    // Preemption by another process during a poll counts as a stall. Retry, because that does not happen every time.
+    // Preemption by another process during a poll counts as a stall. Retry, because that does not
+    // happen every time.
     let quiet = (0..20).any(|_| {
         let (counted, output) = stalls_of("waits", || async {
             for _ in 0..3 {

@@ -75,12 +75,14 @@ pub(crate) fn is_empty(dir: &Path) -> bool {
     std::fs::read_dir(dir).unwrap().next().is_none()
 }
 
-/// Makes `io_uring_setup` fail with `errno` on this thread and its children, as a container's seccomp profile does.
+/// Makes `io_uring_setup` fail with `errno` on this thread and its children, as a container's
+/// seccomp profile does.
 pub(crate) fn forbid_io_uring(errno: i32) {
     forbid(libc::SYS_io_uring_setup, None, errno);
 }
 
-/// Makes system call `call` fail with `errno`. If `second` is given, only calls with that second argument fail.
+/// Makes system call `call` fail with `errno`. If `second` is given, only calls with that second
+/// argument fail.
 pub(crate) fn forbid(call: libc::c_long, second: Option<u32>, errno: i32) {
     // The offset of the second argument's low 32 bits in `seccomp_data`.
     const SECOND_AT: u32 = 24;
@@ -118,11 +120,12 @@ pub(crate) fn forbid(call: libc::c_long, second: Option<u32>, errno: i32) {
     assert_eq!(done, 0);
 }
 
-/// The environment variable that is set when a test reruns itself in a child process. Its value is the argument.
+/// The environment variable that is set when a test reruns itself in a child process. Its value is
+/// the argument.
 pub(crate) const CHILD_ENV: &str = "TAILWATER_TEST_CHILD";
 
-/// Reruns the test `name` (including its module) in a child process, using the shell command `script`, in which `$TEST`
-/// stands for the test's command line.
+/// Reruns the test `name` (including its module) in a child process, using the shell command
+/// `script`, in which `$TEST` stands for the test's command line.
 pub(crate) fn run_in_child(name: &str, argument: &str, script: &str) -> Output {
     let test = std::env::current_exe().unwrap();
     let test = format!("'{}' --exact real::{name} --nocapture", test.display());

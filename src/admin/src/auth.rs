@@ -1,5 +1,5 @@
-//! Authentication for the admin API. Local clients need none; remote clients need a token or a client certificate. The
-//! liveness and readiness endpoints are open to everyone.
+//! Authentication for the admin API. Local clients need none; remote clients need a token or a
+//! client certificate. The liveness and readiness endpoints are open to everyone.
 
 use std::sync::Arc;
 
@@ -17,7 +17,8 @@ pub struct AdminAuth {
     pub services_token: Option<Secret>,
     /// The TLS configuration, if the admin API uses TLS.
     pub tls: Option<Arc<rustls::ServerConfig>>,
-    /// Whether TLS requires a client certificate, so that every connection is already authenticated.
+    /// Whether TLS requires a client certificate, so that every connection is already
+    /// authenticated.
     pub is_mutual: bool,
 }
 

@@ -48,22 +48,28 @@ struct CachedMetrics {
     readiness: Readiness,
 }
 
-/// Callbacks that list the broker's connections, partitions and mirror topics as JSON objects. They are called on a
-/// thread that may block.
+/// Callbacks that list the broker's connections, partitions and mirror topics as JSON objects. They
+/// are called on a thread that may block.
 pub struct BrokerViews {
-    /// Lists connections, with at least `peer`, `client`, `requests`, `bytes_received` and `bytes_sent`.
+    /// Lists connections, with at least `peer`, `client`, `requests`, `bytes_received` and
+    /// `bytes_sent`.
     pub connections: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
     /// Lists partitions, with at least `partition`, `records`, `bytes_in` and `bytes_out`.
     pub partitions: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
-    /// Lists links and their topics, with `link`, `topic`, `lag_records`, `lag_seconds`, `stalled` and `warnings`. Must not block.
+    /// Lists links and their topics, with `link`, `topic`, `lag_records`, `lag_seconds`, `stalled`
+    /// and `warnings`. Must not block.
     pub links: Box<dyn Fn() -> Vec<Value> + Send + Sync>,
-    /// Returns a cluster node's gauges as an object by metric name, or null on a standalone broker. Must not block.
+    /// Returns a cluster node's gauges as an object by metric name, or null on a standalone broker.
+    /// Must not block.
     pub cluster_gauges: Box<dyn Fn() -> Value + Send + Sync>,
-    /// Returns the metrics of topics, partitions, groups, errors, memory and disk. Blocks for a few seconds at most.
+    /// Returns the metrics of topics, partitions, groups, errors, memory and disk. Blocks for a few
+    /// seconds at most.
     pub metrics: Box<dyn Fn() -> Vec<MetricFamily> + Send + Sync>,
-    /// Returns whether the broker is a cluster node that has not joined its cluster or is fenced. Must not block.
+    /// Returns whether the broker is a cluster node that has not joined its cluster or is fenced.
+    /// Must not block.
     pub is_fenced: Box<dyn Fn() -> bool + Send + Sync>,
-    /// Returns the number of replicas that are not yet back in sync since the node started or was fenced. Must not block.
+    /// Returns the number of replicas that are not yet back in sync since the node started or was
+    /// fenced. Must not block.
     pub replicas_catching_up: Box<dyn Fn() -> usize + Send + Sync>,
 }
 
@@ -116,8 +122,8 @@ impl BrokerState {
         }
     }
 
-    /// Returns the metrics text, from the cache if it is fresh. All callers share one buffer, so slow readers do not
-    /// multiply its memory. Blocks for a few seconds at most.
+    /// Returns the metrics text, from the cache if it is fresh. All callers share one buffer, so
+    /// slow readers do not multiply its memory. Blocks for a few seconds at most.
     pub(crate) fn metrics(self: &Arc<Self>, now: Instant) -> Bytes {
         // A poisoned lock still holds a valid cached text.
         let mut cached_metrics = self
@@ -218,7 +224,8 @@ impl ServingState {
         cell.map_or(0.0, |cell| cell.load(Ordering::Relaxed) as f64 / 1e6)
     }
 
-    /// Returns the unspent fraction of the latency error budget: at most 1, and negative if overspent.
+    /// Returns the unspent fraction of the latency error budget: at most 1, and negative if
+    /// overspent.
     pub(crate) fn budget_remaining(&self) -> f64 {
         f64::from_bits(self.budget.load(Ordering::Relaxed))
     }
@@ -303,8 +310,8 @@ impl ShardSampler {
     }
 }
 
-/// Returns a shard's new count of consecutive samples without progress, given its current heartbeat (`now`), its
-/// previous heartbeat (`then`) and the previous count (`before`).
+/// Returns a shard's new count of consecutive samples without progress, given its current heartbeat
+/// (`now`), its previous heartbeat (`then`) and the previous count (`before`).
 fn stalled_samples(now: u64, then: u64, before: u32) -> u32 {
     if now == then {
         before.saturating_add(1)

@@ -1,7 +1,7 @@
 //! Tracks the remaining latency error budget over the last hour.
 //!
-//! One in 1,000 acknowledgements may miss the latency target. The totals are sampled once a minute, and at most
-//! [`MINUTES`] samples are kept.
+//! One in 1,000 acknowledgements may miss the latency target. The totals are sampled once a minute,
+//! and at most [`MINUTES`] samples are kept.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -24,7 +24,8 @@ pub(crate) struct ErrorBudget {
 }
 
 impl ErrorBudget {
-    /// Returns the unspent fraction of the budget, given the totals `now` at time `at`. Negative if overspent.
+    /// Returns the unspent fraction of the budget, given the totals `now` at time `at`. Negative if
+    /// overspent.
     pub(crate) fn remaining(&mut self, at: Duration, now: AckCounts) -> f64 {
         // Keep one sample for each minute of the window.
         let last = self.samples.back().map(|(then, _)| *then);

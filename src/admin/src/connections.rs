@@ -42,7 +42,8 @@ impl Connections {
         self.served.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a new connection. At the limit, first closes the connection that has been idle longest.
+    /// Registers a new connection. At the limit, first closes the connection that has been idle
+    /// longest.
     pub(crate) fn register(&self, now: Instant) -> Connection {
         let mut served = self.served();
         if served.by_number.len() >= CONNECTIONS_MAX {

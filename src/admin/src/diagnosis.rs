@@ -24,7 +24,8 @@ use crate::latency::LatencyQuery;
 use crate::pressure::{PAUSE_MIN, Shortage, Shortages};
 use crate::rates::{self, RateSubject};
 
-/// The shortest shortage that counts as a cause. Preparing the WAL at startup saturates a disk for less.
+/// The shortest shortage that counts as a cause. Preparing the WAL at startup saturates a disk for
+/// less.
 const SHORTAGE_MIN: Duration = Duration::from_millis(1_500);
 
 /// The share of the latency from which a group of stages counts as its main cause.
@@ -52,7 +53,8 @@ const DISK_STAGES: &[Stage] = &[
     Stage::WalFsync,
 ];
 
-/// The stages in which a request can wait for the disk indirectly, mostly behind earlier ones on its connection.
+/// The stages in which a request can wait for the disk indirectly, mostly behind earlier ones on
+/// its connection.
 const INDIRECT_DISK_STAGES: &[Stage] = &[Stage::RequestQueue, Stage::Wakeup, Stage::Handle];
 
 /// One cause of latency.
@@ -84,7 +86,8 @@ struct Evidence {
     slow: Vec<SlowRequest>,
 }
 
-/// Builds the JSON response. Blocks for two seconds if a shard is overloaded. The error is a one-line message.
+/// Builds the JSON response. Blocks for two seconds if a shard is overloaded. The error is a
+/// one-line message.
 pub(crate) fn response(
     state: &BrokerState,
     serving: &ServingState,
@@ -106,8 +109,9 @@ impl Evidence {
         let (requests, _) = query.snapshot(serving, api, shards)?;
         let (mut shortages, period) = serving.history.shortages(serving, query.last);
 
-        // Keep the shortages that can explain the percentile. A shortage of disk or CPU must last for a
-        // quarter of the time that the slower requests stand for: at p99, for 0.25% of the period.
+        // Keep the shortages that can explain the percentile. A shortage of disk or CPU must last
+        // for a quarter of the time that the slower requests stand for: at p99, for 0.25% of the
+        // period.
         let duration_min = period
             .mul_f64((100.0 - percentile) / 400.0)
             .max(SHORTAGE_MIN);
@@ -161,8 +165,8 @@ impl Evidence {
             ));
         }
 
-        // Fall back to the longest stages if nothing explains the latency. A pause explains only the
-        // requests that are slow enough to have met it.
+        // Fall back to the longest stages if nothing explains the latency. A pause explains only
+        // the requests that are slow enough to have met it.
         let pause = self.pause();
         let may_be_paused = pause.is_some() && Duration::from_nanos(self.at.below_ns) > PAUSE_MIN;
         let is_throttled = self.share(&[Stage::Throttle]) >= MAIN_SHARE_MIN;
@@ -206,11 +210,11 @@ impl Evidence {
         durations.max_by_key(|(_, duration)| *duration)
     }
 
-    /// Reports that the process did not run for a while. The evidence is a request that waited long in
-    /// its socket, or else a timer of the admin thread that fired late.
+    /// Reports that the process did not run for a while. The evidence is a request that waited long
+    /// in its socket, or else a timer of the admin thread that fired late.
     fn pause(&self) -> Option<Finding> {
-        // Use only this API's requests, because the first request of a connection also waits while the
-        // node is starting.
+        // Use only this API's requests, because the first request of a connection also waits while
+        // the node is starting.
         let slow_waits_ns = self
             .slow
             .iter()
@@ -294,8 +298,8 @@ impl Evidence {
     fn follower(&self) -> Option<Finding> {
         let percent = self.percent_if_at_least(Stage::Replication, MAIN_SHARE_MIN)?;
 
-        // Add up how long each follower was waited for. Counting the waits would not do, because one
-        // of the followers is last even when all are fast.
+        // Add up how long each follower was waited for. Counting the waits would not do, because
+        // one of the followers is last even when all are fast.
         let mut waits_ns: BTreeMap<i32, u64> = BTreeMap::new();
         for times in self.slow.iter().map(|slow| &slow.times) {
             if let Some(follower) = times.slowest_node()

@@ -1,10 +1,10 @@
 //! Request latency history for the last hour, in fixed intervals.
 //!
-//! For each interval, API and shard, it stores how much the cumulative histogram grew. This takes no work on the
-//! shards.
+//! For each interval, API and shard, it stores how much the cumulative histogram grew. This takes
+//! no work on the shards.
 //!
-//! The oldest intervals are dropped when they are older than [`HISTORY_MAX`] or the history uses more memory than
-//! [`HISTORY_BYTES_MAX`]. Query results state the period that they cover.
+//! The oldest intervals are dropped when they are older than [`HISTORY_MAX`] or the history uses
+//! more memory than [`HISTORY_BYTES_MAX`]. Query results state the period that they cover.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -166,8 +166,8 @@ impl History {
         kept.evict(now);
     }
 
-    /// Returns the merged histogram of `api` on `shards` over roughly the most recent period of length `last`, and the
-    /// length of the period actually covered.
+    /// Returns the merged histogram of `api` on `shards` over roughly the most recent period of
+    /// length `last`, and the length of the period actually covered.
     pub(crate) fn since(
         &self,
         serving: &ServingState,
@@ -212,7 +212,8 @@ impl History {
         (all.count() > 0).then_some((all, covered))
     }
 
-    /// Returns the shortages in the period that [`Self::since`] covers, or else since startup, and that period's length.
+    /// Returns the shortages in the period that [`Self::since`] covers, or else since startup, and
+    /// that period's length.
     pub(crate) fn shortages(
         &self,
         serving: &ServingState,

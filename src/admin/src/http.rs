@@ -37,7 +37,8 @@ use crate::limits::{
 use crate::rates::RateSubject;
 use crate::{diagnosis, metrics, node, page, pressure, rates, slow};
 
-/// Samples the broker's state, and serves requests if there is a listener, until `stop` is notified.
+/// Samples the broker's state, and serves requests if there is a listener, until `stop` is
+/// notified.
 pub(crate) async fn serve(
     listener: Option<(StdListener, AdminAuth)>,
     state: Arc<BrokerState>,
@@ -89,7 +90,8 @@ async fn accept(listener: &TcpListener, router: Router, auth: Arc<AdminAuth>) {
     }
 }
 
-/// Response to a loopback request with a non-local `Host` header, which may be a DNS rebinding attack.
+/// Response to a loopback request with a non-local `Host` header, which may be a DNS rebinding
+/// attack.
 const INVALID_HOST_MESSAGE: &str =
     "invalid Host header: on a loopback connection, use localhost or a loopback address\n";
 
@@ -217,7 +219,8 @@ fn router(state: Arc<BrokerState>) -> Router {
 /// Limits the number of threads that are blocked in a query to the broker.
 static QUERY_PERMITS: Semaphore = Semaphore::const_new(2);
 
-/// Runs a blocking query on another thread once a permit is free. The query is skipped if the client disconnects first.
+/// Runs a blocking query on another thread once a permit is free. The query is skipped if the
+/// client disconnects first.
 pub(crate) async fn run_blocking<T: Send + 'static>(
     execute: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
@@ -252,7 +255,8 @@ async fn shards_json(State(state): State<Arc<BrokerState>>) -> Response {
     }
 }
 
-/// Renders the metrics on another thread, one request at a time, so that health checks never wait for the shards.
+/// Renders the metrics on another thread, one request at a time, so that health checks never wait
+/// for the shards.
 async fn metrics_text(State(state): State<Arc<BrokerState>>) -> Response {
     let arrived = Instant::now();
     let permit = Arc::clone(&state.scrape_permit).acquire_owned().await;
@@ -292,7 +296,8 @@ async fn readyz(State(state): State<Arc<BrokerState>>) -> Response {
     }
 }
 
-/// Responds like [`readyz`], but also fails until the node's replicas are back in sync. A rolling restart waits for it.
+/// Responds like [`readyz`], but also fails until the node's replicas are back in sync. A rolling
+/// restart waits for it.
 async fn readyz_in_sync(State(state): State<Arc<BrokerState>>) -> Response {
     let response = readyz(State(Arc::clone(&state))).await;
     if response.status() != StatusCode::OK {

@@ -1,9 +1,10 @@
 //! `/v1/latency`: request latency at given percentiles, broken down by stage.
 //!
-//! Query parameters: `api` (Kafka API name; default: every API with requests), `percentile` (comma-separated; default:
-//! 50, 99 and 99.9), `shard` (default: all combined) and `last` (seconds, up to an hour; default: since startup). The
-//! stage times of a percentile are averages over the requests in that percentile's histogram bucket (resolution: one
-//! eighth). They therefore add up to the latency of such a request, which per-stage percentiles would not.
+//! Query parameters: `api` (Kafka API name; default: every API with requests), `percentile`
+//! (comma-separated; default: 50, 99 and 99.9), `shard` (default: all combined) and `last`
+//! (seconds, up to an hour; default: since startup). The stage times of a percentile are averages
+//! over the requests in that percentile's histogram bucket (resolution: one eighth). They therefore
+//! add up to the latency of such a request, which per-stage percentiles would not.
 
 use std::time::Duration;
 
@@ -79,7 +80,8 @@ impl LatencyQuery {
         }
     }
 
-    /// Returns the histograms of the selected period, and its actual length unless it began at startup.
+    /// Returns the histograms of the selected period, and its actual length unless it began at
+    /// startup.
     pub(crate) fn snapshot(
         &self,
         serving: &ServingState,

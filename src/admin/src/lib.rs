@@ -1,12 +1,14 @@
-//! The admin HTTP API: metrics, health checks and latency breakdowns. Also the OpenTelemetry exporter.
+//! The admin HTTP API: metrics, health checks and latency breakdowns. Also the OpenTelemetry
+//! exporter.
 //!
-//! The API runs tokio and axum on one unpinned thread, never on a shard. It reads atomics that the shards write, and
-//! its thread has lower priority than the shards in case they occupy every CPU. It is read-only, and must not depend on
-//! how requests are served or data is stored.
+//! The API runs tokio and axum on one unpinned thread, never on a shard. It reads atomics that the
+//! shards write, and its thread has lower priority than the shards in case they occupy every CPU.
+//! It is read-only, and must not depend on how requests are served or data is stored.
 //!
-//! See `limits` for the protection against hostile clients. Beyond `limits::CONNECTIONS_MAX` the longest-idle
-//! connection is evicted. A request that is too slow or too large closes its connection, and every connection has a
-//! maximum lifetime. Only one rendered metrics page is cached between requests.
+//! See `limits` for the protection against hostile clients. Beyond `limits::CONNECTIONS_MAX` the
+//! longest-idle connection is evicted. A request that is too slow or too large closes its
+//! connection, and every connection has a maximum lifetime. Only one rendered metrics page is
+//! cached between requests.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -49,7 +51,8 @@ pub use metric_family::{MetricFamily, SampleValue};
 pub use node::{Diagnostics, NodeDescription};
 pub use otlp::{OtlpConfig, OtlpExporter};
 
-/// Whether this broker is fit for measurements, which the latency reports and `tailwater_info` state.
+/// Whether this broker is fit for measurements, which the latency reports and `tailwater_info`
+/// state.
 const IS_OPTIMIZED: bool = !cfg!(debug_assertions);
 
 /// A running admin HTTP server.
@@ -101,8 +104,9 @@ impl StatusHandle {
 }
 
 impl Admin {
-    /// Starts the server. `/readyz` reports that the broker is not ready until it is marked as serving. `version` is
-    /// reported as the broker's version, and `auth` authenticates remote clients.
+    /// Starts the server. `/readyz` reports that the broker is not ready until it is marked as
+    /// serving. `version` is reported as the broker's version, and `auth` authenticates remote
+    /// clients.
     ///
     /// # Errors
     /// The address cannot be bound, or the thread cannot be spawned.
@@ -126,7 +130,8 @@ impl Admin {
 }
 
 impl AdminThread {
-    /// Starts the thread without the admin API, for a broker whose metrics are only read by an [`OtlpExporter`].
+    /// Starts the thread without the admin API, for a broker whose metrics are only read by an
+    /// [`OtlpExporter`].
     ///
     /// # Errors
     /// The thread cannot be spawned.
@@ -176,7 +181,8 @@ impl Drop for AdminThread {
     fn drop(&mut self) {
         self.stop.notify_one();
         if let Some(thread) = self.thread.take() {
-            // Ignore the join error: if the admin thread panicked, the panic has already been printed.
+            // Ignore the join error: if the admin thread panicked, the panic has already been
+            // printed.
             drop(thread.join());
         }
     }

@@ -2,18 +2,19 @@
 
 use std::time::Duration;
 
-/// Maximum open connections. At the limit the longest-idle one is closed, so idle clients cannot lock others out.
+/// Maximum open connections. At the limit the longest-idle one is closed, so idle clients cannot
+/// lock others out.
 pub(crate) const CONNECTIONS_MAX: usize = 16;
 
 /// Time allowed for the headers of each request to arrive. The connection is closed after that.
 pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum lifetime of a connection. It is then closed even in mid-response, which limits how long a slow reader can
-/// hold a response in memory.
+/// Maximum lifetime of a connection. It is then closed even in mid-response, which limits how long
+/// a slow reader can hold a response in memory.
 pub(crate) const CONNECTION_LIFETIME_MAX: Duration = Duration::from_secs(30);
 
-/// Size of the request buffer. Longer headers get status 431. Request bodies are never read; sending one closes the
-/// connection.
+/// Size of the request buffer. Longer headers get status 431. Request bodies are never read;
+/// sending one closes the connection.
 pub(crate) const REQUEST_BYTES_MAX: usize = 16 * 1024;
 
 /// Maximum headers per request. More get status 431.
@@ -28,8 +29,8 @@ pub(crate) const HISTORY_MAX: Duration = Duration::from_hours(1);
 /// Length of one history interval.
 pub(crate) const HISTORY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Memory limit of the latency history. An interval takes a few hundred bytes per active API and shard; at the limit
-/// the history covers less than an hour.
+/// Memory limit of the latency history. An interval takes a few hundred bytes per active API and
+/// shard; at the limit the history covers less than an hour.
 pub(crate) const HISTORY_BYTES_MAX: usize = 8 << 20;
 
 /// Delay after a failed accept, for example when out of file descriptors.
@@ -41,10 +42,11 @@ pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Cache lifetime of the rendered metrics. Rendering takes CPU time that the shards may need.
 pub(crate) const METRICS_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Consecutive samples, one per [`SAMPLE_INTERVAL`], in which a shard must have run no task before the broker is reported
-/// unhealthy. A healthy shard runs a task at least once a second.
+/// Consecutive samples, one per [`SAMPLE_INTERVAL`], in which a shard must have run no task before
+/// the broker is reported unhealthy. A healthy shard runs a task at least once a second.
 pub(crate) const STALLED_SAMPLES_UNHEALTHY: u32 = 10;
 
-/// Consecutive samples in which a shard must have run no task before the broker reports that it is not ready. One is
-/// not enough: an idle shard wakes once a second, which can fall just outside a sampling interval.
+/// Consecutive samples in which a shard must have run no task before the broker reports that it is
+/// not ready. One is not enough: an idle shard wakes once a second, which can fall just outside a
+/// sampling interval.
 pub(crate) const STALLED_SAMPLES_NOT_READY: u32 = 2;

@@ -75,7 +75,8 @@ impl MetricFamily {
         self.samples([], value.map(|value| ([], value)))
     }
 
-    /// Adds samples, each with one value per label. Label values must not contain control characters.
+    /// Adds samples, each with one value per label. Label values must not contain control
+    /// characters.
     #[must_use]
     pub fn samples<const N: usize>(
         mut self,

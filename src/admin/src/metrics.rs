@@ -1,7 +1,8 @@
 //! `/metrics` in the OpenMetrics text format.
 //!
-//! The output size is bounded: one line per counter and shard, one histogram per used API and per stage of Produce and
-//! Fetch, and the series of topics, partitions and groups, which the broker limits. `docs/metrics.md` lists them all.
+//! The output size is bounded: one line per counter and shard, one histogram per used API and per
+//! stage of Produce and Fetch, and the series of topics, partitions and groups, which the broker
+//! limits. `docs/metrics.md` lists them all.
 
 use std::fmt;
 use std::sync::Arc;
@@ -26,8 +27,8 @@ use crate::process;
 /// The content type of the output of [`text`].
 pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The bucket limits (`le`) of request latencies, as exponents of 2 ns: doubling from 66 us to 67 ms, then quadrupling
-/// to 17 s. `/v1/latency` has a far higher resolution.
+/// The bucket limits (`le`) of request latencies, as exponents of 2 ns: doubling from 66 us to 67
+/// ms, then quadrupling to 17 s. `/v1/latency` has a far higher resolution.
 const REQUEST_BUCKETS: &[u32] = &[16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 28, 30, 32, 34];
 
 /// Like [`REQUEST_BUCKETS`], for stages: quadrupling from 16 us to 1.1 s.
@@ -36,7 +37,8 @@ const STAGE_BUCKETS: &[u32] = &[14, 16, 18, 20, 22, 24, 26, 28, 30];
 /// The APIs that have a histogram per stage. The others spend nearly all their time in one stage.
 const STAGED_APIS: &[ApiKey] = &[ApiKey::Produce, ApiKey::Fetch];
 
-/// A group of counters that is exported as one metric: the counter `NAME_VALUE` becomes `NAME_total{LABEL="VALUE"}`.
+/// A group of counters that is exported as one metric: the counter `NAME_VALUE` becomes
+/// `NAME_total{LABEL="VALUE"}`.
 struct CounterFamily {
     name: &'static str,
     label: &'static str,
@@ -147,8 +149,8 @@ pub(crate) fn text(state: &Arc<BrokerState>) -> String {
     text
 }
 
-/// Blocks while the shards are queried. The encoder appends `_total` to the name of a counter and `_info` to that of an
-/// info metric.
+/// Blocks while the shards are queried. The encoder appends `_total` to the name of a counter and
+/// `_info` to that of an info metric.
 impl Collector for BrokerState {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let out = &mut encoder;
@@ -328,7 +330,8 @@ fn counters(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Res
     Ok(())
 }
 
-/// Encodes the metrics for which the shards must be queried. Shards that are stopping no longer respond.
+/// Encodes the metrics for which the shards must be queried. Shards that are stopping no longer
+/// respond.
 fn queried(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
     if state.readiness() == Readiness::Stopping {
         return Ok(());
@@ -390,7 +393,8 @@ fn links(out: &mut DescriptorEncoder<'_>, state: &BrokerState) -> fmt::Result {
             let Some(value) = status[field].as_f64() else {
                 continue;
             };
-            // The name comes from the source cluster, and the format has no escape for most control characters.
+            // The name comes from the source cluster, and the format has no escape for most control
+            // characters.
             let topic = status["topic"].as_str().unwrap_or_default();
             let link = status["link"].as_str().unwrap_or_default();
             let labels = [
@@ -472,7 +476,8 @@ fn histogram(mut out: MetricEncoder<'_>, times: &Histogram, exponents: &[u32]) -
 mod tests {
     use super::*;
 
-    /// The encoder writes help texts as they are, and Prometheus rejects a whole scrape for one invalid line.
+    /// The encoder writes help texts as they are, and Prometheus rejects a whole scrape for one
+    /// invalid line.
     #[test]
     fn counter_help_needs_no_escaping() {
         for counter in Counter::ALL {

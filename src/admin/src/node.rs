@@ -17,7 +17,8 @@ pub struct NodeDescription {
     pub node_id: i32,
     /// The ID by which clients recognize an admin API that they have discovered.
     pub instance: String,
-    /// Returns an object with `log`, `configuration` and `doctor`. May block. An embedded broker has none.
+    /// Returns an object with `log`, `configuration` and `doctor`. May block. An embedded broker
+    /// has none.
     pub diagnostics: Option<Diagnostics>,
 }
 

@@ -1,4 +1,5 @@
-//! The index page, and the JSON endpoints that feed the charts of the console and of `tailwater top`.
+//! The index page, and the JSON endpoints that feed the charts of the console and of
+//! `tailwater top`.
 
 use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};

@@ -122,8 +122,8 @@ impl ShortageSampler {
     }
 }
 
-/// Detects pauses of the process from timers that fire late although this thread was neither running nor waiting for a
-/// CPU. Never returns.
+/// Detects pauses of the process from timers that fire late although this thread was neither
+/// running nor waiting for a CPU. Never returns.
 pub(crate) async fn watch_pauses(state: &BrokerState) {
     // This is the total time for which this thread has run or waited for a CPU.
     let accounted = || {

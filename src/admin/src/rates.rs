@@ -1,5 +1,5 @@
-//! `/v1/connections` and `/v1/partitions`: throughput measured over one second, and the number of recent slow requests
-//! attributed to each connection or partition.
+//! `/v1/connections` and `/v1/partitions`: throughput measured over one second, and the number of
+//! recent slow requests attributed to each connection or partition.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -43,8 +43,8 @@ impl RateSubject {
         }
     }
 
-    /// Returns the field that attributes a slow request to a connection or partition. Both have a field
-    /// of this name, and its values must be equal.
+    /// Returns the field that attributes a slow request to a connection or partition. Both have a
+    /// field of this name, and its values must be equal.
     fn slow_request_field(self) -> &'static str {
         match self {
             Self::Connections => "client",

@@ -1,5 +1,5 @@
-//! `/v1/slow`: the slowest requests of the current and the previous minute, with their stages, client and partition.
-//! Also lists the requests of clients that use `produce --explain`.
+//! `/v1/slow`: the slowest requests of the current and the previous minute, with their stages,
+//! client and partition. Also lists the requests of clients that use `produce --explain`.
 
 use serde_json::{Map, Value, json};
 use tailwater_shards::{ShardId, SlowRequest, Stage};

@@ -21,7 +21,8 @@ use crate::{Admin, AdminAuth, StatusHandle};
 
 const PRODUCE: usize = ApiKey::Produce as usize;
 
-/// Returns metrics of two shards: 100 produce requests of 102 us on the first, one of 50 ms on the second.
+/// Returns metrics of two shards: 100 produce requests of 102 us on the first, one of 50 ms on the
+/// second.
 fn two_shard_metrics() -> ShardMetrics {
     let mut simulation = Simulation::new(1);
     let seen = Rc::new(RefCell::new(None));
@@ -48,7 +49,8 @@ fn two_shard_metrics() -> ShardMetrics {
     stats.expect("the shard has started")
 }
 
-/// Returns the state of a one-shard broker, and a function that records a given number of produce requests on it.
+/// Returns the state of a one-shard broker, and a function that records a given number of produce
+/// requests on it.
 pub(crate) fn serving_with() -> (BrokerState, impl Fn(u64)) {
     let simulation = Rc::new(RefCell::new(Simulation::new(1)));
     let todo = Rc::new(Cell::new(0));
@@ -236,7 +238,8 @@ fn health_checks_do_not_wait_for_a_scrape() {
     });
 }
 
-/// Asserts that every sample has a type, that no series is duplicated and that histogram buckets are cumulative.
+/// Asserts that every sample has a type, that no series is duplicated and that histogram buckets
+/// are cumulative.
 fn assert_well_formed(text: &str) {
     assert!(text.ends_with("\n# EOF\n"));
     let mut typed: Vec<&str> = Vec::new();

@@ -1,7 +1,7 @@
 //! Exponential backoff between retries.
 //!
-//! A [`Backoff`] only computes delays. The caller sleeps, and supplies the randomness for jitter, so
-//! the same type serves the broker's shards, the simulator and the services.
+//! A [`Backoff`] only computes delays. The caller sleeps, and supplies the randomness for jitter,
+//! so the same type serves the broker's shards, the simulator and the services.
 //!
 //! ```
 //! use std::time::Duration;
@@ -45,8 +45,8 @@ impl Backoff {
     }
 
     /// Like [`Self::next_delay`], but multiplies the delay by a factor from the range `factors`, so
-    /// that callers that failed together do not retry together. `random` is a uniformly random byte,
-    /// which selects the factor.
+    /// that callers that failed together do not retry together. `random` is a uniformly random
+    /// byte, which selects the factor.
     ///
     /// # Panics
     /// If a factor is negative.

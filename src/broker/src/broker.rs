@@ -44,18 +44,18 @@ pub type BrokerMesh = Mesh<ShardRequest, ShardReply>;
 /// One shard's mesh endpoints before the shard attaches to them.
 pub type BrokerMeshEnds = UnattachedMesh<ShardRequest, ShardReply>;
 
-/// Limit on requests in flight from one shard to another. Further requests wait, which applies backpressure to their
-/// connections.
+/// Limit on requests in flight from one shard to another. Further requests wait, which applies
+/// backpressure to their connections.
 pub(crate) const MESH_CREDITS: usize = 256;
-/// The part of [`MESH_CREDITS`] that a cluster node keeps for control calls. It exceeds the number of controller requests
-/// that a shard can have in flight.
+/// The part of [`MESH_CREDITS`] that a cluster node keeps for control calls. It exceeds the number
+/// of controller requests that a shard can have in flight.
 const CONTROL_CREDITS: usize = 32;
-/// Limit on metadata changes that a shard has in flight to the controller. Changes run serially, and each holds a mesh
-/// credit (a slot for one cross-shard request) until it is durable. Further changes wait locally, so that they do not
-/// take credits from produce requests.
+/// Limit on metadata changes that a shard has in flight to the controller. Changes run serially,
+/// and each holds a mesh credit (a slot for one cross-shard request) until it is durable. Further
+/// changes wait locally, so that they do not take credits from produce requests.
 pub(crate) const CHANGES_MAX: u64 = 16;
-/// Limit on cross-shard requests in flight that may wait for disk I/O (timestamp lookups, DeleteRecords), so that they
-/// cannot take all mesh credits (the slots for cross-shard requests).
+/// Limit on cross-shard requests in flight that may wait for disk I/O (timestamp lookups,
+/// DeleteRecords), so that they cannot take all mesh credits (the slots for cross-shard requests).
 pub(crate) const DISK_REQUESTS_MAX: u64 = 64;
 /// Limit on offset lookups in flight that wait for the bucket. Further lookups wait for a slot
 /// until their timeout.
@@ -73,7 +73,8 @@ pub struct BrokerConfig {
     pub nodes: Nodes,
     /// The path that DescribeLogDirs reports.
     pub data_dir: String,
-    /// Whether the broker is a node of a cluster. It then starts with empty metadata, and runs no controller of its own.
+    /// Whether the broker is a node of a cluster. It then starts with empty metadata, and runs no
+    /// controller of its own.
     pub is_cluster_node: bool,
     /// The bucket for tiered storage and backups, if any.
     pub remote: Option<tailwater_tiered::RemoteConfig>,
@@ -82,7 +83,8 @@ pub struct BrokerConfig {
 /// State recovered at startup, the same for every shard's broker.
 #[derive(Clone, Debug)]
 pub struct RecoveredMetadata {
-    /// The generation: a number that identifies this run of the process and increases with each restart.
+    /// The generation: a number that identifies this run of the process and increases with each
+    /// restart.
     pub generation: Generation,
     /// The data directory's cluster id.
     pub cluster_id: Uuid,
@@ -100,8 +102,8 @@ pub fn recovery_topics(metadata: &MetadataState) -> BTreeMap<Uuid, RecoveryTopic
     topics
 }
 
-/// Handle to one shard's broker; cheap to clone. Methods must be called on that shard. They forward work for other
-/// shards' partitions through the cross-shard channels (the mesh).
+/// Handle to one shard's broker; cheap to clone. Methods must be called on that shard. They forward
+/// work for other shards' partitions through the cross-shard channels (the mesh).
 #[derive(Clone)]
 pub struct Broker {
     pub(crate) inner: Rc<BrokerShard>,
@@ -160,7 +162,8 @@ pub(crate) struct BrokerShard {
     pub(crate) disk_requests: Semaphore,
     /// Limits the offset lookups in flight that wait for the bucket.
     pub(crate) remote_lookups: Semaphore,
-    /// Limits the requests for a producer ID block in flight, which must not wait behind this shard's other changes.
+    /// Limits the requests for a producer ID block in flight, which must not wait behind this
+    /// shard's other changes.
     pub(crate) producer_id_requests: Semaphore,
     pub(crate) producer_ids: ProducerIds,
     pub(crate) links: Box<Links>,
@@ -169,7 +172,8 @@ pub(crate) struct BrokerShard {
     pub(crate) replica_manager: Box<ReplicaManager>,
     /// Present on shard 0 only.
     pub(crate) control_plane: OnceCell<Rc<dyn ControlPlane>>,
-    /// The newest metadata backup; `None` until there is one, and once another cluster has taken over the bucket.
+    /// The newest metadata backup; `None` until there is one, and once another cluster has taken
+    /// over the bucket.
     pub(crate) backup: RefCell<Option<Arc<BackupContents>>>,
     /// The diskless partitions of a read-only broker, between two refreshes.
     pub(crate) journal_views: RefCell<JournalViews>,
@@ -182,8 +186,8 @@ pub(crate) struct BrokerShard {
 }
 
 impl Broker {
-    /// Starts this shard's broker: opens the logs that the shard owns and begins serving other shards, including
-    /// requests that they queued earlier.
+    /// Starts this shard's broker: opens the logs that the shard owns and begins serving other
+    /// shards, including requests that they queued earlier.
     ///
     /// # Errors
     /// `StoredMetadata` if stored producer state cannot be decoded.
@@ -261,7 +265,8 @@ impl Broker {
         })
     }
 
-    /// Returns this shard's metadata image. The image is immutable; hold it for the duration of a request.
+    /// Returns this shard's metadata image. The image is immutable; hold it for the duration of a
+    /// request.
     pub fn image(&self) -> Arc<MetadataImage> {
         self.inner.image()
     }
@@ -287,9 +292,9 @@ impl Broker {
             .map_or(self.inner.cluster_id, |cluster| cluster.id())
     }
 
-    /// Returns a handle for connections to this shard's own port. The handle rejects partitions and groups of other
-    /// shards with NOT_LEADER_OR_FOLLOWER and NOT_COORDINATOR, and its listings cover this shard only. Metadata and
-    /// administrative changes still apply to the whole process.
+    /// Returns a handle for connections to this shard's own port. The handle rejects partitions and
+    /// groups of other shards with NOT_LEADER_OR_FOLLOWER and NOT_COORDINATOR, and its listings
+    /// cover this shard only. Metadata and administrative changes still apply to the whole process.
     pub fn direct(&self) -> Self {
         Self {
             inner: Rc::clone(&self.inner),
@@ -322,7 +327,8 @@ impl Broker {
         Produce::new(&self.inner, self.routing, params)
     }
 
-    /// Creates a produce operation from `batches` and submits it, which fixes its order relative to later requests.
+    /// Creates a produce operation from `batches` and submits it, which fixes its order relative to
+    /// later requests.
     pub async fn submit_produce(
         &self,
         params: ProduceParams,
@@ -338,16 +344,16 @@ impl Broker {
         produce
     }
 
-    /// Handles a fetch. Waits until enough bytes are available, the maximum wait elapses or a partition has an error.
-    /// Dropping the future cancels the fetch. For versions without fetch sessions (below 7), pass session ID 0 and
-    /// epoch -1.
+    /// Handles a fetch. Waits until enough bytes are available, the maximum wait elapses or a
+    /// partition has an error. Dropping the future cancels the fetch. For versions without fetch
+    /// sessions (below 7), pass session ID 0 and epoch -1.
     pub async fn fetch(&self, request: FetchRequest) -> FetchOutcome {
         self.fetch_with_reservation(request, &|| false).await.0
     }
 
-    /// Like [`Broker::fetch`], but also returns the response memory reserved for the records, which the caller must
-    /// hold until the records are dropped. `lags` is called when memory is reserved and reports whether the client has
-    /// yet to read earlier responses.
+    /// Like [`Broker::fetch`], but also returns the response memory reserved for the records, which
+    /// the caller must hold until the records are dropped. `lags` is called when memory is reserved
+    /// and reports whether the client has yet to read earlier responses.
     pub async fn fetch_with_reservation(
         &self,
         request: FetchRequest,
@@ -356,14 +362,15 @@ impl Broker {
         fetch::fetch(&self.inner, self.routing, request, lags).await
     }
 
-    /// Sets this shard's memory limit for fetched records. The fetch session cache gets a sixteenth of that limit. Must
-    /// be called before the first fetch.
+    /// Sets this shard's memory limit for fetched records. The fetch session cache gets a sixteenth
+    /// of that limit. Must be called before the first fetch.
     pub fn set_response_memory_limit(&self, bytes_max: u64) -> ResponseMemory {
         self.inner.fetches.set_limit(bytes_max);
         self.inner.fetches.memory()
     }
 
-    /// Sets the memory limit of this shard's coordinators. Must be called before the first coordinator request.
+    /// Sets the memory limit of this shard's coordinators. Must be called before the first
+    /// coordinator request.
     pub fn set_coordinator_memory_limit(&self, bytes_max: u64) {
         self.inner.coordinator_memory.set_limit(bytes_max);
     }
@@ -379,8 +386,8 @@ impl Broker {
         all.iter().map(|partition| partition.stats()).collect()
     }
 
-    /// Stops accepting appends and completes delayed fetches. The caller shuts down the shard's storage afterwards,
-    /// once the brokers of all shards have stopped.
+    /// Stops accepting appends and completes delayed fetches. The caller shuts down the shard's
+    /// storage afterwards, once the brokers of all shards have stopped.
     pub async fn shutdown(&self) {
         // Set the flag first, so that the tasks woken below see it.
         self.inner.is_stopping.set(true);
@@ -468,8 +475,8 @@ impl BrokerShard {
         PartitionState::unreplicated(topic, partition, self.generation.0, self.nodes.id(owner))
     }
 
-    /// Unregisters the watches (requests to be notified of new records) that the fetch with watch set ID `set` has on
-    /// the given partitions.
+    /// Unregisters the watches (requests to be notified of new records) that the fetch with watch
+    /// set ID `set` has on the given partitions.
     pub(crate) fn unwatch(&self, set: u64, tps: &[TopicPartition]) {
         let partitions = self.partitions.borrow();
         for partition in tps.iter().filter_map(|tp| partitions.find(*tp).ok()) {

@@ -1,5 +1,5 @@
-//! The broker's interface to the rest of a cluster. The `cluster` crate implements [`ControlPlane`] and calls these
-//! methods.
+//! The broker's interface to the rest of a cluster. The `cluster` crate implements [`ControlPlane`]
+//! and calls these methods.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -32,7 +32,8 @@ impl Broker {
         self.inner.is_cluster_node
     }
 
-    /// Returns the [ID by which the nodes recognize each other](tailwater_metadata::ClusterImage::quorum_id).
+    /// Returns the [ID by which the nodes recognize each
+    /// other](tailwater_metadata::ClusterImage::quorum_id).
     pub fn quorum_id(&self) -> uuid::Uuid {
         self.image()
             .cluster()
@@ -44,7 +45,8 @@ impl Broker {
         self.inner.set_control_plane(control_plane);
     }
 
-    /// Passes a request from another node to the control plane. The caller limits how many are in flight.
+    /// Passes a request from another node to the control plane. The caller limits how many are in
+    /// flight.
     ///
     /// # Errors
     /// `ShuttingDown` if the control plane is not running.
@@ -57,16 +59,18 @@ impl Broker {
             .await?
     }
 
-    /// Applies committed metadata on every shard, and returns when all have. Never waits for the disk. `changes` are the
-    /// records since the previous image, or `None` if anything may have changed. Must be called on shard 0, one call at
-    /// a time, and only with images that contain this process's own registration.
+    /// Applies committed metadata on every shard, and returns when all have. Never waits for the
+    /// disk. `changes` are the records since the previous image, or `None` if anything may have
+    /// changed. Must be called on shard 0, one call at a time, and only with images that contain
+    /// this process's own registration.
     pub fn publish_metadata(
         &self,
         image: Arc<MetadataImage>,
         changes: Option<Vec<MetadataRecord>>,
     ) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
-            // Ignore the changes that come with the first image. They do not lead to it from the empty image that the node starts with.
+            // Ignore the changes that come with the first image. They do not lead to it from the
+            // empty image that the node starts with.
             let is_first_image = self.image().cluster().is_none();
             let changes = if is_first_image { None } else { changes };
 
@@ -109,7 +113,8 @@ impl Broker {
     }
 }
 
-/// Returns whether `change` sets a topic configuration that can move the topic's data to the bucket.
+/// Returns whether `change` sets a topic configuration that can move the topic's data to the
+/// bucket.
 fn sets_tiering(change: &MetadataRecord) -> bool {
     match change {
         MetadataRecord::CreateTopic { overrides, .. }

@@ -12,7 +12,8 @@ use uuid::Uuid;
 /// `Display` gives the response's `error_message`, using Kafka's wording where Kafka has one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BrokerError {
-    /// A metadata lookup or change failed, for example because the topic or partition does not exist.
+    /// A metadata lookup or change failed, for example because the topic or partition does not
+    /// exist.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     /// The topic with this ID was deleted, and another topic now has its name.
@@ -98,7 +99,8 @@ pub enum BrokerError {
     /// A batch or record violates the record format; the message says how.
     #[error("{0}")]
     InvalidRecord(String),
-    /// It is not known whether a batch's schema IDs are registered, for the given reason. The client retries.
+    /// It is not known whether a batch's schema IDs are registered, for the given reason. The
+    /// client retries.
     #[error("Unable to look up the schema IDs in the topic _schemas: {0}.")]
     SchemasUnavailable(&'static str),
     /// The message format does not support the requested operation.
@@ -122,16 +124,18 @@ pub enum BrokerError {
     /// An error from the transaction coordinator.
     #[error("{0}")]
     Transaction(TransactionError),
-    /// Another producer has taken over the transactional ID. Reported as INVALID_PRODUCER_EPOCH, which is the code that
-    /// clients handle in a Produce response.
+    /// Another producer has taken over the transactional ID. Reported as INVALID_PRODUCER_EPOCH,
+    /// which is the code that clients handle in a Produce response.
     #[error("{}", TransactionError::ProducerFenced)]
     FencedByCoordinator,
-    /// The coordinator cannot currently verify that the partition is in the transaction. The client retries.
+    /// The coordinator cannot currently verify that the partition is in the transaction. The client
+    /// retries.
     #[error(
         "Unable to verify the partition has been added to the transaction. Underlying error: {0}"
     )]
     NotVerified(TransactionError),
-    /// The principal is not authorized for the transactional ID, or a transactional batch came without one.
+    /// The principal is not authorized for the transactional ID, or a transactional batch came
+    /// without one.
     #[error("Transactional Id authorization failed.")]
     TransactionalIdDenied,
     /// The principal is not authorized for the topic, whether or not it exists.
@@ -196,7 +200,8 @@ pub enum BrokerError {
 }
 
 impl BrokerError {
-    /// Returns the message for logs. Unlike the message for clients, it includes storage details such as file names.
+    /// Returns the message for logs. Unlike the message for clients, it includes storage details
+    /// such as file names.
     pub fn log_message(&self) -> String {
         match self {
             Self::Storage { detail } => detail.clone(),
@@ -204,7 +209,8 @@ impl BrokerError {
         }
     }
 
-    /// Returns the Kafka error code. The match is exhaustive so that every new variant must be mapped.
+    /// Returns the Kafka error code. The match is exhaustive so that every new variant must be
+    /// mapped.
     pub fn code(&self) -> i16 {
         match self {
             Self::Metadata(error) => error.code(),

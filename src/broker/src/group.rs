@@ -1,5 +1,5 @@
-//! Binds the group coordinator to the broker: its internal topic, and the rejection of offset commits that arrive
-//! after their transaction has ended.
+//! Binds the group coordinator to the broker: its internal topic, and the rejection of offset
+//! commits that arrive after their transaction has ended.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -46,7 +46,8 @@ impl CoordinatorKind for GroupCoordinatorShard {
             return None;
         };
 
-        // Only a transactional commit can be rejected, if its transaction has changed since it was verified.
+        // Only a transactional commit can be rejected, if its transaction has changed since it was
+        // verified.
         let transaction = commit.transaction?;
         let guard = VerificationGuard {
             taken_ns: transaction.verified_ns,
@@ -88,7 +89,8 @@ impl CoordinatorKind for GroupCoordinatorShard {
                 Coordinators::after_step(&broker, &runtime, step_ok);
             }
 
-            // Free the job off the shard's thread too. It has the last references to the previous target assignments.
+            // Free the job off the shard's thread too. It has the last references to the previous
+            // target assignments.
             offload(move || drop(job)).await;
         })
         .detach();
@@ -96,13 +98,14 @@ impl CoordinatorKind for GroupCoordinatorShard {
 }
 
 impl Broker {
-    /// Returns the ID of the broker that leads a group's `__consumer_offsets` partition, or `None` if there is none.
+    /// Returns the ID of the broker that leads a group's `__consumer_offsets` partition, or `None`
+    /// if there is none.
     pub fn group_coordinator_node(&self, group: &str) -> Option<i32> {
         node_of::<GroupCoordinatorShard>(&self.inner, group)
     }
 
-    /// Sends each request to the coordinator of its group and returns the replies in order. Replies that do not
-    /// fit in `budget` are replaced by [`GroupError::ResponseTooLarge`].
+    /// Sends each request to the coordinator of its group and returns the replies in order. Replies
+    /// that do not fit in `budget` are replaced by [`GroupError::ResponseTooLarge`].
     pub async fn call_group_coordinators(
         &self,
         requests: impl IntoIterator<Item = (Arc<str>, Request)>,
@@ -120,8 +123,8 @@ impl Broker {
         responses.into_iter().map(convert).collect()
     }
 
-    /// Sends a request to the coordinator of one group, and returns the reply once the records that it depends on are
-    /// durable.
+    /// Sends a request to the coordinator of one group, and returns the reply once the records that
+    /// it depends on are durable.
     pub async fn call_group_coordinator(&self, group: Arc<str>, request: Request) -> GroupResult {
         let reply =
             call_one::<GroupCoordinatorShard>(&self.inner, self.routing, &group, request).await?;
@@ -132,9 +135,9 @@ impl Broker {
         ))
     }
 
-    /// Sends a request that may wait for other group members (JoinGroup, SyncGroup). Calls `taken` as soon as the
-    /// coordinator has received the request; from then on, the request's memory is charged to the coordinator. Dropping
-    /// the future cancels the request.
+    /// Sends a request that may wait for other group members (JoinGroup, SyncGroup). Calls `taken`
+    /// as soon as the coordinator has received the request; from then on, the request's memory is
+    /// charged to the coordinator. Dropping the future cancels the request.
     pub async fn call_group_coordinator_parked(
         &self,
         group: &str,
@@ -163,7 +166,8 @@ impl Broker {
     }
 }
 
-/// Reports the commits of a stale generation as successful. Only for [`Mutant::StaleOffsetCommitAcked`].
+/// Reports the commits of a stale generation as successful. Only for
+/// [`Mutant::StaleOffsetCommitAcked`].
 fn hide_illegal_generation(mut reply: Reply) -> Reply {
     if let Reply::Committed(results) = &mut reply {
         for result in results {

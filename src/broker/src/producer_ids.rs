@@ -1,10 +1,11 @@
 //! Producer ID allocation for InitProducerId.
 //!
-//! Shard 0 allocates blocks of IDs, each durable before use, and each shard assigns IDs from its block. The rest of a
-//! block is discarded at restart, so no ID is assigned twice in the life of a data directory.
+//! Shard 0 allocates blocks of IDs, each durable before use, and each shard assigns IDs from its
+//! block. The rest of a block is discarded at restart, so no ID is assigned twice in the life of a
+//! data directory.
 //!
-//! In a cluster the active controller allocates the blocks, and each shard keeps a spare one, so that producers can
-//! start while there is no controller quorum.
+//! In a cluster the active controller allocates the blocks, and each shard keeps a spare one, so
+//! that producers can start while there is no controller quorum.
 
 use crate::broker::BrokerShard;
 use crate::{Broker, BrokerError};
@@ -59,8 +60,8 @@ impl ProducerIds {
         Some(id)
     }
 
-    /// Allocates a producer ID that has never been used. `request_block` gets a new block from the controller and returns
-    /// its first ID; at most one such request is in flight.
+    /// Allocates a producer ID that has never been used. `request_block` gets a new block from the
+    /// controller and returns its first ID; at most one such request is in flight.
     async fn allocate(
         &self,
         request_block: impl AsyncFn() -> Result<i64, BrokerError>,
@@ -88,7 +89,8 @@ impl Broker {
     /// Allocates a producer ID that has never been used.
     ///
     /// # Errors
-    /// In a cluster, the retriable COORDINATOR_LOAD_IN_PROGRESS if this shard has no IDs left and gets none in time.
+    /// In a cluster, the retriable COORDINATOR_LOAD_IN_PROGRESS if this shard has no IDs left and
+    /// gets none in time.
     pub async fn allocate_producer_id(&self) -> Result<i64, BrokerError> {
         let broker = &self.inner;
         let ids = &self.inner.producer_ids;
@@ -96,7 +98,8 @@ impl Broker {
             return ids.allocate(async || request_block(broker).await).await;
         }
 
-        // Discard the IDs from earlier generations. After a recovery, another copy of the cluster may have allocated the same blocks.
+        // Discard the IDs from earlier generations. After a recovery, another copy of the cluster
+        // may have allocated the same blocks.
         let generation = broker.image().next_producer_id() / PRODUCER_IDS_PER_GENERATION;
         let first_valid = generation * PRODUCER_IDS_PER_GENERATION;
         ids.next.update(|next| next.max(first_valid));

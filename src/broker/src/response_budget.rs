@@ -7,10 +7,10 @@ use tailwater_shards::{Counter, count};
 
 /// The bytes that a response may still copy out of the broker's state.
 ///
-/// A request can name the same group, topic or partition many times, so its response can be far larger than both
-/// the request and the state. Every [`Broker`](crate::Broker) method that reads state for a list of names therefore
-/// takes a budget, and returns POLICY_VIOLATION for the entries that no longer fit. Clones share one budget, also
-/// across shards.
+/// A request can name the same group, topic or partition many times, so its response can be far
+/// larger than both the request and the state. Every [`Broker`](crate::Broker) method that reads
+/// state for a list of names therefore takes a budget, and returns POLICY_VIOLATION for the entries
+/// that no longer fit. Clones share one budget, also across shards.
 #[derive(Clone, Debug)]
 pub struct ResponseBudget(Arc<State>);
 
@@ -35,8 +35,8 @@ impl ResponseBudget {
         }))
     }
 
-    /// Charges `bytes` and returns whether they fit in the budget. After the first failure, only charges of zero bytes
-    /// succeed.
+    /// Charges `bytes` and returns whether they fit in the budget. After the first failure, only
+    /// charges of zero bytes succeed.
     pub fn try_charge(&self, bytes: usize) -> bool {
         let before = self.0.used_bytes.fetch_add(bytes, Ordering::Relaxed);
         let fits = bytes == 0 || before + bytes <= self.0.bytes_max;
@@ -46,7 +46,8 @@ impl ResponseBudget {
         fits
     }
 
-    /// Returns whether a charge has failed. Callers check this first, to skip work whose result would be dropped.
+    /// Returns whether a charge has failed. Callers check this first, to skip work whose result
+    /// would be dropped.
     pub fn is_exceeded(&self) -> bool {
         self.0.is_exceeded.load(Ordering::Relaxed)
     }

@@ -23,22 +23,24 @@ use std::rc::Rc;
 use tailwater_shards::sync::{Budget, Permit, Semaphore};
 use tailwater_shards::{Counter, count, count_many};
 
-/// The memory that a fetch reserves beyond its records: the rest of one WAL batch, or of the first and last chunk of a
-/// cold read.
+/// The memory that a fetch reserves beyond its records: the rest of one WAL batch, or of the first
+/// and last chunk of a cold read.
 pub(crate) const SLACK_BYTES: usize = 512 << 10;
 
 /// The size from which a read is not copied while its buffers fit in the reservation.
 const LARGE_READ_BYTES: usize = 64 << 10;
 
-/// The minimum reservation of a fetch, so that a batch of the default `message.max.bytes` fits on the first attempt.
+/// The minimum reservation of a fetch, so that a batch of the default `message.max.bytes` fits on
+/// the first attempt.
 pub(crate) const FETCH_BYTES_MIN: usize = 1 << 20;
 
-/// Record bytes that a fetch may return without reserving response memory, if its client has read its earlier
-/// responses. The records are copied and charged to the connection, like other small responses.
+/// Record bytes that a fetch may return without reserving response memory, if its client has read
+/// its earlier responses. The records are copied and charged to the connection, like other small
+/// responses.
 pub const FETCH_BYTES_FREE: usize = 4 << 10;
 
-/// A fetch reserves at most 1/`FETCH_DIVISOR` of its half of the response memory budget, to leave memory for others. A
-/// single larger batch may take the whole half.
+/// A fetch reserves at most 1/`FETCH_DIVISOR` of its half of the response memory budget, to leave
+/// memory for others. A single larger batch may take the whole half.
 const FETCH_DIVISOR: u64 = 4;
 
 /// A shard's response memory budget. Clones share the same budget.
@@ -53,7 +55,8 @@ pub struct ResponseMemory {
     queued: Rc<[Queue; 2]>,
 }
 
-/// The number and estimated bytes of the queued requests that will later reserve memory from one half of the budget.
+/// The number and estimated bytes of the queued requests that will later reserve memory from one
+/// half of the budget.
 #[derive(Debug, Default)]
 struct Queue {
     count: Cell<usize>,
@@ -89,9 +92,9 @@ impl ResponseMemory {
         }
     }
 
-    /// Returns the number of requests waiting for memory and the bytes they need, in the half of the budget for lagging
-    /// clients if `lags` is set, or else in the other half. Queued requests are included only while at least one
-    /// request is waiting for memory.
+    /// Returns the number of requests waiting for memory and the bytes they need, in the half of
+    /// the budget for lagging clients if `lags` is set, or else in the other half. Queued requests
+    /// are included only while at least one request is waiting for memory.
     #[must_use]
     pub fn waiters(&self, lags: bool) -> (usize, u64) {
         let half = usize::from(lags);
@@ -182,7 +185,8 @@ pub struct ResponseReservation {
 }
 
 impl ResponseReservation {
-    /// Returns whether the reservation is in the half of the budget for lagging clients, which have unread responses.
+    /// Returns whether the reservation is in the half of the budget for lagging clients, which have
+    /// unread responses.
     #[must_use]
     pub fn lags(&self) -> bool {
         self.lags

@@ -1,4 +1,5 @@
-//! Changes to ACLs, credentials, quotas and delegation tokens, which are forwarded to the controller.
+//! Changes to ACLs, credentials, quotas and delegation tokens, which are forwarded to the
+//! controller.
 
 use std::sync::Arc;
 
@@ -63,8 +64,8 @@ impl Broker {
             .await??)
     }
 
-    /// Sets a token's expiry to `period_ms` after `now_ms`, if `principal` is allowed to. A negative period expires the
-    /// token immediately. Returns the new expiry as Unix time in ms.
+    /// Sets a token's expiry to `period_ms` after `now_ms`, if `principal` is allowed to. A
+    /// negative period expires the token immediately. Returns the new expiry as Unix time in ms.
     pub async fn set_token_expiry(
         &self,
         token_id: Arc<str>,

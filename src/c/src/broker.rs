@@ -93,7 +93,8 @@ impl TailwaterBroker {
         })
     }
 
-    /// Runs `call` with a client from `idle`, or with a new one. A client is not reused after an error.
+    /// Runs `call` with a client from `idle`, or with a new one. A client is not reused after an
+    /// error.
     fn with_client<C, T>(
         &self,
         idle: &Mutex<Vec<C>>,

@@ -4,7 +4,8 @@ use std::cell::RefCell;
 use std::ffi::{CString, c_char};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// The result of a call. For any value but `TAILWATER_STATUS_OK`, `tailwater_last_error` has a message.
+/// The result of a call. For any value but `TAILWATER_STATUS_OK`, `tailwater_last_error` has a
+/// message.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TailwaterStatus {

@@ -1,6 +1,8 @@
-//! The C library `libtailwater`: starts an embedded broker, and produces and fetches single records.
+//! The C library `libtailwater`: starts an embedded broker, and produces and fetches single
+//! records.
 //!
-//! The comments of public items become `include/tailwater.h`, so they are written for C programmers.
+//! The comments of public items become `include/tailwater.h`, so they are written for C
+//! programmers.
 //!
 //! Invariant: no panic leaves an exported function; each runs its body through `error::catch`.
 
@@ -21,7 +23,8 @@ use error::{CallError, catch, status};
 use records::OwnedRecords;
 pub use records::{TailwaterBytes, TailwaterRecord, TailwaterRecords};
 
-/// A configuration key and its value, both NUL-terminated UTF-8. `tailwater config --example` lists the keys.
+/// A configuration key and its value, both NUL-terminated UTF-8. `tailwater config --example` lists
+/// the keys.
 #[repr(C)]
 #[derive(Debug)]
 pub struct TailwaterSetting {
@@ -31,10 +34,11 @@ pub struct TailwaterSetting {
     pub value: *const c_char,
 }
 
-/// Starts a broker and stores its handle in `*broker`, or NULL on failure. Blocks until the broker accepts clients.
+/// Starts a broker and stores its handle in `*broker`, or NULL on failure. Blocks until the broker
+/// accepts clients.
 ///
-/// The settings must include "data-dir", or "in-memory" with the value "true". By default the broker listens on a
-/// free port of 127.0.0.1, with one shard and 256 MiB of memory.
+/// The settings must include "data-dir", or "in-memory" with the value "true". By default the
+/// broker listens on a free port of 127.0.0.1, with one shard and 256 MiB of memory.
 ///
 /// # Safety
 /// `settings` must point to `count` settings, and `broker` must be writable.
@@ -71,8 +75,8 @@ pub unsafe extern "C" fn tailwater_start(
     })
 }
 
-/// Returns the broker's "HOST:PORT", for use as `bootstrap.servers`. The string is valid until `tailwater_stop`.
-/// Returns NULL if `broker` is NULL.
+/// Returns the broker's "HOST:PORT", for use as `bootstrap.servers`. The string is valid until
+/// `tailwater_stop`. Returns NULL if `broker` is NULL.
 ///
 /// # Safety
 /// `broker` must be a handle that has not been stopped.
@@ -93,13 +97,14 @@ pub unsafe extern "C" fn tailwater_health(broker: *const TailwaterBroker) -> Tai
     status(|| unsafe { handle(broker) }?.health())
 }
 
-/// Appends one record to a partition with acks=all, and stores its offset in `*offset` unless that is NULL. A missing
-/// topic is created if `auto.create.topics.enable` allows it.
+/// Appends one record to a partition with acks=all, and stores its offset in `*offset` unless that
+/// is NULL. A missing topic is created if `auto.create.topics.enable` allows it.
 ///
 /// Retries for up to 10 seconds. After a failure, the record may or may not have been written.
 ///
 /// # Safety
-/// `broker` must be a handle that has not been stopped, `topic` NUL-terminated, and `key` and `value` readable.
+/// `broker` must be a handle that has not been stopped, `topic` NUL-terminated, and `key` and
+/// `value` readable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn tailwater_produce(
     broker: *const TailwaterBroker,
@@ -128,12 +133,14 @@ pub unsafe extern "C" fn tailwater_produce(
     })
 }
 
-/// Reads committed records of a partition from `offset` on, and stores them in `*records`, or NULL on failure. Waits up
-/// to `wait_ms` for the first record. The result may be empty, and need not reach the end of the partition: continue
-/// from its `next_offset`. Free it with `tailwater_records_free`.
+/// Reads committed records of a partition from `offset` on, and stores them in `*records`, or NULL
+/// on failure. Waits up to `wait_ms` for the first record. The result may be empty, and need not
+/// reach the end of the partition: continue from its `next_offset`. Free it with
+/// `tailwater_records_free`.
 ///
 /// # Safety
-/// `broker` must be a handle that has not been stopped, `topic` NUL-terminated, and `records` writable.
+/// `broker` must be a handle that has not been stopped, `topic` NUL-terminated, and `records`
+/// writable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn tailwater_fetch(
     broker: *const TailwaterBroker,
@@ -158,7 +165,8 @@ pub unsafe extern "C" fn tailwater_fetch(
     })
 }
 
-/// Frees the result of `tailwater_fetch`, which stays valid until then even if the broker stops. Ignores NULL.
+/// Frees the result of `tailwater_fetch`, which stays valid until then even if the broker stops.
+/// Ignores NULL.
 ///
 /// # Safety
 /// `records` must come from `tailwater_fetch`, and must not be used again.
@@ -173,8 +181,8 @@ pub unsafe extern "C" fn tailwater_records_free(records: *mut TailwaterRecords) 
     });
 }
 
-/// Shuts the broker down gracefully and frees the handle, whatever the result. Returns `TAILWATER_STATUS_FAILED` if the
-/// broker had failed. Ignores NULL.
+/// Shuts the broker down gracefully and frees the handle, whatever the result. Returns
+/// `TAILWATER_STATUS_FAILED` if the broker had failed. Ignores NULL.
 ///
 /// # Safety
 /// `broker` must be a handle that no other thread is using, and must not be used again.
@@ -184,13 +192,14 @@ pub unsafe extern "C" fn tailwater_stop(broker: *mut TailwaterBroker) -> Tailwat
         if broker.is_null() {
             return Ok(());
         }
-        // SAFETY: the caller passes a handle from `tailwater_start`, once, and has no other reference to it.
+        // SAFETY: the caller passes a handle from `tailwater_start`, once, and has no other
+        // reference to it.
         unsafe { Box::from_raw(broker) }.stop()
     })
 }
 
-/// Returns the message of the last failed call on this thread, or "" if there was none. The string is valid until
-/// another call fails on this thread, or the thread exits.
+/// Returns the message of the last failed call on this thread, or "" if there was none. The string
+/// is valid until another call fails on this thread, or the thread exits.
 #[unsafe(no_mangle)]
 pub extern "C" fn tailwater_last_error() -> *const c_char {
     error::last_message()

@@ -14,7 +14,8 @@ use crate::NoResponse;
 
 /// Timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The environment variable that holds the admin API token, or a reference to the token such as `file:PATH`.
+/// The environment variable that holds the admin API token, or a reference to the token such as
+/// `file:PATH`.
 const TOKEN: &str = "TAILWATER_ADMIN_API_TOKEN";
 const UNAUTHORIZED: u16 = 401;
 /// The environment variable with the address of the admin API.
@@ -24,7 +25,8 @@ pub(crate) const ADDRESS_DEFAULT: &str = "127.0.0.1:9644";
 /// The address of the admin API.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct AdminApiClient {
-    /// Address of the broker's admin API (`serve --admin`) [default: $TAILWATER_ADMIN_URL, or 127.0.0.1:9644]
+    /// Address of the broker's admin API (`serve --admin`) [default: $TAILWATER_ADMIN_URL, or
+    /// 127.0.0.1:9644]
     #[arg(long, value_name = "HOST:PORT")]
     admin: Option<String>,
     /// The Kafka client's configuration, whose TLS settings also apply here.

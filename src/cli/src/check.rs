@@ -1,5 +1,5 @@
-//! `check`: health checks for cron and monitoring systems, with Nagios exit codes: 0 OK, 1 WARNING, 2 CRITICAL, 3
-//! UNKNOWN.
+//! `check`: health checks for cron and monitoring systems, with Nagios exit codes: 0 OK, 1 WARNING,
+//! 2 CRITICAL, 3 UNKNOWN.
 
 use std::io::Write as _;
 
@@ -78,7 +78,8 @@ pub(crate) enum Check {
     },
     /// Check that the broker is ready to serve clients
     Ready {
-        /// Also require that the node's replicas are back in sync, so that the next node can be restarted
+        /// Also require that the node's replicas are back in sync, so that the next node can be
+        /// restarted
         #[arg(long)]
         in_sync: bool,
         #[command(flatten)]

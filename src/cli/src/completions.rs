@@ -54,9 +54,9 @@ pub fn complete(command: fn() -> clap::Command) {
         .complete();
 }
 
-/// Returns the cluster's topic or group names that are safe to insert into a command line, or no names if the cluster
-/// does not respond quickly. The names are filtered because any client can choose a group's name, and bash inserts
-/// completions unquoted.
+/// Returns the cluster's topic or group names that are safe to insert into a command line, or no
+/// names if the cluster does not respond quickly. The names are filtered because any client can
+/// choose a group's name, and bash inserts completions unquoted.
 fn complete_from_cluster(
     current: &OsStr,
     names: fn(&mut BlockingClient) -> Vec<String>,

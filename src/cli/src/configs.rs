@@ -1,4 +1,5 @@
-//! `configs`: describes and changes the dynamic configuration of one broker, of all brokers, or of a topic.
+//! `configs`: describes and changes the dynamic configuration of one broker, of all brokers, or of
+//! a topic.
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
@@ -90,7 +91,8 @@ enum EntityType {
 /// The flags that select a resource.
 #[derive(Debug, Args)]
 struct Scope {
-    /// Broker ID [default: the cluster default, which applies to every broker without its own value]
+    /// Broker ID [default: the cluster default, which applies to every broker without its own
+    /// value]
     #[arg(long, value_name = "ID", conflicts_with_all = ["topic", "entity_type"])]
     broker: Option<i32>,
     /// Topic name
@@ -102,7 +104,8 @@ struct Scope {
     /// Name of a client metrics subscription
     #[arg(long, value_name = "NAME", conflicts_with_all = ["broker", "topic", "group", "entity_type"])]
     client_metrics: Option<String>,
-    /// Resource type, as in kafka-configs. For users and clients, see `tailwater users` and `tailwater quotas`
+    /// Resource type, as in kafka-configs. For users and clients, see `tailwater users` and
+    /// `tailwater quotas`
     #[arg(long, value_enum, value_name = "TYPE")]
     entity_type: Option<EntityType>,
     /// Broker ID, or the name of the topic, group or subscription, with --entity-type
@@ -126,7 +129,8 @@ const COLUMNS: [Column; 4] = [
     Column("read_only", "whether a change needs a restart"),
 ];
 
-/// Returns whether the value of a broker configuration key is a secret. Keys of plug-ins are judged by their names.
+/// Returns whether the value of a broker configuration key is a secret. Keys of plug-ins are judged
+/// by their names.
 pub(crate) fn is_secret(key: &str) -> bool {
     match BrokerSettings::base_name(key) {
         Some(_) => BrokerSettings::is_secret(key),

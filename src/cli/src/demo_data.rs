@@ -22,7 +22,8 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(120);
 /// The replication factor of `orders` in a cluster that has enough nodes.
 const REPLICAS: usize = 3;
 
-/// Creates the topic `orders` on the local brokers unless it exists, and produces to it until an error occurs.
+/// Creates the topic `orders` on the local brokers unless it exists, and produces to it until an
+/// error occurs.
 pub fn produce_demo_orders(brokers: &[SocketAddr]) -> anyhow::Result<()> {
     let address = |addr: &SocketAddr| Address {
         host: if addr.ip().is_unspecified() {
@@ -71,7 +72,8 @@ pub fn produce_demo_orders(brokers: &[SocketAddr]) -> anyhow::Result<()> {
     }
 }
 
-/// Creates a search index and a view of `orders`, once that topic and the analytics service at `url` are ready.
+/// Creates a search index and a view of `orders`, once that topic and the analytics service at
+/// `url` are ready.
 pub fn create_demo_jobs(url: &str) -> anyhow::Result<()> {
     let client = AnalyticsClient::new(url, None)?;
     let jobs = [

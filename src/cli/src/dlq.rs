@@ -36,7 +36,8 @@ use crate::output::Output;
 const ID_PREFIX: &str = "tailwater-replay";
 /// Maximum combinations of job and origin in one run.
 const SOURCES_MAX: usize = 256;
-/// The Java producer's default `batch.size`, so that batches fit a topic with a low `max.message.bytes`.
+/// The Java producer's default `batch.size`, so that batches fit a topic with a low
+/// `max.message.bytes`.
 const BATCH_BYTES_MAX: usize = 16 << 10;
 /// The prefix of the headers of a share group's dead letters (KIP-1191).
 const SHARE_PREFIX: &str = "__dlq.errors.";
@@ -51,7 +52,8 @@ const JOB_NAME_BYTES_MAX: usize = 1024;
 /// The `dlq` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Dlq {
-    /// Send the dead letters that have not been replayed yet to their original topic, or to another one
+    /// Send the dead letters that have not been replayed yet to their original topic, or to another
+    /// one
     Replay(Replay),
 }
 
@@ -65,7 +67,8 @@ pub(crate) struct Replay {
     /// otherwise, TOPIC for a dead-letter topic named TOPIC-dlq]
     #[arg(long, value_name = "TOPIC", add = completions::topics())]
     origin: Option<String>,
-    /// Existing topic to send the records to [default: the origin, whose consumers then get them again]
+    /// Existing topic to send the records to [default: the origin, whose consumers then get them
+    /// again]
     #[arg(long, value_name = "TOPIC", add = completions::topics())]
     to: Option<String>,
     /// Replay only the records that this job or share group rejected
@@ -286,7 +289,8 @@ impl Replay {
         Ok(selection)
     }
 
-    /// Keeps the records of a chunk that are selected and not replayed yet, and returns their sources.
+    /// Keeps the records of a chunk that are selected and not replayed yet, and returns their
+    /// sources.
     async fn select(
         &self,
         client: &mut Client<Tokio>,

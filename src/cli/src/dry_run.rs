@@ -14,7 +14,8 @@ pub(crate) struct Execute {
     dry_run: bool,
 }
 
-/// Reports a change that was made, or that was only validated because of `--dry-run`. Returns whether it was made.
+/// Reports a change that was made, or that was only validated because of `--dry-run`. Returns
+/// whether it was made.
 pub(crate) fn report_change(is_dry_run: bool, done: &str) -> bool {
     if is_dry_run {
         notice!("dry run, nothing was changed: would have {done}")

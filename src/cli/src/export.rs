@@ -78,7 +78,8 @@ fn remove_on_signal(mut signals: Signals, file: PathBuf) -> std::io::Result<()> 
     Ok(())
 }
 
-/// Calls `fill` to write to `path` or standard output. A regular file appears atomically, once it is complete.
+/// Calls `fill` to write to `path` or standard output. A regular file appears atomically, once it
+/// is complete.
 ///
 /// The second argument of `fill` tells whether the output is a terminal.
 pub(crate) fn write_output(
@@ -90,7 +91,8 @@ pub(crate) fn write_output(
             let stdout = std::io::stdout();
             write_stream(stdout.lock(), stdout.is_terminal(), fill)
         }
-        // Only regular files can be replaced by renaming, so devices and pipes are written directly.
+        // Only regular files can be replaced by renaming, so devices and pipes are written
+        // directly.
         Some(path) if path.metadata().is_ok_and(|metadata| !metadata.is_file()) => {
             let device = OpenOptions::new().write(true).open(path)?;
             let is_terminal = device.is_terminal();
@@ -121,7 +123,8 @@ fn write_atomically(
     let partial = PathBuf::from(partial);
     let named = || path.display().to_string();
 
-    // Register signals before creating the file, so that they are queued until the cleanup thread is running.
+    // Register signals before creating the file, so that they are queued until the cleanup thread
+    // is running.
     let signals = Signals::new([SIGINT, SIGTERM])?;
     let mut out = BufWriter::new(File::create(&partial).with_context(named)?);
     remove_on_signal(signals, partial.clone())?;
@@ -221,8 +224,8 @@ impl Import {
         Ok(BufReader::with_capacity(1 << 20, from))
     }
 
-    /// Parses the first line, which is an export header or a record from `consume --format jsonl`. Returns the topic,
-    /// and whether the line is a header.
+    /// Parses the first line, which is an export header or a record from `consume --format jsonl`.
+    /// Returns the topic, and whether the line is a header.
     fn definition(&self, line: &str) -> anyhow::Result<(NewTopic, bool)> {
         let first: Value = serde_json::from_str(line).unwrap_or_default();
         let is_export = first["export"].is_object();
@@ -246,8 +249,8 @@ impl Import {
         Ok((topic, is_export))
     }
 
-    /// Returns the topic's partition count, or `None` if the topic does not exist. Fails if the topic has fewer
-    /// partitions than the exported one.
+    /// Returns the topic's partition count, or `None` if the topic does not exist. Fails if the
+    /// topic has fewer partitions than the exported one.
     fn partitions(client: &mut BlockingClient, topic: &NewTopic) -> anyhow::Result<Option<usize>> {
         let count = match block_on(client.topic(&topic.name)) {
             Ok(existing) => existing.partitions.len(),
@@ -337,7 +340,8 @@ impl Import {
     }
 }
 
-/// Produces one record per line, and counts them in `records`. An export ends with a trailer line that contains the record count.
+/// Produces one record per line, and counts them in `records`. An export ends with a trailer line
+/// that contains the record count.
 fn send(
     producer: &mut Producer<Thread>,
     topic: &str,

@@ -78,7 +78,8 @@ pub(crate) struct Enroll {
     /// NAME.properties]
     #[arg(long, value_name = "FILE")]
     credentials: Option<PathBuf>,
-    /// Addresses at which the site reaches this cluster [default: those that the brokers advertise to you]
+    /// Addresses at which the site reaches this cluster [default: those that the brokers advertise
+    /// to you]
     #[arg(long, value_name = "HOST:PORT,...")]
     upstream: Option<String>,
     /// Topics of this cluster that the site may download through a link

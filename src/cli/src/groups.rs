@@ -280,7 +280,8 @@ impl Groups {
     }
 }
 
-/// Returns the rows of every group. Skips the groups that are not consumer groups, or that were just deleted.
+/// Returns the rows of every group. Skips the groups that are not consumer groups, or that were
+/// just deleted.
 fn rows_of_all_groups(
     client: &mut BlockingClient,
     rows_of: impl Fn(&mut BlockingClient, &str) -> anyhow::Result<Vec<Row>>,

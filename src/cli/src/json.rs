@@ -24,7 +24,8 @@ pub(crate) fn write_record(
     Ok(out.write_all(b"\n")?)
 }
 
-/// A parsed input line. Unknown fields are rejected, because JSON in another format would silently lose its data.
+/// A parsed input line. Unknown fields are rejected, because JSON in another format would silently
+/// lose its data.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct InputLine<'a> {

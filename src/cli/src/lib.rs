@@ -17,7 +17,8 @@
 //! ```
 
 #![allow(clippy::disallowed_methods, reason = "commands run outside the shards")]
-// Commands print text from brokers and other clients: use `notice!` and `TerminalSafe`, which escape it.
+// Commands print text from brokers and other clients: use `notice!` and `TerminalSafe`, which
+// escape it.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod acls;
@@ -119,7 +120,8 @@ pub(crate) enum Command {
     /// List, print, register, check and delete the schemas in a schema registry
     #[command(alias = "schema")]
     Schemas(schemas::Schemas),
-    /// Make topics, configurations, ACLs, quotas, links, schemas and jobs match a YAML file, or export such a file
+    /// Make topics, configurations, ACLs, quotas, links, schemas and jobs match a YAML file, or
+    /// export such a file
     Apply(apply::Apply),
     /// Produce records from an argument, standard input, a file or a template
     Produce(produce::Produce),
@@ -136,7 +138,8 @@ pub(crate) enum Command {
     /// Manage the jobs that index topics for search
     #[command(alias = "index")]
     Indexes(analytics::Jobs<analytics::IndexOptions>),
-    /// Manage change data capture, which copies PostgreSQL, MySQL or MariaDB tables and their changes to topics
+    /// Manage change data capture, which copies PostgreSQL, MySQL or MariaDB tables and their
+    /// changes to topics
     Cdc(analytics::Jobs<analytics::CdcOptions>),
     /// Manage built-in connectors and those of a Kafka Connect cluster
     #[command(alias = "connector")]
@@ -408,7 +411,8 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
     Some(step)
 }
 
-/// Returns a hint for a rejected tiered storage configuration. These errors differ only in Kafka's message.
+/// Returns a hint for a rejected tiered storage configuration. These errors differ only in Kafka's
+/// message.
 fn tiered_storage_hint(message: &str) -> Option<&'static str> {
     // Each entry is a fragment of Kafka's message and the hint for that message.
     const HINTS: [(&str, &str); 4] = [

@@ -27,7 +27,8 @@ const THREADS_MAX: usize = 64;
 /// The `--admin` option, which names the nodes instead of discovering them.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct NodeArgs {
-    /// Admin APIs to query (`serve --admin`) [default: those of all brokers; without -b, $TAILWATER_ADMIN_URL if it is set]
+    /// Admin APIs to query (`serve --admin`) [default: those of all brokers; without -b,
+    /// $TAILWATER_ADMIN_URL if it is set]
     #[arg(long, value_name = "HOST:PORT,...")]
     admin: Option<String>,
 }
@@ -120,7 +121,8 @@ impl Node {
             .map_or_else(|| self.api.address(), |id| format!("broker {id}"))
     }
 
-    /// Returns the objects in the array `field` of the response to `path`, each with this node's ID as `broker`.
+    /// Returns the objects in the array `field` of the response to `path`, each with this node's ID
+    /// as `broker`.
     pub(crate) fn list(&self, path: &str, field: &str) -> anyhow::Result<Vec<Value>> {
         let Some(Value::Array(mut items)) = self.api.json(path)?.get_mut(field).map(Value::take)
         else {
@@ -259,7 +261,8 @@ impl Nodes {
             };
             match listener {
                 Ok(listener) => {
-                    // With `--shard-direct`, several brokers are one process. Connect to it only once.
+                    // With `--shard-direct`, several brokers are one process. Connect to it only
+                    // once.
                     let is_known = known.iter().any(|node| node.is(listener));
                     if !is_known && instances.insert(listener.instance) {
                         listeners.push((id, listener, broker.addr));

@@ -69,7 +69,8 @@ pub(crate) struct RangeReader {
 }
 
 impl RangeReader {
-    /// Looks up the offsets of the `requested` partitions, or of all partitions if `requested` is empty.
+    /// Looks up the offsets of the `requested` partitions, or of all partitions if `requested` is
+    /// empty.
     pub(crate) fn begin(
         client: BlockingClient,
         topic: &str,
@@ -168,7 +169,8 @@ impl RangeReader {
         })
     }
 
-    /// Continues at the log start, instead of failing, when records are deleted before they are read.
+    /// Continues at the log start, instead of failing, when records are deleted before they are
+    /// read.
     pub(crate) fn skip_deleted(&mut self) {
         self.consumer.reset = Some(OffsetQuery::Earliest);
     }
@@ -234,7 +236,8 @@ impl RangeReader {
             self.stops.insert(index, stop);
             begins.push((index, from.clamp(first, end)));
         }
-        // Assign last, because resolving an offset may poll the consumer, which would advance other partitions.
+        // Assign last, because resolving an offset may poll the consumer, which would advance other
+        // partitions.
         for (index, from) in begins {
             self.consumer.assign(&self.topic, index, from);
         }
@@ -256,8 +259,8 @@ impl RangeReader {
         })
     }
 
-    /// Returns the offset of the `count`-th record from the end. This needs a scan, because compaction and transactions
-    /// leave offsets without visible records.
+    /// Returns the offset of the `count`-th record from the end. This needs a scan, because
+    /// compaction and transactions leave offsets without visible records.
     fn before_end(&mut self, index: i32, count: u64) -> anyhow::Result<i64> {
         let Bounds { first, end } = self.bounds[&index];
         let count = usize::try_from(count).unwrap_or(usize::MAX);
@@ -358,8 +361,8 @@ impl RangeReader {
         self.stops.get(&index).copied().unwrap_or(0)
     }
 
-    /// Returns whether every partition has reached its stop offset. Unless following, finished partitions are no longer
-    /// fetched.
+    /// Returns whether every partition has reached its stop offset. Unless following, finished
+    /// partitions are no longer fetched.
     pub(crate) fn is_done(&mut self) -> bool {
         let done: Vec<i32> = self
             .stops

@@ -1,4 +1,5 @@
-//! Parses offset and time ranges: `start`, `end`, `-5`, `+5`, `100:200`, `@-1m:end`, `@2026-01-15T14:30`.
+//! Parses offset and time ranges: `start`, `end`, `-5`, `+5`, `100:200`, `@-1m:end`,
+//! `@2026-01-15T14:30`.
 
 use jiff::Zoned;
 use tailwater_terminal::Usage;
@@ -66,8 +67,8 @@ fn parse_offset(text: &str) -> Result<OffsetSpec, Usage> {
     }
 }
 
-/// Parses a time or a time range. Times contain colons too, so a range is split at the first colon that leaves a valid
-/// time on both sides.
+/// Parses a time or a time range. Times contain colons too, so a range is split at the first colon
+/// that leaves a valid time on both sides.
 fn between_times(text: &str, now: &Zoned) -> Result<Range, Usage> {
     let at = |text: &str| match text {
         "end" => Ok(OffsetSpec::End),

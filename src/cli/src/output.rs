@@ -48,8 +48,8 @@ pub(crate) struct ClusterArgs {
 }
 
 impl ClusterArgs {
-    /// Connects, computes the rows and prints them. Returns the client for follow-up requests, or `None` with `--format
-    /// help`.
+    /// Connects, computes the rows and prints them. Returns the client for follow-up requests, or
+    /// `None` with `--format help`.
     pub(crate) fn query(
         &self,
         columns: &[Column],
@@ -66,7 +66,8 @@ impl ClusterArgs {
         Ok(Some(client))
     }
 
-    /// Like [`ClusterArgs::query`], for the partitions that a plan affects. An empty table is omitted.
+    /// Like [`ClusterArgs::query`], for the partitions that a plan affects. An empty table is
+    /// omitted.
     pub(crate) fn query_plan(
         &self,
         columns: &[Column],
@@ -214,8 +215,8 @@ impl Output {
         self.format != Format::Table
     }
 
-    /// Runs the closure `change`, which returns whether it changed anything. That result is printed as one row in the
-    /// JSON formats, and not at all in table format.
+    /// Runs the closure `change`, which returns whether it changed anything. That result is printed
+    /// as one row in the JSON formats, and not at all in table format.
     pub(crate) fn change(
         &self,
         name: &str,
@@ -230,8 +231,9 @@ impl Output {
         }
     }
 
-    /// Prints a summary of one row, followed by the named tables that have rows. `rows_max` may limit a table by name,
-    /// for a command with `--all`. The JSON formats have one object, with each table as an array of objects.
+    /// Prints a summary of one row, followed by the named tables that have rows. `rows_max` may
+    /// limit a table by name, for a command with `--all`. The JSON formats have one object, with
+    /// each table as an array of objects.
     pub(crate) fn print_sections<'a>(
         &self,
         (columns, summary): (&[Column], Vec<Row>),

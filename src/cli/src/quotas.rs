@@ -33,8 +33,9 @@ pub(crate) struct Set {
     /// IP address, or `default` for all addresses without their own quota
     #[arg(long, value_name = "ADDRESS", conflicts_with_all = ["user", "client_id"])]
     ip: Option<String>,
-    /// Quotas to set: produce=10MB or fetch=50MB (bytes per second), request=50 (percent of one CPU), mutations=10
-    /// (partitions per second), connections=20 (new connections per second, with --ip)
+    /// Quotas to set: produce=10MB or fetch=50MB (bytes per second), request=50 (percent of one
+    /// CPU), mutations=10 (partitions per second), connections=20 (new connections per second, with
+    /// --ip)
     #[arg(required = true, value_name = "NAME=VALUE")]
     quotas: Vec<String>,
     #[command(flatten)]

@@ -29,7 +29,8 @@ impl RegistryArgs {
         }
     }
 
-    /// Returns a client, or `None` if no registry is named and the broker is not at the default address. Does not connect.
+    /// Returns a client, or `None` if no registry is named and the broker is not at the default
+    /// address. Does not connect.
     pub(crate) fn client_if_known(
         &self,
         target: &Target,
@@ -68,7 +69,8 @@ pub(crate) fn hint(error: &RegistryError) -> Option<&'static str> {
 /// The arguments with which `produce` encodes records.
 #[derive(Debug, Args)]
 pub(crate) struct EncodeArgs {
-    /// Encode JSON values with the latest schema of the subject TOPIC-value, or with --schema=SUBJECT or --schema=ID
+    /// Encode JSON values with the latest schema of the subject TOPIC-value, or with
+    /// --schema=SUBJECT or --schema=ID
     #[arg(long, value_name = "SUBJECT|ID", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     schema: Option<String>,
     /// Encode JSON keys in the same way, by default with the subject TOPIC-key

@@ -55,7 +55,8 @@ enum Action {
     },
     /// Check whether a schema is compatible with a subject, and exit with 1 if it is not
     Check(SchemaFile),
-    /// Delete a subject or one version. Records can still be decoded, unless the deletion is permanent
+    /// Delete a subject or one version. Records can still be decoded, unless the deletion is
+    /// permanent
     Delete {
         /// Subject
         subject: String,

@@ -35,7 +35,8 @@ impl ServiceUrl<'_> {
         self.flag.map(str::to_owned).or_else(variable)
     }
 
-    /// Returns the endpoint, or `None` if no URL is named and the broker is not at the default address.
+    /// Returns the endpoint, or `None` if no URL is named and the broker is not at the default
+    /// address.
     pub(crate) fn resolve(&self, target: &Target) -> anyhow::Result<Option<Endpoint>> {
         let (bootstrap, settings) = target.resolved()?;
         let Some(url) = self.named() else {

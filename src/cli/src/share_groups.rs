@@ -68,7 +68,8 @@ pub(crate) fn rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result
     Ok(rows)
 }
 
-/// Warns if resetting or deleting a group would discard dead letters. Other kinds of group have none.
+/// Warns if resetting or deleting a group would discard dead letters. Other kinds of group have
+/// none.
 pub(crate) fn warn_of_pending_dead_letters(client: &mut BlockingClient, group: &str) {
     for ((topic, index), partition) in block_on(client.share_offsets(group)).unwrap_or_default() {
         if let Some(count @ 1..) = partition.status.map(|status| status.pending_dead_letters) {

@@ -38,7 +38,8 @@ impl Completer for ShellHelper {
         position: usize,
         _: &Context<'_>,
     ) -> rustyline::Result<(usize, Vec<String>)> {
-        // Split the text before the cursor into words. After a space, the word to complete is empty.
+        // Split the text before the cursor into words. After a space, the word to complete is
+        // empty.
         let typed = line.get(..position).unwrap_or_default();
         let word_start = typed.rfind(char::is_whitespace).map_or(0, |at| at + 1);
         let mut words: Vec<OsString> = typed.split_whitespace().map(OsString::from).collect();
@@ -81,7 +82,8 @@ impl Shell {
         let completed = add_commands(clap::Command::new("tailwater").subcommand_required(true));
         editor.set_helper(Some(ShellHelper(RefCell::new(completed.clone()))));
 
-        // Catch SIGINT instead of ignoring it, because child processes would inherit an ignored signal.
+        // Catch SIGINT instead of ignoring it, because child processes would inherit an ignored
+        // signal.
         let unread = Arc::new(AtomicBool::new(false));
         signal_hook::flag::register(signal_hook::consts::SIGINT, unread)?;
 

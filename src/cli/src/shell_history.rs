@@ -29,7 +29,8 @@ const SECRET_MARKERS: [&str; 8] = [
 /// The flags for values whose names the user chooses, so that no rule can tell which are secret.
 const FREE_FORM_FLAGS: [&str; 3] = ["--env", "--header", "-H"];
 
-/// `$XDG_STATE_HOME/tailwater/history`, with one command on each line. Several shells can append to it at once.
+/// `$XDG_STATE_HOME/tailwater/history`, with one command on each line. Several shells can append to
+/// it at once.
 pub(crate) struct HistoryFile(File);
 
 impl HistoryFile {

@@ -156,7 +156,8 @@ fn take_argument_flags(command: &Command, rest: &mut VecDeque<OsString>) -> Vec<
     let mut values = Vec::new();
     let mut index = 0;
     while let Some(word) = rest.get(index).filter(|word| *word != "--") {
-        // Find the value of `--flag VALUE` or `--flag=VALUE`, and the number of words that it spans.
+        // Find the value of `--flag VALUE` or `--flag=VALUE`, and the number of words that it
+        // spans.
         let found = match word.to_str().and_then(|word| word.strip_prefix(&flag)) {
             Some("") => rest.get(index + 1).map(|value| (value.clone(), 2)),
             Some(suffix) => suffix

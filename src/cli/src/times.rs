@@ -4,8 +4,8 @@ use jiff::civil::DateTime;
 use jiff::{Span, Timestamp, ToSpan, Zoned};
 use tailwater_terminal::Usage;
 
-/// Parses a time into Unix milliseconds. Accepts `now`, `today`, `yesterday`, `-5m` (five minutes ago),
-/// `2026-01-15T14:30` (local time), `2026-01-15T14:30Z`, or Unix milliseconds.
+/// Parses a time into Unix milliseconds. Accepts `now`, `today`, `yesterday`, `-5m` (five minutes
+/// ago), `2026-01-15T14:30` (local time), `2026-01-15T14:30Z`, or Unix milliseconds.
 pub(crate) fn parse_time(text: &str, now: &Zoned) -> Result<i64, Usage> {
     let invalid = || {
         Usage(format!(
@@ -40,7 +40,8 @@ pub(crate) fn parse_time(text: &str, now: &Zoned) -> Result<i64, Usage> {
     Ok(ms(&at))
 }
 
-/// Returns the Unix time in milliseconds that lies `span` before `now`, for a span such as `5m`, `1h30m` or `2 days`.
+/// Returns the Unix time in milliseconds that lies `span` before `now`, for a span such as `5m`,
+/// `1h30m` or `2 days`.
 pub(crate) fn time_before(span: &str, now: &Zoned) -> Option<i64> {
     let span: Span = span.parse().ok()?;
     let at = now.checked_sub(span).ok()?;

@@ -1,4 +1,5 @@
-//! `tokens`: manages delegation tokens, which let a program authenticate as a user without the user's password.
+//! `tokens`: manages delegation tokens, which let a program authenticate as a user without the
+//! user's password.
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;

@@ -23,7 +23,8 @@ impl ToolProperties {
         Ok(Self(values))
     }
 
-    /// Returns a boolean property. Rejects other values than `true` and `false`, which Kafka reads as `false`.
+    /// Returns a boolean property. Rejects other values than `true` and `false`, which Kafka reads
+    /// as `false`.
     pub(crate) fn flag(&self, key: &str, default: bool) -> Result<bool, Usage> {
         let Some(value) = self.0.get(key) else {
             return Ok(default);

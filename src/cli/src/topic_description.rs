@@ -131,7 +131,8 @@ impl Describe {
                 }
 
                 if !self.cluster_args.has_non_default_format() {
-                    // Ignore errors, because not every user may see the traffic. `--load` reports them.
+                    // Ignore errors, because not every user may see the traffic. `--load` reports
+                    // them.
                     let load = block_on(client.topic_load(&topic)).unwrap_or_default();
                     *advice = load.and_then(|load| load.advice());
                     if !self.print_partitions {
@@ -199,7 +200,8 @@ impl Describe {
     }
 
     fn configs(&self, client: &mut BlockingClient) -> anyhow::Result<Vec<Row>> {
-        // Check that the topic exists, because some brokers return configurations for unknown topics.
+        // Check that the topic exists, because some brokers return configurations for unknown
+        // topics.
         block_on(client.topic(&self.topic))?;
 
         let entries = block_on(client.configs(&self.topic))?.into_iter();

@@ -155,7 +155,8 @@ pub(crate) struct Trim {
     /// Topic name
     #[arg(add = completions::topics())]
     topic: String,
-    /// Delete records before this position: end, an offset, -5 (keep the last five), @-7d or @2026-01-15
+    /// Delete records before this position: end, an offset, -5 (keep the last five), @-7d or
+    /// @2026-01-15
     #[arg(
         short = 'o',
         long,
@@ -421,7 +422,8 @@ impl AddPartitions {
 }
 
 impl Trim {
-    /// Returns the partitions that have records to delete, with their current and new log start offsets.
+    /// Returns the partitions that have records to delete, with their current and new log start
+    /// offsets.
     fn changes(&self) -> anyhow::Result<Vec<ResolvedOffset>> {
         let spec = match Range::parse(&self.before, &Zoned::now())? {
             Range {

@@ -45,9 +45,11 @@ pub(crate) enum Transactions {
         #[command(flatten)]
         cluster_args: ClusterArgs,
     },
-    /// Find transactions that are open in a partition although no coordinator will end them. Exits with 1 if there are any
+    /// Find transactions that are open in a partition although no coordinator will end them. Exits
+    /// with 1 if there are any
     FindHanging(FindHanging),
-    /// Abort the ongoing transaction of a transactional ID, or a hanging transaction in one partition
+    /// Abort the ongoing transaction of a transactional ID, or a hanging transaction in one
+    /// partition
     Abort(Abort),
 }
 
@@ -87,7 +89,8 @@ pub(crate) struct Abort {
     cluster_args: ClusterArgs,
 }
 
-/// The default of `transaction.max.timeout.ms`. A transaction with a more recent write may simply be ongoing.
+/// The default of `transaction.max.timeout.ms`. A transaction with a more recent write may simply
+/// be ongoing.
 const TRANSACTION_TIMEOUT_MAX: &str = "15m";
 const STATE_TOPIC: &str = "__transaction_state";
 
@@ -423,8 +426,8 @@ impl Abort {
             }
             open = still_open(client, open)?;
 
-            // The listing omits the transactional IDs that the user may not describe, so a recent write
-            // suggests an owner that the user cannot see.
+            // The listing omits the transactional IDs that the user may not describe, so a recent
+            // write suggests an owner that the user cannot see.
             let before_ms = times::time_before(TRANSACTION_TIMEOUT_MAX, &Zoned::now());
             if open
                 .iter()

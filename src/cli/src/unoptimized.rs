@@ -1,4 +1,5 @@
-//! Warnings that a measurement comes from an unoptimized build. They go to standard error, in every output format.
+//! Warnings that a measurement comes from an unoptimized build. They go to standard error, in every
+//! output format.
 //!
 //! Apache Kafka does not report its build, and gets no warning.
 

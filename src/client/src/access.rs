@@ -16,7 +16,8 @@ use crate::{Client, Error, Runtime};
 /// Kafka's `ANY` code in ACL filters.
 const ANY: i8 = 1;
 
-/// A quota entity: pairs of entity type (`user`, `client-id`, `ip`) and name. A name of `None` is the default entity.
+/// A quota entity: pairs of entity type (`user`, `client-id`, `ip`) and name. A name of `None` is
+/// the default entity.
 pub type QuotaEntity = Vec<(String, Option<String>)>;
 
 /// Converts an entry of a DescribeAcls response. Returns `None` if the entry has an unknown code.

@@ -72,8 +72,8 @@ pub enum ConfigChange {
     Reset(String),
 }
 
-/// Splits a configuration value into strings within the protocol's limit of 32,767 bytes. Tailwater sends a longer
-/// value, such as a link's status, as consecutive entries with the same name.
+/// Splits a configuration value into strings within the protocol's limit of 32,767 bytes. Tailwater
+/// sends a longer value, such as a link's status, as consecutive entries with the same name.
 #[must_use]
 pub fn split_config_value(mut value: &str) -> Vec<&str> {
     let mut parts = Vec::new();
@@ -133,8 +133,8 @@ pub(crate) fn check_altered(
 }
 
 impl<R: Runtime> Client<R> {
-    /// Sends a request to the broker advertised as the controller, or to any broker if there is none. In KRaft clusters
-    /// any broker forwards it.
+    /// Sends a request to the broker advertised as the controller, or to any broker if there is
+    /// none. In KRaft clusters any broker forwards it.
     pub(crate) async fn request_controller<Q: Request>(
         &mut self,
         highest: i16,
@@ -401,7 +401,8 @@ impl<R: Runtime> Client<R> {
         Ok(values)
     }
 
-    /// Returns the value of one configuration key by topic name. Omits the topics that cannot be described.
+    /// Returns the value of one configuration key by topic name. Omits the topics that cannot be
+    /// described.
     ///
     /// # Errors
     /// Fails if no broker responds.
@@ -426,7 +427,8 @@ impl<R: Runtime> Client<R> {
         Ok(values)
     }
 
-    /// Deletes a partition's records below an offset (DeleteRecords). Returns the new log start offset.
+    /// Deletes a partition's records below an offset (DeleteRecords). Returns the new log start
+    /// offset.
     ///
     /// # Errors
     /// Fails if the offset is out of range.
@@ -461,8 +463,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Returns the ID of the broker with the fullest log directory and the fraction in use. Returns `None` if no broker
-    /// reports disk space, as before Kafka 3.3.
+    /// Returns the ID of the broker with the fullest log directory and the fraction in use. Returns
+    /// `None` if no broker reports disk space, as before Kafka 3.3.
     ///
     /// # Errors
     /// Fails if a broker does not respond.
@@ -483,7 +485,8 @@ impl<R: Runtime> Client<R> {
         Ok(fullest)
     }
 
-    /// Returns each partition's size on disk in bytes, which is that of its largest replica on a running broker.
+    /// Returns each partition's size on disk in bytes, which is that of its largest replica on a
+    /// running broker.
     ///
     /// # Errors
     /// Fails if a broker does not respond.

@@ -14,16 +14,18 @@ pub struct AdminListener {
     pub bound: SocketAddr,
     /// Whether it serves HTTPS.
     pub uses_tls: bool,
-    /// A random ID that the API also reports at `/v1/node`. Compare the two, because a loopback or translated address
-    /// may lead to a different broker.
+    /// A random ID that the API also reports at `/v1/node`. Compare the two, because a loopback or
+    /// translated address may lead to a different broker.
     pub instance: Uuid,
 }
 
 impl AdminListener {
-    /// The read-only broker config that describes the listener. It is returned only if it is the only key requested.
+    /// The read-only broker config that describes the listener. It is returned only if it is the
+    /// only key requested.
     pub const CONFIG: &str = "admin.listener";
 
-    /// Returns the address to connect to, given the one that the broker advertises for the Kafka protocol.
+    /// Returns the address to connect to, given the one that the broker advertises for the Kafka
+    /// protocol.
     #[must_use]
     pub fn address(&self, advertised: &Address) -> Address {
         let ip = self.bound.ip();

@@ -13,11 +13,13 @@ use crate::{Client, Error, Runtime};
 const BYTES_MAX: i32 = 4 << 20;
 
 impl<R: Runtime> Client<R> {
-    /// Fetches raw batches, starting with the one that contains `offset` and including aborted and control batches. The
-    /// last batch may be truncated. Does not wait, so the result is empty at the high watermark.
+    /// Fetches raw batches, starting with the one that contains `offset` and including aborted and
+    /// control batches. The last batch may be truncated. Does not wait, so the result is empty at
+    /// the high watermark.
     ///
     /// # Errors
-    /// Fails if the partition does not exist, the offset is out of range, or the user is not authorized.
+    /// Fails if the partition does not exist, the offset is out of range, or the user is not
+    /// authorized.
     pub async fn batches(
         &mut self,
         topic: &str,

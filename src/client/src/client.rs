@@ -1,7 +1,7 @@
 //! Request routing to partition leaders and group coordinators, with retries.
 //!
-//! The client owns the connections and the cached cluster metadata. After a retriable error it invalidates the cache
-//! and retries with backoff until [`Config::timeout`].
+//! The client owns the connections and the cached cluster metadata. After a retriable error it
+//! invalidates the cache and retries with backoff until [`Config::timeout`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,7 +57,8 @@ pub(crate) enum CoordinatorKind {
 
 /// A client for one Kafka cluster, which makes one call at a time.
 ///
-/// A call may be cancelled by dropping its future. Its request may still take effect, and the next call reconnects.
+/// A call may be cancelled by dropping its future. Its request may still take effect, and the next
+/// call reconnects.
 #[derive(Debug)]
 pub struct Client<R: Runtime> {
     pub(crate) runtime: R,
@@ -115,14 +116,15 @@ impl<R: Runtime> Client<R> {
         Ok(client)
     }
 
-    /// Returns the user name of the owner of the client's delegation token. Returns `None` with other credentials,
-    /// while the client is not connected, and with brokers other than Tailwater.
+    /// Returns the user name of the owner of the client's delegation token. Returns `None` with
+    /// other credentials, while the client is not connected, and with brokers other than Tailwater.
     pub fn token_owner(&self) -> Option<&str> {
         self.bootstrap.as_ref()?.token_owner.as_deref()
     }
 
-    /// Returns the hosts that the user's ACLs named when the client connected. Returns `None` without
-    /// [`Config::forwarded_for`], while the client is not connected, and if the broker ignores that setting.
+    /// Returns the hosts that the user's ACLs named when the client connected. Returns `None`
+    /// without [`Config::forwarded_for`], while the client is not connected, and if the broker
+    /// ignores that setting.
     pub fn acl_hosts(&self) -> Option<Arc<AclHosts>> {
         self.bootstrap.as_ref()?.acl_hosts.clone()
     }
@@ -147,7 +149,8 @@ impl<R: Runtime> Client<R> {
         }
     }
 
-    /// Returns a connection to any broker, trying the bootstrap servers first and then brokers from metadata.
+    /// Returns a connection to any broker, trying the bootstrap servers first and then brokers from
+    /// metadata.
     pub(crate) async fn any(&mut self) -> Result<&mut Connection<R::Stream>, Error> {
         // Discard a connection that a cancelled call has left in use.
         self.bootstrap.take_if(|connection| !connection.is_idle());
@@ -279,8 +282,8 @@ impl<R: Runtime> Client<R> {
         }
     }
 
-    /// Invalidates the cached leaders and coordinators. Also closes all connections, unless `error` is an error code
-    /// from a broker.
+    /// Invalidates the cached leaders and coordinators. Also closes all connections, unless `error`
+    /// is an error code from a broker.
     pub(crate) fn invalidate(&mut self, error: &Error) {
         self.remember_timeout(error);
         if !matches!(error, Error::Broker(_)) {
@@ -320,8 +323,9 @@ impl<R: Runtime> Client<R> {
         self.invalidate_on_error(response)
     }
 
-    /// Fails if the listener at `addr` requires SASL and there are no credentials. Such a listener closes the
-    /// connection at the first request without an error code, which would otherwise be retried like a broker restart.
+    /// Fails if the listener at `addr` requires SASL and there are no credentials. Such a listener
+    /// closes the connection at the first request without an error code, which would otherwise be
+    /// retried like a broker restart.
     async fn check_sasl_not_required(&mut self, addr: &Address) -> Result<(), Error> {
         if self.config.sasl.is_none()
             && let Ok(mut probe) = self.runtime.open(addr, &self.config).await
@@ -333,8 +337,8 @@ impl<R: Runtime> Client<R> {
         Ok(())
     }
 
-    /// Drops the connections if `response` is an error, because a late response would be mistaken for the response to a
-    /// later request.
+    /// Drops the connections if `response` is an error, because a late response would be mistaken
+    /// for the response to a later request.
     fn invalidate_on_error<T>(&mut self, response: Result<T, Error>) -> Result<T, Error> {
         if let Err(error) = &response {
             self.invalidate(error);
@@ -358,7 +362,8 @@ impl<R: Runtime> Client<R> {
         self.invalidate_on_error(response)
     }
 
-    /// Like [`Client::request_coordinator`], for a request that the broker may hold for up to `waits`.
+    /// Like [`Client::request_coordinator`], for a request that the broker may hold for up to
+    /// `waits`.
     pub(crate) async fn request_coordinator_with_wait<Q: Request>(
         &mut self,
         group: &str,
@@ -418,7 +423,8 @@ impl<R: Runtime> Client<R> {
         Ok(found.node_id.0)
     }
 
-    /// Fetches current metadata for `topics`, or for all topics if `None`. A missing topic has a non-zero error code.
+    /// Fetches current metadata for `topics`, or for all topics if `None`. A missing topic has a
+    /// non-zero error code.
     ///
     /// # Errors
     /// Fails if no broker responds.
@@ -481,11 +487,12 @@ impl<R: Runtime> Client<R> {
         Ok(topic.expect("a topic without an error code is present"))
     }
 
-    /// Like [`Client::topic`], but allows the cluster to auto-create the topic. Retries until a new topic appears in
-    /// metadata.
+    /// Like [`Client::topic`], but allows the cluster to auto-create the topic. Retries until a new
+    /// topic appears in metadata.
     ///
     /// # Errors
-    /// Fails like [`Client::topic`], and without retrying if the topic is missing and the user may not create it.
+    /// Fails like [`Client::topic`], and without retrying if the topic is missing and the user may
+    /// not create it.
     pub async fn topic_to_write(&mut self, name: &str) -> Result<Arc<Topic>, Error> {
         let cached = self.cluster.topics.get(name);
         if let Some(topic) = cached.filter(|topic| !topic.partitions.is_empty()) {
@@ -535,8 +542,8 @@ impl<R: Runtime> Client<R> {
             .expect("leader was checked above"))
     }
 
-    /// Resolves positions to offsets, with one ListOffsets request per leader. Each partition may appear only once. An
-    /// offset is `None` if no record is at or after the timestamp.
+    /// Resolves positions to offsets, with one ListOffsets request per leader. Each partition may
+    /// appear only once. An offset is `None` if no record is at or after the timestamp.
     ///
     /// # Errors
     /// Returns the first error of any partition.
@@ -552,7 +559,8 @@ impl<R: Runtime> Client<R> {
         Ok(requested.iter().map(offset_of).collect())
     }
 
-    /// Like [`Client::offsets`], but returns the end offset if no record is at or after the timestamp.
+    /// Like [`Client::offsets`], but returns the end offset if no record is at or after the
+    /// timestamp.
     ///
     /// # Errors
     /// Returns the first error of any partition.

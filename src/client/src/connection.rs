@@ -21,13 +21,16 @@ use tailwater_wire::prevalidate::response;
 use crate::tls::{Tls, Transport};
 use crate::{Address, Config, Error, Runtime, SaslCredentials, Stream};
 
-/// Above this size, a response buffer grows with the bytes received rather than with the declared length.
+/// Above this size, a response buffer grows with the bytes received rather than with the declared
+/// length.
 const STEP_BYTES: usize = 16 << 20;
-/// Large response buffers are rounded up to a multiple of this size, so that they can usually be reused.
+/// Large response buffers are rounded up to a multiple of this size, so that they can usually be
+/// reused.
 const LARGE_BYTES: usize = 1 << 20;
 /// The size limit of a response before the broker is authenticated.
 const HANDSHAKE_BYTES_MAX: usize = 1 << 20;
-/// The fraction of a SASL session's lifetime after which the client re-authenticates, as the Java client does.
+/// The fraction of a SASL session's lifetime after which the client re-authenticates, as the Java
+/// client does.
 const REAUTHENTICATION_FRACTION: f64 = 0.85;
 
 /// A connection to a broker whose API versions have been negotiated.
@@ -53,7 +56,8 @@ pub struct Connection<S> {
     length_prefix: LengthPrefix,
 
     sasl: Option<SaslSession>,
-    /// The owner of the delegation token that authenticated the connection, if the broker has named one.
+    /// The owner of the delegation token that authenticated the connection, if the broker has named
+    /// one.
     pub(crate) token_owner: Option<String>,
     /// The broker's response to [`Config::forwarded_for`].
     pub(crate) acl_hosts: Option<Arc<AclHosts>>,
@@ -124,7 +128,8 @@ impl<S: Stream> Connection<S> {
     /// Connects, negotiates API versions, and authenticates if configured.
     ///
     /// # Errors
-    /// Fails if the address is unreachable, the peer is not a Kafka broker, or TLS or authentication fails.
+    /// Fails if the address is unreachable, the peer is not a Kafka broker, or TLS or
+    /// authentication fails.
     pub async fn open<R: Runtime<Stream = S>>(
         runtime: &R,
         addr: &Address,
@@ -242,8 +247,8 @@ impl<S: Stream> Connection<S> {
         self.sent.is_empty() && !self.is_mid_frame
     }
 
-    /// Converts the error of a connection's first request to [`Error::NotKafka`] if the peer closed the connection or
-    /// sent a malformed response.
+    /// Converts the error of a connection's first request to [`Error::NotKafka`] if the peer closed
+    /// the connection or sent a malformed response.
     fn classify_first_error(&self, error: Error) -> Error {
         let reason = match &error {
             Error::Broken { .. } => "the connection was closed after the first request".to_owned(),
@@ -298,8 +303,8 @@ impl<S: Stream> Connection<S> {
         })
     }
 
-    /// Sends a request. [`Connection::receive`] returns the responses in request order. `waits` is how long the broker
-    /// may hold the request, and extends its timeout.
+    /// Sends a request. [`Connection::receive`] returns the responses in request order. `waits` is
+    /// how long the broker may hold the request, and extends its timeout.
     ///
     /// # Errors
     /// After an error the connection must not be used again.
@@ -340,8 +345,8 @@ impl<S: Stream> Connection<S> {
         self.response_bytes_max = bytes;
     }
 
-    /// Waits for the length prefix of the next response and returns it, so that the caller can reserve memory before
-    /// [`Connection::receive`]. The length is not validated.
+    /// Waits for the length prefix of the next response and returns it, so that the caller can
+    /// reserve memory before [`Connection::receive`]. The length is not validated.
     ///
     /// # Errors
     /// After an error, or if the future is dropped, the connection must not be used again.
@@ -354,8 +359,8 @@ impl<S: Stream> Connection<S> {
         Ok(u32::from_be_bytes(prefix.bytes) as usize)
     }
 
-    /// Waits until the next response begins to arrive. Unlike [`Connection::receive`], this can be cancelled, for example
-    /// to send another request.
+    /// Waits until the next response begins to arrive. Unlike [`Connection::receive`], this can be
+    /// cancelled, for example to send another request.
     ///
     /// # Errors
     /// After an error the connection must not be used again.
@@ -410,11 +415,13 @@ impl<S: Stream> Connection<S> {
         self.receive::<Q>().await
     }
 
-    /// Sends a ClusterRpc request, which only the cluster listener of a Tailwater node serves, and returns the payload of
-    /// its response. `at_most` limits each write and read. No other request may be in flight.
+    /// Sends a ClusterRpc request, which only the cluster listener of a Tailwater node serves, and
+    /// returns the payload of its response. `at_most` limits each write and read. No other request
+    /// may be in flight.
     ///
     /// # Errors
-    /// After an error other than [`Error::Broker`] or [`Error::Usage`] the connection must not be used again.
+    /// After an error other than [`Error::Broker`] or [`Error::Usage`] the connection must not be
+    /// used again.
     pub async fn call_cluster_rpc(
         &mut self,
         payload: &[u8],
@@ -476,8 +483,8 @@ impl<S: Stream> Connection<S> {
 
         let spare = std::mem::take(&mut self.spare);
         if (LARGE_BYTES..=STEP_BYTES).contains(&announced) {
-            // Reuse the last large buffer if nothing refers to it any more. Fresh memory costs more than the receive itself,
-            // because the kernel zeroes each page.
+            // Reuse the last large buffer if nothing refers to it any more. Fresh memory costs more
+            // than the receive itself, because the kernel zeroes each page.
             let free = spare
                 .try_into_mut()
                 .ok()
@@ -499,7 +506,8 @@ impl<S: Stream> Connection<S> {
         Ok(frame.freeze())
     }
 
-    /// Decodes a length prefix. A frame has at least a correlation ID, and at most `bytes_max` bytes.
+    /// Decodes a length prefix. A frame has at least a correlation ID, and at most `bytes_max`
+    /// bytes.
     fn check_frame_length(&self, prefix: [u8; 4], bytes_max: usize) -> Result<usize, Error> {
         let length = i32::from_be_bytes(prefix);
         if let Ok(bytes) = usize::try_from(length)
@@ -513,8 +521,8 @@ impl<S: Stream> Connection<S> {
             [0x15, 0x03, ..] => {
                 "the listener requires TLS; use -X security.protocol=SSL or SASL_SSL".to_owned()
             }
-            // Report a size only for a peer that has responded to ApiVersions. Text from a server that is not a Kafka
-            // broker also looks like a large length.
+            // Report a size only for a peer that has responded to ApiVersions. Text from a server
+            // that is not a Kafka broker also looks like a large length.
             _ if !self.served.is_empty() && length >= 4 => {
                 format!("the response has {length} bytes and the limit is {bytes_max}")
             }
@@ -543,8 +551,8 @@ impl<S: Stream> Connection<S> {
     }
 }
 
-/// Returns the next size of the buffer for a response of `length` bytes, of which `arrived` have filled it. This is the
-/// growth that [`Stream::receive_owned`] requires.
+/// Returns the next size of the buffer for a response of `length` bytes, of which `arrived` have
+/// filled it. This is the growth that [`Stream::receive_owned`] requires.
 #[must_use]
 pub fn grown_capacity(arrived: usize, length: usize) -> usize {
     length.min((arrived * 2).max(STEP_BYTES))

@@ -26,7 +26,8 @@ const KAFKA_STORAGE_ERROR: i16 = 56;
 /// The fetch size limits per response and per partition.
 const FETCH_BYTES_MAX: i32 = 16 << 20;
 const PARTITION_BYTES: i32 = 1 << 20;
-/// The size of a fetch for timestamps. A broker exceeds it only for the first batch of a response (KIP-74).
+/// The size of a fetch for timestamps. A broker exceeds it only for the first batch of a response
+/// (KIP-74).
 const TIMESTAMP_FETCH_SIZE: FetchSize = FetchSize {
     total_bytes: 32 << 10,
     partition_bytes: 2 << 10,
@@ -57,13 +58,15 @@ pub struct Fetched {
     pub partition: i32,
     /// The records in offset order, continuing from the previous poll.
     pub records: Vec<Record>,
-    /// The records that are missing from `records`, in offset order. Empty without [`Consumer::limit_decoding`].
+    /// The records that are missing from `records`, in offset order. Empty without
+    /// [`Consumer::limit_decoding`].
     pub undecodable: Vec<Undecodable>,
     /// The next offset to fetch, past any aborted batches and transaction markers.
     pub next_offset: i64,
     /// The last stable offset, or the high watermark with `read_uncommitted`.
     pub end_offset: i64,
-    /// The leader epoch of the last batch that was read, which may be aborted or a transaction marker, or -1.
+    /// The leader epoch of the last batch that was read, which may be aborted or a transaction
+    /// marker, or -1.
     pub leader_epoch: i32,
     /// The start of a range, ending at `next_offset`, from which this replica's compaction has
     /// removed nothing.
@@ -87,7 +90,8 @@ impl Fetched {
     }
 }
 
-/// A position that was out of range and has been reset. If `to` is the greater, the records between were skipped.
+/// A position that was out of range and has been reset. If `to` is the greater, the records between
+/// were skipped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OffsetReset {
     /// The topic and partition.
@@ -105,8 +109,9 @@ pub struct Consumer<R: Runtime> {
     positions: BTreeMap<Position, i64>,
     /// The position to reset to when an offset is out of range. With `None`, that is an error.
     pub reset: Option<Start>,
-    /// A poll stops decoding once its records take this much memory; the next poll fetches the rest again. The last
-    /// record may exceed the limit, so every poll makes progress. The default is 64 MiB.
+    /// A poll stops decoding once its records take this much memory; the next poll fetches the rest
+    /// again. The last record may exceed the limit, so every poll makes progress. The default is 64
+    /// MiB.
     pub poll_bytes_max: usize,
     /// The offset at which decoding stops in every partition. The default is `i64::MAX`.
     pub stop_offset: i64,
@@ -114,8 +119,8 @@ pub struct Consumer<R: Runtime> {
     resets: Vec<OffsetReset>,
     /// A counter that rotates the partition order between fetches, for fairness.
     rotation: usize,
-    /// When an assigned partition first became unavailable. The other partitions are still read, and polls fail only
-    /// once this has lasted for the client's timeout.
+    /// When an assigned partition first became unavailable. The other partitions are still read,
+    /// and polls fail only once this has lasted for the client's timeout.
     unserved_since: Option<Duration>,
     storage_errors: StorageErrors,
     decoder: Decoder,
@@ -164,14 +169,14 @@ impl<R: Runtime> Consumer<R> {
         self.storage_errors = StorageErrors::default();
     }
 
-    /// Protects a process that serves several users from hostile batches, as [`DecodeQueue`] describes. The caller must
-    /// then handle [`Fetched::undecodable`].
+    /// Protects a process that serves several users from hostile batches, as [`DecodeQueue`]
+    /// describes. The caller must then handle [`Fetched::undecodable`].
     pub fn limit_decoding(&mut self, queue: Arc<dyn DecodeQueue>) {
         self.decoder.queue = Some(queue);
     }
 
-    /// Frees the decompression buffers and the permit for the last poll's records, which are otherwise kept until the
-    /// next poll.
+    /// Frees the decompression buffers and the permit for the last poll's records, which are
+    /// otherwise kept until the next poll.
     pub fn release_buffers(&mut self) {
         self.decoder.release();
     }
@@ -186,10 +191,12 @@ impl<R: Runtime> Consumer<R> {
         &self.resets
     }
 
-    /// Waits up to `wait` for records and returns those that were fetched. No record is lost if the call is cancelled.
+    /// Waits up to `wait` for records and returns those that were fetched. No record is lost if the
+    /// call is cancelled.
     ///
     /// # Errors
-    /// Fails if an offset is out of range, records cannot be decoded, or a partition stays unavailable.
+    /// Fails if an offset is out of range, records cannot be decoded, or a partition stays
+    /// unavailable.
     pub async fn poll(&mut self, wait: Duration) -> Result<Vec<Fetched>, Error> {
         self.resets.clear();
         self.decoder.begin_poll(self.poll_bytes_max);
@@ -243,8 +250,8 @@ impl<R: Runtime> Consumer<R> {
             all.extend(fetched);
         }
 
-        // Advance the positions last. After an error in one partition, the records of the others would otherwise be
-        // skipped.
+        // Advance the positions last. After an error in one partition, the records of the others
+        // would otherwise be skipped.
         for fetched in &all {
             let topic_partition = (Arc::clone(&fetched.topic), fetched.partition);
             self.positions.insert(topic_partition, fetched.next_offset);
@@ -256,8 +263,8 @@ impl<R: Runtime> Consumer<R> {
         Ok(all)
     }
 
-    /// Records whether the last fetch left a partition unserved. Fails with that partition's error once this has lasted
-    /// for the client's timeout.
+    /// Records whether the last fetch left a partition unserved. Fails with that partition's error
+    /// once this has lasted for the client's timeout.
     fn track_unserved(&mut self, unserved: Option<Error>) -> Result<(), Error> {
         let Some(error) = unserved else {
             self.unserved_since = None;
@@ -374,13 +381,15 @@ impl StorageErrors {
         now.saturating_sub(first.time)
     }
 
-    /// Forgets the errors of partitions that have moved to another offset or are no longer assigned.
+    /// Forgets the errors of partitions that have moved to another offset or are no longer
+    /// assigned.
     fn retain_unmoved(&mut self, positions: &BTreeMap<Position, i64>) {
         self.first_errors
             .retain(|partition, first| positions.get(partition) == Some(&first.offset));
     }
 
-    /// Forgets a partition's error if `response` shows that there is nothing to read at the offset that failed.
+    /// Forgets a partition's error if `response` shows that there is nothing to read at the offset
+    /// that failed.
     fn clear_if_caught_up(&mut self, topic: &Arc<str>, response: &PartitionData) {
         let partition = (Arc::clone(topic), response.partition_index);
         if let Some(first) = self.first_errors.get(&partition)
@@ -467,7 +476,8 @@ async fn fetch<R: Runtime>(
                 }
 
                 match checked {
-                    // The leader has changed. The position stays, so the next fetch retries the partition.
+                    // The leader has changed. The position stays, so the next fetch retries the
+                    // partition.
                     Err(error) if error.is_retriable() && !is_persistent => unserved = Some(error),
                     _ => partition_responses.push((Arc::clone(&name), partition)),
                 }
@@ -495,8 +505,8 @@ async fn group_by_leader<R: Runtime>(
     rotation: usize,
     size: FetchSize,
 ) -> Result<FetchPlan, Error> {
-    // Start at another partition each time. A broker fills its response in request order, so the last partitions could
-    // otherwise starve.
+    // Start at another partition each time. A broker fills its response in request order, so the
+    // last partitions could otherwise starve.
     let first = rotation % positions.len();
     let rotated = positions.iter().cycle().skip(first).take(positions.len());
 

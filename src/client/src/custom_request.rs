@@ -5,8 +5,8 @@ use kafka_protocol::protocol::Request;
 use crate::{Client, Error, Runtime};
 
 impl<R: Runtime> Client<R> {
-    /// Sends `request` to `broker`, or to any broker, in the highest common version up to `highest`. Does not retry.
-    /// The caller must check the response's error codes.
+    /// Sends `request` to `broker`, or to any broker, in the highest common version up to
+    /// `highest`. Does not retry. The caller must check the response's error codes.
     ///
     /// # Errors
     /// Fails if the broker does not respond or does not support the request.

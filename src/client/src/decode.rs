@@ -24,16 +24,18 @@ use crate::{Error, Fetched, Header, Record, Stream};
 
 /// The decompressed bytes that a poll reads on its own task before it needs a [`DecodeQueue`].
 const INLINE_BYTES_MAX: usize = 2 << 20;
-/// The memory for the records of a queued batch. Each poll decompresses it from its start, so small pages are costly.
+/// The memory for the records of a queued batch. Each poll decompresses it from its start, so small
+/// pages are costly.
 const QUEUED_PAGE_BYTES: usize = 4 << 20;
 /// The most by which a decoded record may exceed the size of its stored batch.
 const EXPANSION_BYTES_MAX: usize = 16 << 20;
 
 /// Admission control for batches that are expensive to decode.
 ///
-/// With a queue, a poll reads 2 MiB of decompressed records on its own task. The batch that exceeds this waits for the
-/// queue, is decoded through [`Stream::offload`], and may add 4 MiB to the poll's limit. A poll queues only one batch.
-/// A record that would take 16 MiB more memory than its stored batch is returned as [`Undecodable`].
+/// With a queue, a poll reads 2 MiB of decompressed records on its own task. The batch that exceeds
+/// this waits for the queue, is decoded through [`Stream::offload`], and may add 4 MiB to the
+/// poll's limit. A poll queues only one batch. A record that would take 16 MiB more memory than its
+/// stored batch is returned as [`Undecodable`].
 pub trait DecodeQueue: Send + Sync {
     /// Waits until one batch may be decoded.
     fn admit(&self) -> BoxFuture<'_, DecodePermits>;
@@ -41,7 +43,8 @@ pub trait DecodeQueue: Send + Sync {
 
 /// The permits for decoding one batch, which are released by dropping them.
 pub struct DecodePermits {
-    /// For a thread and up to 256 MiB of buffers. Held until the thread finishes, even if the poll is cancelled.
+    /// For a thread and up to 256 MiB of buffers. Held until the thread finishes, even if the poll
+    /// is cancelled.
     pub thread: Box<dyn Send + Sync>,
     /// For about 20 MiB of records. Held until the consumer polls again or releases its buffers.
     pub records: Box<dyn Send + Sync>,
@@ -108,7 +111,8 @@ pub(crate) struct Decoder {
 }
 
 impl Decoder {
-    /// Starts a poll whose records may take `bytes_max` of memory. Its first partition always makes progress.
+    /// Starts a poll whose records may take `bytes_max` of memory. Its first partition always makes
+    /// progress.
     pub(crate) fn begin_poll(&mut self, bytes_max: usize) {
         self.permit = None;
         self.allowance = Allowance {
@@ -126,7 +130,8 @@ impl Decoder {
         self.permit = None;
     }
 
-    /// Decodes as much of a partition as the poll's limits allow. The reader can be passed again in a later poll.
+    /// Decodes as much of a partition as the poll's limits allow. The reader can be passed again in
+    /// a later poll.
     pub(crate) async fn decode<S: Stream>(
         &mut self,
         topic: &str,
@@ -291,8 +296,8 @@ impl PartitionReader {
             });
         }
 
-        // Track where compaction may have removed records: inside this batch, or just before it. Unless a batch has gaps,
-        // its header tells which offsets it has.
+        // Track where compaction may have removed records: inside this batch, or just before it.
+        // Unless a batch has gaps, its header tells which offsets it has.
         let has_gaps = header.last_offset_delta.checked_add(1) != Some(header.record_count);
         if has_gaps {
             self.uncompacted_from = header.next_offset();
@@ -360,7 +365,8 @@ impl PartitionReader {
                 .base_offset
                 .saturating_add(i64::from(record.offset_delta));
             if self.is_wanted(offset) {
-                // Work out the record's size in memory. A header can take two bytes on the wire, but takes far more once decoded.
+                // Work out the record's size in memory. A header can take two bytes on the wire,
+                // but takes far more once decoded.
                 let headers_bytes = record.headers.len().saturating_mul(size_of::<Header>());
                 let bytes = size_of::<Record>() + headers_bytes + encoded_bytes(&record);
                 let is_unlimited = allowance.mode == Mode::Unlimited;
@@ -477,8 +483,8 @@ fn to_owned(offset: i64, timestamp: i64, record: &tailwater_record::Record<'_>) 
     }
 }
 
-/// Tracks the aborted transactions listed in a fetch response. Each extends from its first offset to its producer's
-/// next control batch.
+/// Tracks the aborted transactions listed in a fetch response. Each extends from its first offset
+/// to its producer's next control batch.
 struct Aborted {
     /// Aborted transactions not yet reached, in descending order of first offset.
     upcoming: Vec<AbortedTransaction>,
@@ -507,8 +513,8 @@ impl Aborted {
         }
 
         if header.attributes.is_control() {
-            // A control batch ends its producer's aborted transaction. For a commit marker the producer is not in
-            // `open_producers`, so nothing is removed.
+            // A control batch ends its producer's aborted transaction. For a commit marker the
+            // producer is not in `open_producers`, so nothing is removed.
             return self.open_producers.remove(&header.producer_id);
         }
         header.attributes.is_transactional() && self.open_producers.contains(&header.producer_id)

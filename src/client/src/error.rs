@@ -12,8 +12,8 @@ use crate::{Address, ErrorCode};
 
 /// An error from a client call.
 ///
-/// Match on [`Error::error_code`] for a specific Kafka error, or use a classification such as [`Error::is_retriable`].
-/// Both see through the variants that wrap another error.
+/// Match on [`Error::error_code`] for a specific Kafka error, or use a classification such as
+/// [`Error::is_retriable`]. Both see through the variants that wrap another error.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -33,7 +33,8 @@ pub enum Error {
         /// The underlying TLS or I/O error.
         reason: Arc<io::Error>,
     },
-    /// Several addresses were tried, and each failed. The methods of this type classify it like `last`.
+    /// Several addresses were tried, and each failed. The methods of this type classify it like
+    /// `last`.
     #[error("{}{last}", earlier.iter().map(|error| error.to_string() + "; ").collect::<String>())]
     AllBrokersFailed {
         /// The errors of the other addresses, in the order of the attempts.
@@ -119,7 +120,8 @@ pub enum Error {
         /// The decoding error.
         error: RecordError,
     },
-    /// A record was not acknowledged within [`Config::timeout`](crate::Config::timeout). It may have been written.
+    /// A record was not acknowledged within [`Config::timeout`](crate::Config::timeout). It may
+    /// have been written.
     #[error("writing to {topic}-{partition} timed out after {after:?}{}", cause.as_ref().map_or(String::new(), |cause| format!(": {cause}")))]
     DeliveryTimedOut {
         /// The topic.
@@ -140,10 +142,12 @@ pub enum Error {
     /// The record's transaction was aborted before the record was acknowledged.
     #[error("the transaction was aborted")]
     Aborted,
-    /// The [`SharedClient`](crate::SharedClient) was closed, or the runtime of a producer has shut down.
+    /// The [`SharedClient`](crate::SharedClient) was closed, or the runtime of a producer has shut
+    /// down.
     #[error("the client is closed")]
     Closed,
-    /// The consumer left its group because it was not polled in time. Its uncommitted records are consumed again.
+    /// The consumer left its group because it was not polled in time. Its uncommitted records are
+    /// consumed again.
     #[error(
         "left group {group} because poll was not called for {interval:?}; poll more often or raise max_poll_interval"
     )]
@@ -211,7 +215,8 @@ impl Error {
     /// Converts a Kafka error code into a result.
     ///
     /// # Errors
-    /// Fails if `code` is not 0. The error names the operation `what` and includes the broker's `message`.
+    /// Fails if `code` is not 0. The error names the operation `what` and includes the broker's
+    /// `message`.
     pub fn check(
         code: i16,
         message: Option<&str>,
@@ -288,7 +293,8 @@ impl Error {
         })
     }
 
-    /// Returns the errors that [`Error::AllBrokersFailed`] combines, last first, or else this error.
+    /// Returns the errors that [`Error::AllBrokersFailed`] combines, last first, or else this
+    /// error.
     pub fn attempts(&self) -> impl Iterator<Item = &Error> {
         let (last, earlier) = match self {
             Error::AllBrokersFailed { earlier, last } => (&**last, earlier.as_slice()),
@@ -337,7 +343,8 @@ impl Error {
         matches!(self, Error::Fatal(_) | Error::Closed)
     }
 
-    /// Returns whether a newer producer has the same transactional ID, or the transaction has timed out.
+    /// Returns whether a newer producer has the same transactional ID, or the transaction has timed
+    /// out.
     #[must_use]
     pub fn is_fenced(&self) -> bool {
         use ErrorCode::{InvalidProducerEpoch, ProducerFenced};
@@ -347,7 +354,8 @@ impl Error {
         )
     }
 
-    /// Returns whether a group has rebalanced or removed the member, which rejoins in its next poll.
+    /// Returns whether a group has rebalanced or removed the member, which rejoins in its next
+    /// poll.
     #[must_use]
     pub fn requires_rejoin(&self) -> bool {
         use ErrorCode::{IllegalGeneration, RebalanceInProgress, UnknownMemberId};

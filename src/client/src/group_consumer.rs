@@ -20,12 +20,13 @@ use crate::{
 
 /// A consumer group member whose heartbeats do not depend on [`poll`](Self::poll).
 ///
-/// The application may take up to [`GroupConfig::max_poll_interval`] between polls. After that the background task
-/// leaves the group, so that other members take over the partitions. Rebalances happen only during polls. The task
-/// needs a runtime thread: do not block the only one.
+/// The application may take up to [`GroupConfig::max_poll_interval`] between polls. After that the
+/// background task leaves the group, so that other members take over the partitions. Rebalances
+/// happen only during polls. The task needs a runtime thread: do not block the only one.
 ///
-/// Dropping the consumer stops the heartbeats, and the group reassigns its partitions after the session timeout.
-/// [`close`](Self::close) hands them over immediately. The [crate documentation](crate) has an example.
+/// Dropping the consumer stops the heartbeats, and the group reassigns its partitions after the
+/// session timeout. [`close`](Self::close) hands them over immediately. The
+/// [crate documentation](crate) has an example.
 pub struct GroupConsumer {
     member: Member<Tokio>,
     heartbeats: Heartbeats,
@@ -101,7 +102,8 @@ async fn send_heartbeats(
 }
 
 impl GroupConsumer {
-    /// Joins a group, waits for an assignment, and starts the heartbeat task on the current tokio runtime.
+    /// Joins a group, waits for an assignment, and starts the heartbeat task on the current tokio
+    /// runtime.
     ///
     /// # Errors
     /// Fails like [`Member::join_with`].
@@ -133,10 +135,12 @@ impl GroupConsumer {
         })
     }
 
-    /// Waits up to `wait` for records, or longer during a rebalance. No record is lost if the call is cancelled.
+    /// Waits up to `wait` for records, or longer during a rebalance. No record is lost if the call
+    /// is cancelled.
     ///
     /// # Errors
-    /// Fails like [`Member::poll`], or once with [`Error::MaxPollIntervalExceeded`], after which the next poll rejoins.
+    /// Fails like [`Member::poll`], or once with [`Error::MaxPollIntervalExceeded`], after which
+    /// the next poll rejoins.
     pub fn poll(&mut self, wait: Duration) -> BoxFuture<'_, Result<Vec<Fetched>, Error>> {
         Box::pin(async move {
             let liveness = Arc::clone(&self.heartbeats.liveness);
@@ -146,10 +150,12 @@ impl GroupConsumer {
         })
     }
 
-    /// Does what a poll does before it fetches: heartbeat, automatic commit and rebalance. It counts as a poll.
+    /// Does what a poll does before it fetches: heartbeat, automatic commit and rebalance. It
+    /// counts as a poll.
     ///
-    /// Cancelling a rebalance repeats it, while cancelling a fetch costs nothing. An application that must respond by a
-    /// deadline can let this call finish in a task, and fetch through [`GroupConsumer::consumer`].
+    /// Cancelling a rebalance repeats it, while cancelling a fetch costs nothing. An application
+    /// that must respond by a deadline can let this call finish in a task, and fetch through
+    /// [`GroupConsumer::consumer`].
     ///
     /// # Errors
     /// Fails like [`GroupConsumer::poll`].
@@ -161,8 +167,8 @@ impl GroupConsumer {
         })
     }
 
-    /// Returns the consumer of the assigned partitions. Its positions are the ones that are committed. Do not add or
-    /// remove partitions through it.
+    /// Returns the consumer of the assigned partitions. Its positions are the ones that are
+    /// committed. Do not add or remove partitions through it.
     pub fn consumer(&mut self) -> &mut Consumer<Tokio> {
         self.member.consumer()
     }
@@ -200,7 +206,8 @@ impl GroupConsumer {
         self.member.resets()
     }
 
-    /// Returns the current membership, for [`TransactionalProducer::send_offsets`](crate::TransactionalProducer::send_offsets).
+    /// Returns the current membership, for
+    /// [`TransactionalProducer::send_offsets`](crate::TransactionalProducer::send_offsets).
     pub fn group_metadata(&self) -> GroupMetadata {
         self.member.group_metadata()
     }
@@ -239,8 +246,8 @@ impl GroupConsumer {
     /// Commits the given offsets. Each is the next offset to consume.
     ///
     /// # Errors
-    /// Fails if the coordinator does not respond, or with [`Error::requires_rejoin`] if the group has rebalanced. The
-    /// next poll then rejoins, and the records are consumed again.
+    /// Fails if the coordinator does not respond, or with [`Error::requires_rejoin`] if the group
+    /// has rebalanced. The next poll then rejoins, and the records are consumed again.
     pub fn commit_offsets<'a>(
         &'a mut self,
         offsets: &'a Committed,
@@ -253,7 +260,8 @@ impl GroupConsumer {
         Box::pin(self.member.abandon())
     }
 
-    /// Leaves the group, after committing the current positions if [`GroupConfig::auto_commit`] is set.
+    /// Leaves the group, after committing the current positions if [`GroupConfig::auto_commit`] is
+    /// set.
     ///
     /// # Errors
     /// Fails if the coordinator does not respond or rejects the commit.

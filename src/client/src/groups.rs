@@ -34,7 +34,8 @@ pub struct Listed {
     pub group: String,
     /// The group state, such as `Stable` or `Empty`. An empty string from old brokers.
     pub state: String,
-    /// The group type, `classic`, `consumer`, `share` or `streams`. An empty string from old brokers.
+    /// The group type, `classic`, `consumer`, `share` or `streams`. An empty string from old
+    /// brokers.
     pub kind: String,
 }
 
@@ -151,7 +152,8 @@ pub(crate) fn partitions_of(topic: &str, indexes: Vec<i32>) -> Vec<(Arc<str>, i3
         .collect()
 }
 
-/// Returns whether a request has failed because the group, if it exists, is not of the kind that the request is for.
+/// Returns whether a request has failed because the group, if it exists, is not of the kind that
+/// the request is for.
 fn is_other_kind<T>(result: &Result<T, Error>) -> bool {
     result.as_ref().is_err_and(|error| {
         matches!(error, Error::Unsupported { .. })
@@ -332,7 +334,8 @@ impl<R: Runtime> Client<R> {
         self.fetch_commits(group, None).await
     }
 
-    /// Returns the committed offsets of `partitions`, once no open transaction is about to change them (KIP-447).
+    /// Returns the committed offsets of `partitions`, once no open transaction is about to change
+    /// them (KIP-447).
     pub(crate) async fn stable_offsets(
         &mut self,
         group: &str,
@@ -345,8 +348,8 @@ impl<R: Runtime> Client<R> {
         Ok(offsets.collect())
     }
 
-    /// Like [`Self::commits`]. With `stable`, returns only those partitions, once no open transaction is about to change
-    /// their offsets (KIP-447).
+    /// Like [`Self::commits`]. With `stable`, returns only those partitions, once no open
+    /// transaction is about to change their offsets (KIP-447).
     ///
     /// # Errors
     /// Fails if the user is not authorized, or the offsets do not become stable in time.
@@ -433,8 +436,8 @@ impl<R: Runtime> Client<R> {
             .await)
         .await;
 
-        // If the group is not a consumer group, set its start offsets as a share group. Before OffsetCommit version 9,
-        // ILLEGAL_GENERATION stands for GROUP_ID_NOT_FOUND.
+        // If the group is not a consumer group, set its start offsets as a share group. Before
+        // OffsetCommit version 9, ILLEGAL_GENERATION stands for GROUP_ID_NOT_FOUND.
         let code = result.as_ref().err().and_then(Error::error_code);
         if is_other_kind(&result) || code == Some(ErrorCode::IllegalGeneration) {
             Box::pin(self.reset_share_offsets(group, offsets)).await

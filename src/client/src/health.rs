@@ -12,7 +12,8 @@ use crate::{Address, Client, Cluster, Config, Error, Position, Tokio};
 /// The most brokers that are checked at once.
 const CONNECTIONS_MAX: usize = 64;
 
-/// The result of [`SharedClient::health`](crate::SharedClient::health). It covers the topics that the user may describe.
+/// The result of [`SharedClient::health`](crate::SharedClient::health). It covers the topics that
+/// the user may describe.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Health {
@@ -20,12 +21,14 @@ pub struct Health {
     pub brokers: BTreeMap<i32, Result<(), Error>>,
     /// The partitions that have no leader, or whose leader is unreachable.
     pub unavailable: Vec<Position>,
-    /// The other partitions that have a replica out of sync. They reject writes if below `min.insync.replicas`.
+    /// The other partitions that have a replica out of sync. They reject writes if below
+    /// `min.insync.replicas`.
     pub under_replicated: Vec<Position>,
 }
 
 impl Health {
-    /// Returns whether every broker is reachable, and every partition has a leader and all its replicas in sync.
+    /// Returns whether every broker is reachable, and every partition has a leader and all its
+    /// replicas in sync.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
         !self.brokers.is_empty()

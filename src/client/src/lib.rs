@@ -9,13 +9,15 @@
 //! | read in a consumer group | [`GroupConsumer`] | [`Member`] |
 //! | read assigned partitions | [`Consumer`] | [`Consumer`] |
 //!
-//! Every call is a future over a [`Runtime`], which provides connections and a clock. On [`Tokio`] the futures are `Send`.
-//! [`Thread`] is a blocking runtime whose futures complete on the first poll ([`block_on`]). The types for any runtime
-//! spawn no tasks, take no locks, and have one user at a time.
+//! Every call is a future over a [`Runtime`], which provides connections and a clock. On [`Tokio`]
+//! the futures are `Send`. [`Thread`] is a blocking runtime whose futures complete on the first
+//! poll ([`block_on`]). The types for any runtime spawn no tasks, take no locks, and have one user
+//! at a time.
 //!
-//! Keys, values and headers are opaque bytes. Produce, fetch, offset and metadata requests are retried until
-//! [`Config::timeout`]. Requests that modify topics are not retried, because their outcome is unknown after a lost
-//! connection. Every failure is an [`Error`] that identifies the broker or operation and the cause.
+//! Keys, values and headers are opaque bytes. Produce, fetch, offset and metadata requests are
+//! retried until [`Config::timeout`]. Requests that modify topics are not retried, because their
+//! outcome is unknown after a lost connection. Every failure is an [`Error`] that identifies the
+//! broker or operation and the cause.
 //!
 //! # Examples
 //! ```no_run

@@ -1,4 +1,5 @@
-//! Admin operations for Tailwater's cluster links, which are configuration resources of their own type.
+//! Admin operations for Tailwater's cluster links, which are configuration resources of their own
+//! type.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ const LIST_CONFIG_RESOURCES: i16 = 74;
 pub type LinkConfigs = BTreeMap<String, String>;
 
 impl<R: Runtime> Client<R> {
-    /// Returns the sorted names of the links, or `None` if the cluster does not support links, like Apache Kafka.
+    /// Returns the sorted names of the links, or `None` if the cluster does not support links, like
+    /// Apache Kafka.
     ///
     /// # Errors
     /// Fails if no broker responds, or the user lacks DESCRIBE_CONFIGS on the cluster.
@@ -64,7 +66,8 @@ impl<R: Runtime> Client<R> {
     /// Creates or changes a link, or only validates the change. Resetting all its keys deletes it.
     ///
     /// # Errors
-    /// Fails if a value is invalid, or the user lacks ALTER or ALTER_CONFIGS on the cluster. Does not retry.
+    /// Fails if a value is invalid, or the user lacks ALTER or ALTER_CONFIGS on the cluster. Does
+    /// not retry.
     pub async fn alter_link(
         &mut self,
         link: &str,
@@ -96,7 +99,8 @@ impl<R: Runtime> Client<R> {
         self.config_value(TOPIC, topic, key).await
     }
 
-    /// Returns the link of each of `topics` that is a mirror, by topic. Needs only DESCRIBE on the topics.
+    /// Returns the link of each of `topics` that is a mirror, by topic. Needs only DESCRIBE on the
+    /// topics.
     ///
     /// # Errors
     /// Fails if no broker responds. A topic whose configuration is not readable is left out.

@@ -21,10 +21,11 @@ const READ_UNCOMMITTED: i8 = 0;
 const READ_COMMITTED: i8 = 1;
 
 impl<R: Runtime> Client<R> {
-    /// Sends one small fetch at the first of the ascending `offsets`, and decodes only the records at those offsets,
-    /// committed or not, until they take `bytes_max` of memory.
+    /// Sends one small fetch at the first of the ascending `offsets`, and decodes only the records
+    /// at those offsets, committed or not, until they take `bytes_max` of memory.
     ///
-    /// Also returns the offsets that need another call. The others were either found or do not exist.
+    /// Also returns the offsets that need another call. The others were either found or do not
+    /// exist.
     ///
     /// # Errors
     /// Fails if the partition is unavailable, the user is not authorized, or a batch is corrupt.
@@ -56,10 +57,11 @@ impl<R: Runtime> Client<R> {
         })
     }
 
-    /// Sends one small fetch, and decodes the first committed records in `offsets`, until they take `bytes_max` of memory.
+    /// Sends one small fetch, and decodes the first committed records in `offsets`, until they take
+    /// `bytes_max` of memory.
     ///
-    /// Returns `None` if the range starts below the log start offset, or not below the last stable offset. The result
-    /// makes no progress while the broker waits for tiered storage.
+    /// Returns `None` if the range starts below the log start offset, or not below the last stable
+    /// offset. The result makes no progress while the broker waits for tiered storage.
     ///
     /// # Errors
     /// Fails like [`Client::records_at`].

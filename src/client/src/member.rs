@@ -39,14 +39,16 @@ const RANGE: &str = "range";
 
 /// A consumer for any [`Runtime`] that reads the partitions assigned to it by its group.
 ///
-/// Heartbeats are sent only during polls, so a member that is polled less often than [`GroupConfig::session_timeout`]
-/// is removed from the group. On tokio, `GroupConsumer` adds heartbeats in the background.
+/// Heartbeats are sent only during polls, so a member that is polled less often than
+/// [`GroupConfig::session_timeout`] is removed from the group. On tokio, `GroupConsumer` adds
+/// heartbeats in the background.
 pub struct Member<R: Runtime> {
     consumer: Consumer<R>,
     config: GroupConfig,
     topics: Vec<Arc<str>>,
     identity: GroupMetadata,
-    /// Whether the assignment is void. Stays set if a join fails or is cancelled, so that the next poll repeats it.
+    /// Whether the assignment is void. Stays set if a join fails or is cancelled, so that the next
+    /// poll repeats it.
     must_rejoin: bool,
     last_heartbeat: Duration,
     /// The offsets known to be committed.
@@ -61,7 +63,8 @@ pub struct Member<R: Runtime> {
 }
 
 impl<R: Runtime> Member<R> {
-    /// Joins a group with default settings. `start` applies without a committed offset, or with one out of range.
+    /// Joins a group with default settings. `start` applies without a committed offset, or with one
+    /// out of range.
     ///
     /// # Errors
     /// Fails like [`Member::join_with`].
@@ -80,7 +83,8 @@ impl<R: Runtime> Member<R> {
     /// Joins a group and waits for an assignment.
     ///
     /// # Errors
-    /// Fails if the settings are invalid, or the group uses an incompatible protocol or has no available coordinator.
+    /// Fails if the settings are invalid, or the group uses an incompatible protocol or has no
+    /// available coordinator.
     pub async fn join_with(
         client: Client<R>,
         config: GroupConfig,
@@ -126,8 +130,9 @@ impl<R: Runtime> Member<R> {
         self.consumer.resets()
     }
 
-    /// Returns the error if the group rejected an automatic commit during the last poll, because it had rebalanced or
-    /// removed this member. The records since the previous commit are then consumed again.
+    /// Returns the error if the group rejected an automatic commit during the last poll, because it
+    /// had rebalanced or removed this member. The records since the previous commit are then
+    /// consumed again.
     pub fn rejected_commit(&self) -> Option<&Error> {
         self.rejected_commit.as_ref()
     }
@@ -228,7 +233,8 @@ impl<R: Runtime> Member<R> {
     /// Commits the given offsets. Each is the next offset to consume.
     ///
     /// # Errors
-    /// Fails if the coordinator does not respond, or with [`Error::requires_rejoin`] if the group has rebalanced.
+    /// Fails if the coordinator does not respond, or with [`Error::requires_rejoin`] if the group
+    /// has rebalanced.
     pub async fn commit_offsets(&mut self, offsets: &Committed) -> Result<(), Error> {
         if offsets.is_empty() {
             return Ok(());
@@ -288,8 +294,8 @@ impl<R: Runtime> Member<R> {
         }
     }
 
-    /// Returns whether a topic's partition count has changed since the last assignment. Always `false` unless this
-    /// member is the leader.
+    /// Returns whether a topic's partition count has changed since the last assignment. Always
+    /// `false` unless this member is the leader.
     async fn has_partition_count_changed(&mut self) -> Result<bool, Error> {
         let now = self.now();
         if self.partition_counts.is_empty()
@@ -436,7 +442,8 @@ impl<R: Runtime> Member<R> {
         Ok(assigned(&synced.assignment))
     }
 
-    /// Assigns each subscriber a contiguous range of each topic's partitions, like Kafka's `RangeAssignor`.
+    /// Assigns each subscriber a contiguous range of each topic's partitions, like Kafka's
+    /// `RangeAssignor`.
     async fn assign_ranges(
         &mut self,
         members: &[JoinGroupResponseMember],
@@ -488,7 +495,8 @@ impl<R: Runtime> Member<R> {
     }
 }
 
-/// Splits the partitions into one range per member. The first members each get one extra if the division is uneven.
+/// Splits the partitions into one range per member. The first members each get one extra if the
+/// division is uneven.
 fn ranges(partitions: usize, members: usize) -> impl Iterator<Item = std::ops::Range<usize>> {
     let per_member = partitions / members.max(1);
     let remainder = partitions % members.max(1);

@@ -16,13 +16,14 @@ pub struct GroupConfig {
     pub group: String,
     /// The start of a partition without a committed offset. The default is the log start.
     pub start: Start,
-    /// The position to continue from when an offset is out of range, or `None` for an error. The default is the log
-    /// start.
+    /// The position to continue from when an offset is out of range, or `None` for an error. The
+    /// default is the log start.
     pub reset: Option<Start>,
-    /// Whether polls commit the positions that earlier polls reached: with each heartbeat and before a rebalance. The
-    /// default is `true`. Disable it to commit offsets in transactions.
+    /// Whether polls commit the positions that earlier polls reached: with each heartbeat and
+    /// before a rebalance. The default is `true`. Disable it to commit offsets in transactions.
     pub auto_commit: bool,
-    /// The time without a heartbeat after which the member is removed (`session.timeout.ms`). The default is 45 s.
+    /// The time without a heartbeat after which the member is removed (`session.timeout.ms`). The
+    /// default is 45 s.
     pub session_timeout: Duration,
     /// The interval between heartbeats (`heartbeat.interval.ms`). The default is 3 s.
     pub heartbeat_interval: Duration,
@@ -60,7 +61,8 @@ impl GroupConfig {
     }
 }
 
-/// A member's identity in one generation of its group. The coordinator rejects offset commits from earlier generations.
+/// A member's identity in one generation of its group. The coordinator rejects offset commits from
+/// earlier generations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupMetadata {
@@ -73,7 +75,8 @@ pub struct GroupMetadata {
 }
 
 impl GroupMetadata {
-    /// Creates the identity of a consumer that assigns its own partitions and uses the group only for its offsets.
+    /// Creates the identity of a consumer that assigns its own partitions and uses the group only
+    /// for its offsets.
     #[must_use]
     pub fn non_member(group: impl Into<String>) -> Self {
         Self {

@@ -17,8 +17,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::{Address, Config, Connection, Error, Runtime, Stream};
 
-/// The current tokio runtime, which must have I/O and time enabled. The client's futures are `Send` on this runtime, so
-/// they can be passed to `tokio::spawn`.
+/// The current tokio runtime, which must have I/O and time enabled. The client's futures are `Send`
+/// on this runtime, so they can be passed to `tokio::spawn`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Tokio;
 

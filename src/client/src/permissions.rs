@@ -19,11 +19,12 @@ fn operations(bits: i32) -> Vec<Operation> {
 }
 
 impl<R: Runtime> Client<R> {
-    /// Returns the operations that the user may perform on each topic, whether or not it exists. A topic that the user
-    /// may not describe has none.
+    /// Returns the operations that the user may perform on each topic, whether or not it exists. A
+    /// topic that the user may not describe has none.
     ///
     /// # Errors
-    /// Fails if no broker responds, or the broker does not report the operations, as before Kafka 2.3.
+    /// Fails if no broker responds, or the broker does not report the operations, as before Kafka
+    /// 2.3.
     pub async fn topic_operations(
         &mut self,
         topics: &[&str],
@@ -54,8 +55,8 @@ impl<R: Runtime> Client<R> {
         }
     }
 
-    /// Returns whether the user may join a group, whether or not it exists. Sends the heartbeat of a non-member, which
-    /// needs the same permission and changes nothing.
+    /// Returns whether the user may join a group, whether or not it exists. Sends the heartbeat of
+    /// a non-member, which needs the same permission and changes nothing.
     ///
     /// # Errors
     /// Fails if the coordinator does not respond.
@@ -76,7 +77,8 @@ impl<R: Runtime> Client<R> {
         }
     }
 
-    /// Returns the operations that the user may perform on the cluster. A user who may not describe it has none.
+    /// Returns the operations that the user may perform on the cluster. A user who may not describe
+    /// it has none.
     ///
     /// # Errors
     /// Fails if no broker responds.

@@ -38,7 +38,8 @@ pub struct QuorumMember {
     pub directory: Uuid,
     /// Whether the node votes.
     pub is_voter: bool,
-    /// The number of committed log entries that the node lacks, or `None` if the leader has not heard from it.
+    /// The number of committed log entries that the node lacks, or `None` if the leader has not
+    /// heard from it.
     pub lag: Option<i64>,
 }
 
@@ -57,8 +58,8 @@ impl Quorum {
     }
 }
 
-/// Like [`Error::check`], but accepts the code `already_done`, with which a repeated request finds its change already
-/// made.
+/// Like [`Error::check`], but accepts the code `already_done`, with which a repeated request finds
+/// its change already made.
 fn check_change(
     code: i16,
     message: Option<&str>,
@@ -72,7 +73,8 @@ fn check_change(
 }
 
 impl<R: Runtime> Client<R> {
-    /// Returns the registered brokers that are fenced, which Metadata omits. Kafka reports none before version 4.0.
+    /// Returns the registered brokers that are fenced, which Metadata omits. Kafka reports none
+    /// before version 4.0.
     ///
     /// # Errors
     /// Fails if no broker responds.

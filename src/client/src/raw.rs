@@ -1,5 +1,5 @@
-//! A builder for raw request frames: for malformed requests in tests, and for hot paths that patch an encoded request
-//! instead of encoding it again.
+//! A builder for raw request frames: for malformed requests in tests, and for hot paths that patch
+//! an encoded request instead of encoding it again.
 
 use tailwater_codec::kafka::{LengthEncoding, Write};
 
@@ -90,8 +90,8 @@ impl Frame {
         self.count(bytes.len()).raw(bytes)
     }
 
-    /// Appends an unsigned varint. Flexible versions use it for compact lengths (length plus one) and for the number of
-    /// tagged fields.
+    /// Appends an unsigned varint. Flexible versions use it for compact lengths (length plus one)
+    /// and for the number of tagged fields.
     ///
     /// # Panics
     /// Panics if `value` exceeds `u32::MAX`.

@@ -1,4 +1,5 @@
-//! Admin operations for replicas: reassignments, leader elections, and each replica's size and end offset.
+//! Admin operations for replicas: reassignments, leader elections, and each replica's size and end
+//! offset.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,7 +49,8 @@ pub struct BrokerUsage {
     pub total_bytes: u64,
     /// The free space on the volumes in bytes.
     pub free_bytes: u64,
-    /// The size of each replica in bytes, and the client traffic that it has served, which only Tailwater reports.
+    /// The size of each replica in bytes, and the client traffic that it has served, which only
+    /// Tailwater reports.
     pub replicas: BTreeMap<Position, (u64, Option<PartitionTraffic>)>,
 }
 
@@ -115,8 +117,8 @@ impl<R: Runtime> Client<R> {
         Ok(all)
     }
 
-    /// Starts to move each partition to the given replicas, or cancels its reassignment if they are `None`. Skips
-    /// partitions that no longer exist or have no reassignment to cancel.
+    /// Starts to move each partition to the given replicas, or cancels its reassignment if they are
+    /// `None`. Skips partitions that no longer exist or have no reassignment to cancel.
     ///
     /// # Errors
     /// Returns the first error of any partition. Other partitions may have been changed.
@@ -164,8 +166,8 @@ impl<R: Runtime> Client<R> {
         Ok(())
     }
 
-    /// Makes each partition's first replica its leader. Returns the number of partitions whose first replica is not
-    /// eligible. Skips partitions that no longer exist.
+    /// Makes each partition's first replica its leader. Returns the number of partitions whose
+    /// first replica is not eligible. Skips partitions that no longer exist.
     ///
     /// # Errors
     /// Fails if there is no active controller, or the user is not authorized.
@@ -211,7 +213,8 @@ impl<R: Runtime> Client<R> {
         Ok(ineligible)
     }
 
-    /// Returns the size in bytes of a broker's replicas of `partitions`, or of all its replicas. Does not retry.
+    /// Returns the size in bytes of a broker's replicas of `partitions`, or of all its replicas.
+    /// Does not retry.
     ///
     /// # Errors
     /// Fails if the broker does not respond.

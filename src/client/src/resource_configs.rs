@@ -1,4 +1,5 @@
-//! Admin operations for the configurations of topics and brokers, with the source of each value (KIP-226).
+//! Admin operations for the configurations of topics and brokers, with the source of each value
+//! (KIP-226).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -63,7 +64,8 @@ pub struct DescribedConfig {
     pub source: ConfigSource,
     /// Whether the key is set on the described resource itself.
     pub is_override: bool,
-    /// The value that is set on the resource itself, unless it is sensitive. A broker may limit the effective value.
+    /// The value that is set on the resource itself, unless it is sensitive. A broker may limit the
+    /// effective value.
     pub override_value: Option<String>,
     /// Whether a change needs a restart.
     pub is_read_only: bool,
@@ -132,8 +134,9 @@ impl DescribedConfig {
     fn new(entry: &DescribeConfigsResourceResult, own_source: ConfigSource) -> Self {
         let source = ConfigSource::from_code(entry.config_source);
 
-        // Find the value that is set on the resource itself. Use the synonyms if there are any: Kafka gives
-        // `log.retention.hours` the source of `log.retention.ms`, so only the synonyms say which key is set.
+        // Find the value that is set on the resource itself. Use the synonyms if there are any:
+        // Kafka gives `log.retention.hours` the source of `log.retention.ms`, so only the synonyms
+        // say which key is set.
         let own_value = if entry.synonyms.is_empty() {
             (source == own_source).then_some(&entry.value)
         } else {
@@ -159,7 +162,8 @@ impl<R: Runtime> Client<R> {
     /// Describes a resource's configuration. The cluster default has only the keys that are set.
     ///
     /// # Errors
-    /// Fails if the resource does not exist, a described broker does not respond, or the user is not authorized.
+    /// Fails if the resource does not exist, a described broker does not respond, or the user is
+    /// not authorized.
     pub async fn resource_configs(
         &mut self,
         resource: &ConfigResource,
@@ -241,7 +245,8 @@ impl<R: Runtime> Client<R> {
         Ok(all)
     }
 
-    /// Changes a resource's configuration atomically, or only validates the change if `only_validate` is set.
+    /// Changes a resource's configuration atomically, or only validates the change if
+    /// `only_validate` is set.
     ///
     /// # Errors
     /// Fails if a key cannot be changed, a value is invalid, or the user is not authorized.

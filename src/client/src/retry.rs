@@ -12,8 +12,8 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration:
 /// Returns a future that repeats an attempt until it succeeds, fails with a non-retriable error, or
 /// [`Config::timeout`](crate::Config::timeout) elapses.
 ///
-/// This is a macro because the compiler cannot prove a future `Send` if it calls an async closure that borrows
-/// (rust-lang/rust#110338).
+/// This is a macro because the compiler cannot prove a future `Send` if it calls an async closure
+/// that borrows (rust-lang/rust#110338).
 macro_rules! retry {
     ($on:expr, |$client:ident| $attempt:expr) => {
         async {
@@ -58,7 +58,8 @@ impl Attempts {
         Ok(())
     }
 
-    /// Invalidates the client's cache and returns the pause before the next attempt, or `error` if there is none.
+    /// Invalidates the client's cache and returns the pause before the next attempt, or `error` if
+    /// there is none.
     pub(crate) fn next_pause<R: Runtime>(
         &mut self,
         client: &mut Client<R>,

@@ -26,8 +26,9 @@ pub trait Runtime: Sized {
     /// Returns the monotonic time since an arbitrary fixed point.
     fn now(&self) -> Duration;
 
-    /// Calls [`Connection::open`]. A runtime that many crates use returns a `dyn Future` from this method and the next,
-    /// so that the TLS and SASL handshakes are compiled once instead of in each of those crates.
+    /// Calls [`Connection::open`]. A runtime that many crates use returns a `dyn Future` from this
+    /// method and the next, so that the TLS and SASL handshakes are compiled once instead of in
+    /// each of those crates.
     fn open<'a>(
         &'a self,
         to: &'a Address,
@@ -45,7 +46,8 @@ pub trait Runtime: Sized {
     }
 }
 
-/// A bidirectional byte stream. An operation that takes longer than `at_most` fails with [`io::ErrorKind::TimedOut`].
+/// A bidirectional byte stream. An operation that takes longer than `at_most` fails with
+/// [`io::ErrorKind::TimedOut`].
 pub trait Stream {
     /// Sends all of `bytes`.
     fn send(&mut self, bytes: &[u8], at_most: Duration) -> impl Future<Output = io::Result<()>>;
@@ -57,9 +59,10 @@ pub trait Stream {
         at_most: Duration,
     ) -> impl Future<Output = io::Result<usize>>;
 
-    /// Receives exactly `length` bytes into a buffer that the runtime allocates, if it can do so without zeroing it.
-    /// Otherwise returns `None` without reading, and the caller uses [`Stream::receive`]. `at_most` limits each read.
-    /// `length` comes from the peer, so a very large buffer must grow with the bytes received.
+    /// Receives exactly `length` bytes into a buffer that the runtime allocates, if it can do so
+    /// without zeroing it. Otherwise returns `None` without reading, and the caller uses
+    /// [`Stream::receive`]. `at_most` limits each read. `length` comes from the peer, so a very
+    /// large buffer must grow with the bytes received.
     fn receive_owned(
         &mut self,
         length: usize,
@@ -69,8 +72,8 @@ pub trait Stream {
         std::future::ready(Ok(None))
     }
 
-    /// Runs CPU-heavy work whose cost is set by the remote broker, such as SCRAM's key derivation. A runtime that
-    /// shares its thread with other tasks runs the work on another thread.
+    /// Runs CPU-heavy work whose cost is set by the remote broker, such as SCRAM's key derivation.
+    /// A runtime that shares its thread with other tasks runs the work on another thread.
     fn offload<T: Send + 'static>(
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T> {

@@ -30,7 +30,8 @@ pub enum SaslCredentials {
         /// Whether the credentials are a delegation token.
         by_token: bool,
     },
-    /// SCRAM with a password that is already salted, so that no connection repeats the key derivation.
+    /// SCRAM with a password that is already salted, so that no connection repeats the key
+    /// derivation.
     SaltedScram {
         /// The SCRAM hash function.
         mechanism: Scram,
@@ -69,8 +70,8 @@ struct SaslReply {
 }
 
 impl<S: Stream> Connection<S> {
-    /// Returns the listener's SASL mechanisms, or `None` if it does not use SASL. Must be called before any
-    /// authentication, and the connection must not be used again.
+    /// Returns the listener's SASL mechanisms, or `None` if it does not use SASL. Must be called
+    /// before any authentication, and the connection must not be used again.
     pub(crate) async fn probe_sasl_mechanisms(&mut self) -> Option<Vec<String>> {
         let version = self.version::<SaslHandshakeRequest>(1).ok()?;
         // Request the empty mechanism, which no listener offers. A listener with SASL then lists
@@ -111,7 +112,8 @@ impl<S: Stream> Connection<S> {
                 if reply.bytes.is_empty() {
                     return Ok(reply.lifetime);
                 }
-                // The server sent an error challenge. It expects a single 0x01 byte and then fails the authentication.
+                // The server sent an error challenge. It expects a single 0x01 byte and then fails
+                // the authentication.
                 Ok(self.sasl_authenticate(vec![1]).await?.lifetime)
             }
             SaslCredentials::Scram {
@@ -148,7 +150,8 @@ impl<S: Stream> Connection<S> {
             .await?
             .bytes;
 
-        // Compute the proof. The broker chooses the cost of the key derivation, so that runs off this task.
+        // Compute the proof. The broker chooses the cost of the key derivation, so that runs off
+        // this task.
         let client_final = move || (exchange.client_final(&challenge), exchange);
         let (proof, exchange) = if derives_key {
             S::offload(client_final).await

@@ -78,7 +78,8 @@ struct Session<R: Runtime> {
     partitions: BTreeSet<PartitionId>,
     /// The number of the session's first fetch.
     first_fetch: u64,
-    /// For each partition in which an acknowledgement has failed, the number of the last fetch before that failure.
+    /// For each partition in which an acknowledgement has failed, the number of the last fetch
+    /// before that failure.
     failed_after: BTreeMap<PartitionId, u64>,
 }
 
@@ -89,10 +90,11 @@ impl<R: Runtime> Session<R> {
     }
 }
 
-/// A consumer that shares a topic's records with the other members of its group, like a worker on a queue.
+/// A consumer that shares a topic's records with the other members of its group, like a worker on a
+/// queue.
 ///
-/// It sends heartbeats only in [`poll`](Self::poll), and rejoins if it has been removed. Records that it has not acknowledged
-/// when it is dropped go to other members.
+/// It sends heartbeats only in [`poll`](Self::poll), and rejoins if it has been removed. Records
+/// that it has not acknowledged when it is dropped go to other members.
 ///
 /// ```no_run
 /// # async fn work(client: tailwater_client::Client<tailwater_client::Tokio>) -> Result<(), tailwater_client::Error> {
@@ -106,15 +108,16 @@ impl<R: Runtime> Session<R> {
 /// # }
 /// ```
 pub struct ShareConsumer<R: Runtime> {
-    /// The approximate memory for the records of one poll, 256 MiB by default. Further acquired records are released.
+    /// The approximate memory for the records of one poll, 256 MiB by default. Further acquired
+    /// records are released.
     pub poll_bytes_max: usize,
     /// Whether to ask that this consumer's records are not archived at the delivery limit, unless
     /// the group has a dead-letter topic. The consumer then gets only committed records, whatever
     /// the group's isolation level. Apache Kafka ignores this, as
     /// [`SharePollReport::is_limit_waived`] shows.
     pub waives_delivery_limit: bool,
-    /// Asks the leaders not to skip deleted records before [`Self::pass_gap`]. The caller must use [`Self::poll_once`],
-    /// and read [`SharePollReport::gaps`]. Apache Kafka ignores this.
+    /// Asks the leaders not to skip deleted records before [`Self::pass_gap`]. The caller must use
+    /// [`Self::poll_once`], and read [`SharePollReport::gaps`]. Apache Kafka ignores this.
     pub stops_at_gaps: bool,
     /// The gaps that the caller has passed with [`Self::pass_gap`].
     reported_gaps: BTreeMap<PartitionId, m::ShareGap>,
@@ -135,7 +138,8 @@ pub struct ShareConsumer<R: Runtime> {
     assigned: Vec<m::TopicIdPartitions>,
     /// The topic names by topic ID.
     names: BTreeMap<Uuid, Arc<str>>,
-    /// The share sessions by leader ID. A session is removed while it is in use, so a failed or cancelled request ends it.
+    /// The share sessions by leader ID. A session is removed while it is in use, so a failed or
+    /// cancelled request ends it.
     sessions: BTreeMap<i32, Session<R>>,
     /// The records that have been fetched and not yet returned.
     received: Vec<ShareRecord>,
@@ -227,7 +231,8 @@ impl<R: Runtime> ShareConsumer<R> {
     /// therefore delays the poll by up to the client's timeout.
     ///
     /// # Errors
-    /// Like [`commit`](Self::commit), or access is denied, or no retry succeeded within the client's timeout.
+    /// Like [`commit`](Self::commit), or access is denied, or no retry succeeded within the
+    /// client's timeout.
     pub async fn poll(
         &mut self,
         records_max: usize,
@@ -257,8 +262,9 @@ impl<R: Runtime> ShareConsumer<R> {
         }
     }
 
-    /// Asks each leader at most once, for at most `wait` or half a second, and returns the first records. Unlike
-    /// [`poll`](Self::poll), it neither commits nor retries. If `records_max` is 0, it only sends a heartbeat that is due.
+    /// Asks each leader at most once, for at most `wait` or half a second, and returns the first
+    /// records. Unlike [`poll`](Self::poll), it neither commits nor retries. If `records_max` is 0,
+    /// it only sends a heartbeat that is due.
     ///
     /// # Errors
     /// A request has failed. The consumer remains usable, and continues with the next leader.
@@ -284,14 +290,16 @@ impl<R: Runtime> ShareConsumer<R> {
         Ok(std::mem::take(&mut self.received))
     }
 
-    /// Makes a consumer of one topic fetch all its partitions, not only the assigned ones, so that a member that stops
-    /// fetching delays no records. Polls fail with `UnknownTopicId` if the topic is recreated.
+    /// Makes a consumer of one topic fetch all its partitions, not only the assigned ones, so that
+    /// a member that stops fetching delays no records. Polls fail with `UnknownTopicId` if the
+    /// topic is recreated.
     pub fn read_whole_topic(&mut self, topic_id: Uuid) {
         self.whole_topic = Some(topic_id);
     }
 
-    /// Protects a process that serves several users from hostile batches, as [`DecodeQueue`] describes. Undecodable
-    /// records are then rejected. The caller must use [`poll_once`](Self::poll_once), and read its [`report`](Self::report).
+    /// Protects a process that serves several users from hostile batches, as [`DecodeQueue`]
+    /// describes. Undecodable records are then rejected. The caller must use
+    /// [`poll_once`](Self::poll_once), and read its [`report`](Self::report).
     pub fn limit_decoding(&mut self, queue: Arc<dyn DecodeQueue>) {
         self.decoder.batches.queue = Some(queue);
     }
@@ -307,7 +315,8 @@ impl<R: Runtime> ShareConsumer<R> {
         self.decoder.batches.release();
     }
 
-    /// Returns what the last [`poll_once`](Self::poll_once) found besides its records, also if it failed.
+    /// Returns what the last [`poll_once`](Self::poll_once) found besides its records, also if it
+    /// failed.
     pub fn report(&self) -> &SharePollReport {
         &self.decoder.report
     }
@@ -317,10 +326,11 @@ impl<R: Runtime> ShareConsumer<R> {
         self.lock_duration
     }
 
-    /// Returns whether a record's session has ended, or an acknowledgement in its partition has failed since it was fetched.
+    /// Returns whether a record's session has ended, or an acknowledgement in its partition has
+    /// failed since it was fetched.
     ///
-    /// Acknowledging such a record can fail the commit of its whole partition. Right after a commit, `false` means that
-    /// the record's acknowledgement has succeeded.
+    /// Acknowledging such a record can fail the commit of its whole partition. Right after a
+    /// commit, `false` means that the record's acknowledgement has succeeded.
     pub fn is_lock_lost(&self, record: &ShareRecord) -> bool {
         let Some(session) = self.sessions.get(&record.leader) else {
             return true;
@@ -349,8 +359,8 @@ impl<R: Runtime> ShareConsumer<R> {
     /// Sends the acknowledgements, and waits until they are durable.
     ///
     /// # Errors
-    /// A lock has expired, or was lost with its connection or leader. Some of the records may then be delivered again. The consumer
-    /// remains usable.
+    /// A lock has expired, or was lost with its connection or leader. Some of the records may then
+    /// be delivered again. The consumer remains usable.
     pub async fn commit(&mut self) -> Result<(), Error> {
         // Send to every leader, and return the first error.
         let mut result = Ok(());
@@ -406,7 +416,8 @@ impl<R: Runtime> ShareConsumer<R> {
             .await?
             .0;
 
-        // A member that the group has removed rejoins with its next heartbeat, so that is not an error.
+        // A member that the group has removed rejoins with its next heartbeat, so that is not an
+        // error.
         let is_removed = request.member_epoch > 0
             && matches!(
                 ErrorCode::try_from_code(response.error_code),
@@ -496,8 +507,8 @@ impl<R: Runtime> ShareConsumer<R> {
         self.last_leader = node;
         self.empty_fetches += 1;
 
-        // Waiting at one leader delays the records of the others. With several leaders, wait only after a whole round has
-        // found nothing, and then only briefly.
+        // Waiting at one leader delays the records of the others. With several leaders, wait only
+        // after a whole round has found nothing, and then only briefly.
         let wait = match leaders.len() {
             1 => FETCH_WAIT,
             count if self.empty_fetches <= count => Duration::ZERO,

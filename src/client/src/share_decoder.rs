@@ -1,4 +1,5 @@
-//! Decoding of the records that a share fetch has acquired. Each acquired offset gets a record or an acknowledgement.
+//! Decoding of the records that a share fetch has acquired. Each acquired offset gets a record or
+//! an acknowledgement.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ const GAP: i8 = 0;
 /// What a poll of a [`ShareConsumer`](crate::ShareConsumer) found besides its records.
 #[derive(Debug, Default)]
 pub struct SharePollReport {
-    /// Whether the last leader waived the delivery limit. `None` if it was not asked to, or does not support that.
+    /// Whether the last leader waived the delivery limit. `None` if it was not asked to, or does
+    /// not support that.
     pub is_limit_waived: Option<bool>,
     /// The acquired offsets with their partitions, including those that were not returned.
     pub acquired: Vec<(i32, AcquiredRecords)>,
@@ -101,7 +103,8 @@ impl ShareDecoder {
             match self.batches.decode::<S>(topic, reader).await {
                 Ok(reader) => (reader.records, reader.undecodable, reader.next_offset),
                 Err(error) if self.batches.queue.is_none() => return Err(error),
-                // With limited decoding, a corrupt batch does not fail the poll. All its offsets count as unread.
+                // With limited decoding, a corrupt batch does not fail the poll. All its offsets
+                // count as unread.
                 Err(error) => {
                     let rejected = Vec::from_iter(corrupt_record(partition, &counts, &error));
                     (Vec::new(), rejected, i64::MIN)

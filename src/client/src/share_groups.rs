@@ -52,7 +52,8 @@ impl<R: Runtime> Client<R> {
         })
     }
 
-    /// Describes a streams group, with the source partitions of each member's active tasks as its assignment.
+    /// Describes a streams group, with the source partitions of each member's active tasks as its
+    /// assignment.
     pub(crate) async fn describe_streams_group(&mut self, group: &str) -> Result<Group, Error> {
         let request = |_| {
             Flexible(m::StreamsGroupDescribeRequest {
@@ -70,7 +71,8 @@ impl<R: Runtime> Client<R> {
             format!("group {group}")
         })?;
 
-        // A task is a subtopology ID and a partition index. It reads that partition of each of the subtopology's source topics.
+        // A task is a subtopology ID and a partition index. It reads that partition of each of the
+        // subtopology's source topics.
         let mut sources_by_task = BTreeMap::<_, Vec<_>>::new();
         let subtopologies = found.topology.and_then(|topology| topology.subtopologies);
         for subtopology in subtopologies.unwrap_or_default() {
@@ -116,7 +118,8 @@ impl<R: Runtime> Client<R> {
         })
     }
 
-    /// Returns a share group's start offset and lag in each partition. They are empty for any other group.
+    /// Returns a share group's start offset and lag in each partition. They are empty for any other
+    /// group.
     ///
     /// # Errors
     /// The coordinator is unavailable, or denies access.
@@ -154,7 +157,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Sets the start offsets of a share group, and forgets its deliveries. Creates the group if it does not exist.
+    /// Sets the start offsets of a share group, and forgets its deliveries. Creates the group if it
+    /// does not exist.
     ///
     /// # Errors
     /// The group has members or is of another kind, or a partition does not exist.

@@ -14,7 +14,8 @@ use crate::{
 /// A client that tasks use in turn. It is empty once it is closed.
 type Slot<T> = Mutex<Option<T>>;
 
-/// A handle to one producer, one admin client and any number of group consumers, which all its clones share.
+/// A handle to one producer, one admin client and any number of group consumers, which all its
+/// clones share.
 ///
 /// Each of them has its own connections, so that a waiting fetch delays nothing else.
 ///
@@ -63,8 +64,8 @@ struct Consumers {
 pub struct SharedConsumer(Arc<Slot<GroupConsumer>>);
 
 impl SharedConsumer {
-    /// Waits for exclusive use of the consumer. Keep it from a poll until the records are processed: the next poll may
-    /// commit them.
+    /// Waits for exclusive use of the consumer. Keep it from a poll until the records are
+    /// processed: the next poll may commit them.
     ///
     /// # Errors
     /// [`Error::Closed`] after [`SharedClient::close`].
@@ -109,7 +110,8 @@ impl SharedClient {
         })))
     }
 
-    /// Returns a clone of the producer. To learn of every failure, flush the clone that sent the records.
+    /// Returns a clone of the producer. To learn of every failure, flush the clone that sent the
+    /// records.
     #[must_use]
     pub fn producer(&self) -> BackgroundProducer {
         self.0.producer.clone()
@@ -150,8 +152,8 @@ impl SharedClient {
         Ok(SharedConsumer(Arc::clone(&slot)))
     }
 
-    /// Checks the cluster with a new connection to every broker, and so also the credentials and advertised addresses.
-    /// Each connection and request gets `timeout`, and none is retried.
+    /// Checks the cluster with a new connection to every broker, and so also the credentials and
+    /// advertised addresses. Each connection and request gets `timeout`, and none is retried.
     ///
     /// # Errors
     /// Fails if no bootstrap server returns the metadata, or with [`Error::Closed`].
@@ -164,14 +166,16 @@ impl SharedClient {
         })
     }
 
-    /// Closes all clones: the consumers leave their groups, the producer delivers its buffer, and all disconnect.
+    /// Closes all clones: the consumers leave their groups, the producer delivers its buffer, and
+    /// all disconnect.
     ///
-    /// It waits for tasks that have locked a consumer, which can still produce and commit. It commits no offsets itself,
-    /// because it cannot know which records were processed.
+    /// It waits for tasks that have locked a consumer, which can still produce and commit. It
+    /// commits no offsets itself, because it cannot know which records were processed.
     ///
     /// # Errors
-    /// Fails if a record was not delivered and no flush has reported that, if a consumer could not leave, or if a lock was
-    /// not released within [`Config::timeout`]. Everything else is closed nevertheless, and the call may be repeated.
+    /// Fails if a record was not delivered and no flush has reported that, if a consumer could not
+    /// leave, or if a lock was not released within [`Config::timeout`]. Everything else is closed
+    /// nevertheless, and the call may be repeated.
     pub fn close(&self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             // Reject new consumers, and make the existing ones leave their groups.

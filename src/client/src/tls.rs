@@ -69,7 +69,8 @@ impl<S: Stream> Tls<S> {
         Ok(tls)
     }
 
-    /// Returns the stream and the TLS state, which has consumed all received bytes once all responses are read.
+    /// Returns the stream and the TLS state, which has consumed all received bytes once all
+    /// responses are read.
     pub(crate) fn into_parts(self) -> (S, Option<ClientConnection>) {
         (self.stream, Some(self.connection))
     }
@@ -87,7 +88,8 @@ impl<S: Stream> Tls<S> {
         }
     }
 
-    /// Reads from the stream into the TLS state. Returns the number of bytes read, or 0 at end of stream.
+    /// Reads from the stream into the TLS state. Returns the number of bytes read, or 0 at end of
+    /// stream.
     async fn fill(&mut self, at_most: Duration) -> io::Result<usize> {
         // Read from the stream only when rustls has consumed all earlier bytes.
         if self.unread.is_empty() {
@@ -142,7 +144,8 @@ impl<S: Stream> Stream for Transport<S> {
             match tls.connection.reader().read(into) {
                 // No plaintext is buffered, so read more below.
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                // Treat a missing `close_notify` as end of stream. Length-prefixed frames reveal truncation anyway.
+                // Treat a missing `close_notify` as end of stream. Length-prefixed frames reveal
+                // truncation anyway.
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(0),
                 read => return read,
             }

@@ -11,12 +11,14 @@ use crate::{Client, Error, PartitionTraffic, Position, Runtime, Topic};
 
 /// The traffic below which no partition is hot.
 const HOT_BYTES_PER_S_MIN: u64 = 64 << 10;
-/// The write and read rates for which one partition is suggested. They leave room for peaks and slow consumers.
+/// The write and read rates for which one partition is suggested. They leave room for peaks and
+/// slow consumers.
 const PARTITION_IN_BYTES_PER_S: u64 = 10 << 20;
 const PARTITION_OUT_BYTES_PER_S: u64 = 30 << 20;
 /// The most hot partitions that a summary names, and the most partitions whose keys are sampled.
 const PARTITIONS_MAX: usize = 8;
-/// The limits on one partition's sample: its offsets, its fetches, and the memory of its keys and of one fetch.
+/// The limits on one partition's sample: its offsets, its fetches, and the memory of its keys and
+/// of one fetch.
 const SAMPLE_RECORDS_MAX: i64 = 1000;
 const SAMPLE_FETCHES_MAX: usize = 64;
 const SAMPLE_BYTES_MAX: usize = 4 << 20;
@@ -66,7 +68,8 @@ impl TopicLoad {
         self.bytes_per_s(partition) as f64 / self.total.bytes_per_s().max(1) as f64
     }
 
-    /// Returns whether a partition has at least 64 KiB/s, and more than twice the mean of the others.
+    /// Returns whether a partition has at least 64 KiB/s, and more than twice the mean of the
+    /// others.
     pub fn is_hot(&self, partition: i32) -> bool {
         let own = self.bytes_per_s(partition);
         let others = self.partitions.len().saturating_sub(1);
@@ -78,8 +81,8 @@ impl TopicLoad {
         own >= HOT_BYTES_PER_S_MIN && mean.is_some_and(|mean| own / 2 > mean)
     }
 
-    /// Returns the partition count at which each has at most 10 MiB/s of writes and 30 MiB/s of reads if the traffic is
-    /// even. It is at least the current count, which cannot be lowered.
+    /// Returns the partition count at which each has at most 10 MiB/s of writes and 30 MiB/s of
+    /// reads if the traffic is even. It is at least the current count, which cannot be lowered.
     pub fn suggested_partitions(&self) -> usize {
         let for_writes = self.total.in_bytes_per_s.div_ceil(PARTITION_IN_BYTES_PER_S);
         let for_reads = self
@@ -90,7 +93,8 @@ impl TopicLoad {
         needed.max(self.partition_count)
     }
 
-    /// Returns a sentence about the hot partitions and one about the partition count, or `None` if both are fine.
+    /// Returns a sentence about the hot partitions and one about the partition count, or `None` if
+    /// both are fine.
     pub fn advice(&self) -> Option<String> {
         // Name the hottest partitions.
         let mut hot: Vec<i32> = self
@@ -165,8 +169,9 @@ impl<R: Runtime> Client<R> {
         Ok(Some(TopicLoad::new(partitions, topic.partitions.len())))
     }
 
-    /// Samples up to 1,000 of the newest records, committed or not, of each of the eight busiest partitions. Without
-    /// `load` or traffic, those with the most records count as the busiest. Returns their hot keys in that order.
+    /// Samples up to 1,000 of the newest records, committed or not, of each of the eight busiest
+    /// partitions. Without `load` or traffic, those with the most records count as the busiest.
+    /// Returns their hot keys in that order.
     ///
     /// # Errors
     /// Fails if a partition cannot be read, or the user may not read the topic.

@@ -146,7 +146,8 @@ impl<R: Runtime> Client<R> {
         })
     }
 
-    /// Fences the producer of a transactional ID, which makes the coordinator abort its ongoing transaction.
+    /// Fences the producer of a transactional ID, which makes the coordinator abort its ongoing
+    /// transaction.
     ///
     /// # Errors
     /// Fails if the user may not write to the ID.

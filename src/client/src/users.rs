@@ -69,9 +69,11 @@ impl<R: Runtime> Client<R> {
         Ok(all.collect())
     }
 
-    /// Returns whether a user has a credential for `mechanism` with this password, which is hashed locally and never sent.
+    /// Returns whether a user has a credential for `mechanism` with this password, which is hashed
+    /// locally and never sent.
     ///
-    /// Returns `None` if the broker does not tell: only Tailwater does, to a caller with `Alter` on the cluster.
+    /// Returns `None` if the broker does not tell: only Tailwater does, to a caller with `Alter` on
+    /// the cluster.
     ///
     /// # Errors
     /// Fails if the caller may not describe users.
@@ -131,7 +133,8 @@ impl<R: Runtime> Client<R> {
         Ok(infos.find(|info| info.mechanism == mechanism.code()))
     }
 
-    /// Sets a user's password for the given SCRAM mechanisms. The password is hashed locally and never sent.
+    /// Sets a user's password for the given SCRAM mechanisms. The password is hashed locally and
+    /// never sent.
     ///
     /// # Errors
     /// Fails if the caller is not authorized or the credential is rejected.
@@ -213,10 +216,12 @@ impl<R: Runtime> Client<R> {
         self.request_token(None, renewers, lifetime_ms).await
     }
 
-    /// Like [`Client::create_token`], but the token is owned by, and authenticates as, the user `owner` (KIP-373).
+    /// Like [`Client::create_token`], but the token is owned by, and authenticates as, the user
+    /// `owner` (KIP-373).
     ///
     /// # Errors
-    /// Also fails without the `CreateTokens` permission on that user, or if the broker is older than Kafka 3.3.
+    /// Also fails without the `CreateTokens` permission on that user, or if the broker is older
+    /// than Kafka 3.3.
     pub async fn create_token_for(
         &mut self,
         owner: &str,

@@ -1,5 +1,5 @@
-//! A broker that forges counts and sizes causes an error, never an abort. Errors that only other brokers return are
-//! reported.
+//! A broker that forges counts and sizes causes an error, never an abort. Errors that only other
+//! brokers return are reported.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use std::collections::BTreeMap;
@@ -20,7 +20,8 @@ const DESCRIBE_GROUPS: i16 = 15;
 const API_VERSIONS: i16 = 18;
 const DELETE_ACLS: i16 = 31;
 
-/// A fake broker with one fixed response body for each API. The same type also serves as a connection to that broker.
+/// A fake broker with one fixed response body for each API. The same type also serves as a
+/// connection to that broker.
 #[derive(Debug, Clone, Default)]
 struct ScriptedBroker {
     bodies: BTreeMap<i16, Vec<u8>>,

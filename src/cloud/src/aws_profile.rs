@@ -1,4 +1,5 @@
-//! Static credentials and the region from AWS's shared `credentials` and `config` files, which `object_store` ignores.
+//! Static credentials and the region from AWS's shared `credentials` and `config` files, which
+//! `object_store` ignores.
 
 use std::collections::BTreeMap;
 
@@ -50,8 +51,8 @@ pub(crate) fn apply(environment: &mut Environment) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Returns a profile's settings, with keys in upper case, from the file that `variable` names or else from
-/// `~/.aws/{file}`. An unreadable file has none.
+/// Returns a profile's settings, with keys in upper case, from the file that `variable` names or
+/// else from `~/.aws/{file}`. An unreadable file has none.
 fn read_profile(
     environment: &Environment,
     variable: &str,

@@ -49,8 +49,9 @@ impl From<object_store::Error> for OpenError {
     }
 }
 
-/// Returns the HTTP status of a failed request, and the provider's error code or "". `object_store` exposes them only
-/// in its messages, where [`crate::http`] has replaced the response body by the code in brackets.
+/// Returns the HTTP status of a failed request, and the provider's error code or "". `object_store`
+/// exposes them only in its messages, where [`crate::http`] has replaced the response body by the
+/// code in brackets.
 pub(crate) fn status_and_code(message: &str) -> Option<(u16, &str)> {
     let (_, rest) = message.split_once("code: ")?;
     let code = rest.split(['[', ']']).nth(1).unwrap_or_default();
@@ -86,7 +87,8 @@ pub(crate) fn classify(error: object_store::Error) -> ObjectError {
     ObjectError { kind, detail }
 }
 
-/// Classifies the failure of a get or a delete. A missing bucket must not look like a missing object.
+/// Classifies the failure of a get or a delete. A missing bucket must not look like a missing
+/// object.
 #[must_use]
 pub fn classify_lookup(error: object_store::Error) -> ObjectError {
     let is_not_found = matches!(error, object_store::Error::NotFound { .. });
@@ -98,7 +100,8 @@ pub fn classify_lookup(error: object_store::Error) -> ObjectError {
     error
 }
 
-/// Formats an error and its causes on one line. Removes the queries of URLs, which can hold signatures and tokens.
+/// Formats an error and its causes on one line. Removes the queries of URLs, which can hold
+/// signatures and tokens.
 pub fn describe(error: &dyn Error) -> String {
     let mut text = error.to_string();
     for cause in std::iter::successors(error.source(), |&cause| cause.source()) {

@@ -16,7 +16,8 @@ use object_store::client::{
 use reqwest::StatusCode;
 use reqwest::header::RANGE;
 
-/// The maximum size of a response other than a requested range of an object. A larger one fails the request.
+/// The maximum size of a response other than a requested range of an object. A larger one fails the
+/// request.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
 /// The maximum length of a provider's error code.
@@ -39,7 +40,8 @@ impl HttpConnector for BoundedConnector {
     }
 }
 
-/// A client that limits the size of responses, and reduces an error response to its code in brackets.
+/// A client that limits the size of responses, and reduces an error response to its code in
+/// brackets.
 #[derive(Debug)]
 struct BoundedClient(HttpClient);
 

@@ -1,8 +1,9 @@
-//! The [`ObjectStore`](tailwater_shards_api::object_store::ObjectStore) for Amazon S3 and compatible servers, Google Cloud
-//! Storage and Azure Blob Storage, built on the `object_store` crate.
+//! The [`ObjectStore`](tailwater_shards_api::object_store::ObjectStore) for Amazon S3 and
+//! compatible servers, Google Cloud Storage and Azure Blob Storage, built on the `object_store`
+//! crate.
 //!
-//! HTTP, TLS and request signing run on the store's own threads, never on a shard. The store does not retry:
-//! its caller does, so that retries are counted and the simulator covers them.
+//! HTTP, TLS and request signing run on the store's own threads, never on a shard. The store does
+//! not retry: its caller does, so that retries are counted and the simulator covers them.
 //!
 //! ```no_run
 //! use tailwater_cloud::CloudStore;

@@ -33,7 +33,8 @@ pub(crate) trait ProviderClient:
 
 impl<T: object_store::ObjectStore + PaginatedListStore> ProviderClient for T {}
 
-/// Builds the client for a URL's scheme. Reads credential and certificate files, but sends no request.
+/// Builds the client for a URL's scheme. Reads credential and certificate files, but sends no
+/// request.
 pub(crate) fn build_client(
     scheme: &str,
     bucket: &str,
@@ -96,7 +97,8 @@ pub(crate) fn build_client(
     })
 }
 
-/// Returns the source of the credentials that an S3 client with these environment variables would use. It sends no request.
+/// Returns the source of the credentials that an S3 client with these environment variables would
+/// use. It sends no request.
 ///
 /// # Errors
 /// A variable or a credentials file is invalid.
@@ -132,7 +134,8 @@ fn options<'a, K: FromStr>(
     Ok(options)
 }
 
-/// Rejects values with which every request would fail. `object_store` panics if it cannot build a URL or a header.
+/// Rejects values with which every request would fail. `object_store` panics if it cannot build a
+/// URL or a header.
 fn check_option(option: &str, value: &str, allows_http: bool) -> Result<(), &'static str> {
     let has_only = |others: &str| {
         value

@@ -32,14 +32,15 @@ use crate::provider::{ProviderClient, SERVICE_RETRIES_MAX, build_client};
 /// The maximum number of an [`Executor`]'s threads for HTTP, and of further ones for DNS lookups.
 const THREADS_MAX: usize = 4;
 
-/// The maximum number of requests in flight in a [`Lane`], each of which needs a connection. Further ones wait in FIFO
-/// order for as long as their callers do.
+/// The maximum number of requests in flight in a [`Lane`], each of which needs a connection.
+/// Further ones wait in FIFO order for as long as their callers do.
 const IN_FLIGHT_MAX: usize = 64;
 
 /// The most memory that a get reserves before the bytes have arrived.
 const RESERVED_BYTES_MAX: u64 = 32 << 20;
 
-/// A prefix of a cloud bucket. Dropping a request cancels it, and dropping the last handle stops the store's threads.
+/// A prefix of a cloud bucket. Dropping a request cancels it, and dropping the last handle stops
+/// the store's threads.
 pub struct CloudStore {
     state: Arc<StoreState>,
     lane: Lane,
@@ -54,7 +55,8 @@ struct StoreState {
     in_flight: [Arc<Semaphore>; Lane::ALL.len()],
 }
 
-/// A runtime with its own client. A shared client would reuse connections that the other runtime's threads drive.
+/// A runtime with its own client. A shared client would reuse connections that the other runtime's
+/// threads drive.
 struct Executor {
     bucket: Arc<BucketClient>,
     handle: Handle,
@@ -91,13 +93,16 @@ struct BucketClient {
 }
 
 impl CloudStore {
-    /// Opens `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX` without sending a request. The prefix
-    /// is optional. `environment` has the variables that select the endpoint and the credentials.
+    /// Opens `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX` without sending
+    /// a request. The prefix is optional. `environment` has the variables that select the endpoint
+    /// and the credentials.
     ///
-    /// Starts the store's threads, which inherit the caller's CPU affinity, so do not call it on a shard.
+    /// Starts the store's threads, which inherit the caller's CPU affinity, so do not call it on a
+    /// shard.
     ///
     /// # Errors
-    /// Fails if the URL, a variable or a credential file is invalid, or if the system has no CA certificates.
+    /// Fails if the URL, a variable or a credential file is invalid, or if the system has no CA
+    /// certificates.
     pub fn open(
         url: &str,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -157,9 +162,9 @@ impl CloudStore {
     }
 }
 
-/// Builds a plain `object_store` client for a service, which has its own runtime. Takes the same arguments as
-/// [`CloudStore::open`], and also returns the URL's prefix. The client retries a failed request twice. It limits the size of
-/// every response but a requested range.
+/// Builds a plain `object_store` client for a service, which has its own runtime. Takes the same
+/// arguments as [`CloudStore::open`], and also returns the URL's prefix. The client retries a
+/// failed request twice. It limits the size of every response but a requested range.
 ///
 /// # Errors
 /// Fails like [`CloudStore::open`].
@@ -275,7 +280,8 @@ impl BucketClient {
             Err(error) if error.detail.contains("Wanted range starting at") => {
                 return Ok(Bytes::new());
             }
-            // A server may ignore the range (RFC 9110, section 14.2), as some do for an empty object.
+            // A server may ignore the range (RFC 9110, section 14.2), as some do for an empty
+            // object.
             Err(error) if error.detail.contains("non-partial response") => {
                 self.client.get(&path).await.map_err(classify_lookup)?
             }

@@ -1,7 +1,8 @@
 //! The ID of the cluster that a data directory belongs to.
 //!
-//! It is stored apart from the metadata log, so that a node that has lost its log still cannot join another cluster and
-//! delete its replicas as unassigned. The ID is the name of an empty file, which is created atomically.
+//! It is stored apart from the metadata log, so that a node that has lost its log still cannot join
+//! another cluster and delete its replicas as unassigned. The ID is the name of an empty file,
+//! which is created atomically.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};

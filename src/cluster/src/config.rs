@@ -17,8 +17,8 @@ pub struct Voter {
 /// The configuration of a cluster node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {
-    /// The voters with which a new cluster is formed. Afterwards they are only the addresses at which a node first looks
-    /// for the cluster.
+    /// The voters with which a new cluster is formed. Afterwards they are only the addresses at
+    /// which a node first looks for the cluster.
     pub voters: Vec<Voter>,
     /// The address to bind for the cluster listener, which carries all traffic between nodes.
     pub listen: SocketAddr,
@@ -26,7 +26,8 @@ pub struct ClusterConfig {
     pub advertise: Address,
     /// `broker.heartbeat.interval.ms`.
     pub heartbeat_interval: Duration,
-    /// `broker.session.timeout.ms`: the controller fences a broker after this time without a heartbeat.
+    /// `broker.session.timeout.ms`: the controller fences a broker after this time without a
+    /// heartbeat.
     pub session_timeout: Duration,
     /// `controller.quorum.election.timeout.ms`: the shortest Raft election timeout.
     pub election_timeout: Duration,

@@ -25,16 +25,18 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::
 /// The most idle connections that are kept.
 const IDLE_CONNECTIONS_MAX: usize = 4;
 
-/// The error of a request to which no controller has responded. It may have taken effect, or may still do so.
+/// The error of a request to which no controller has responded. It may have taken effect, or may
+/// still do so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NoResponse;
 
-/// A client of the active controller. Concurrent requests use separate connections, so that a heartbeat never waits
-/// behind an admin request.
+/// A client of the active controller. Concurrent requests use separate connections, so that a
+/// heartbeat never waits behind an admin request.
 pub(crate) struct ControllerClient {
     quorum: Rc<Quorum>,
     peers: PeerConnector,
-    /// The controller's address according to the last response or election, until a request to it fails.
+    /// The controller's address according to the last response or election, until a request to it
+    /// fails.
     controller: RefCell<Option<Address>>,
     /// The local Raft member's leader at the last attempt.
     last_leader: Cell<Option<MemberId>>,
@@ -65,8 +67,8 @@ impl ControllerClient {
         Ok((C::extract_response(response).ok_or(NoResponse)?, version))
     }
 
-    /// Sends `request` until a controller responds or `limit` has passed. Returns the response, and the metadata version
-    /// that includes its changes.
+    /// Sends `request` until a controller responds or `limit` has passed. Returns the response, and
+    /// the metadata version that includes its changes.
     pub(crate) async fn call(
         &self,
         request: ControllerRequest,
@@ -141,7 +143,8 @@ impl ControllerClient {
         }
     }
 
-    /// Returns the address to try: a newly elected `leader`, the last known controller, or else the next candidate.
+    /// Returns the address to try: a newly elected `leader`, the last known controller, or else the
+    /// next candidate.
     fn target(&self, leader: Option<Member>) -> Address {
         let leader_address = leader
             .as_ref()
@@ -175,7 +178,8 @@ impl ControllerClient {
         limit: Duration,
         is_sent: &Cell<bool>,
     ) -> Result<ControllerOutcome, PeerError> {
-        // Unless this attempt gets a response, the next one tries another address. That includes cancellation.
+        // Unless this attempt gets a response, the next one tries another address. That includes
+        // cancellation.
         let forget = ForgetOnDrop {
             controller: &self.controller,
             address,
@@ -234,7 +238,8 @@ impl Drop for ForgetOnDrop<'_> {
     }
 }
 
-/// Returns whether a controller has rejected the whole request because its metadata is older than this broker's.
+/// Returns whether a controller has rejected the whole request because its metadata is older than
+/// this broker's.
 fn is_from_stale_controller(response: &ControllerResponse) -> bool {
     matches!(
         response,

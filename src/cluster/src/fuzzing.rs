@@ -13,7 +13,8 @@ pub fn encode(header: &impl Serialize) -> Bytes {
     rpc::encode(header, &[])
 }
 
-/// Decodes the header of a ClusterRpc payload. Returns `None` if it is invalid, or would need a worker thread.
+/// Decodes the header of a ClusterRpc payload. Returns `None` if it is invalid, or would need a
+/// worker thread.
 pub fn decode<T: DeserializeOwned + Send + 'static>(payload: &[u8]) -> Option<T> {
     if payload.len() > rpc::INLINE_HEADER_BYTES_MAX {
         return None;

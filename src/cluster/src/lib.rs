@@ -1,18 +1,22 @@
-//! Makes a broker a node of a cluster. `docs/decisions/replication.md` has the design and the safety rules.
+//! Makes a broker a node of a cluster. `docs/decisions/replication.md` has the design and the
+//! safety rules.
 //!
 //! The *control plane* ([`Node`]) runs on shard 0:
 //!
-//! - `quorum/` is this node's part in the Raft group that replicates the metadata. On the Raft leader it runs the active
-//!   controller.
+//! - `quorum/` is this node's part in the Raft group that replicates the metadata. On the Raft
+//!   leader it runs the active controller.
 //! - `peer_monitor` measures the round trips to the other nodes, and notices when they fail.
 //! - `controller_client` sends requests to the active controller, whichever node it runs on.
-//! - `lifecycle` registers the broker and sends its heartbeats, and `publisher` hands committed metadata to the shards.
+//! - `lifecycle` registers the broker and sends its heartbeats, and `publisher` hands committed
+//!   metadata to the shards.
 //!
-//! The *data plane* runs on every shard: [`run_replica_fetchers`] copies the partitions that the shard follows, and
-//! [`connect_transaction_channel`] carries transaction markers and verifications to other brokers.
-//! [`PeerClients`] makes the remaining calls to other nodes: for share groups, links, schema IDs and consumer lag.
+//! The *data plane* runs on every shard: [`run_replica_fetchers`] copies the partitions that the
+//! shard follows, and [`connect_transaction_channel`] carries transaction markers and verifications
+//! to other brokers. [`PeerClients`] makes the remaining calls to other nodes: for share groups,
+//! links, schema IDs and consumer lag.
 //!
-//! Both planes reach other nodes through their cluster listeners ([`PeerConnector`]). The control plane's messages are in `rpc`.
+//! Both planes reach other nodes through their cluster listeners ([`PeerConnector`]). The control
+//! plane's messages are in `rpc`.
 
 mod cached_topics;
 mod cluster_id;

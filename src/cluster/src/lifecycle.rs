@@ -24,7 +24,8 @@ use crate::{ClusterConfig, ClusterError};
 
 /// The timeout of one registration attempt.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// A registration that is rejected as a duplicate is retried for this many sessions, in case the other process has died.
+/// A registration that is rejected as a duplicate is retried for this many sessions, in case the
+/// other process has died.
 const DUPLICATE_RETRY_SESSIONS: u32 = 5;
 /// A stuck broker sends only one heartbeat in this many session timeouts.
 const STUCK_HEARTBEAT_SESSIONS: u32 = 10;
@@ -100,7 +101,8 @@ impl BrokerLifecycle {
         self.is_registered() && now() - self.last_response.get() < self.quorum.session_timeout()
     }
 
-    /// Returns whether the broker has a controller, or has lacked one for no longer than an election may take.
+    /// Returns whether the broker has a controller, or has lacked one for no longer than an
+    /// election may take.
     pub(crate) fn is_connected(&self) -> bool {
         let is_quorum_lost =
             self.quorum.peer_status.borrow().is_quorum_lost && !self.has_controller();
@@ -114,7 +116,8 @@ impl BrokerLifecycle {
         self.phase_changed.notify_all();
     }
 
-    /// Registers the broker, and then sends heartbeats and publishes metadata. Returns only with an error.
+    /// Registers the broker, and then sends heartbeats and publishes metadata. Returns only with an
+    /// error.
     pub(crate) async fn run(&self) -> Result<(), ClusterError> {
         let broker_epoch = self.register().await?;
         self.last_response.set(now());
@@ -273,7 +276,8 @@ impl BrokerLifecycle {
         select(pin!(sleep_until(began + interval)), pin!(news)).await;
     }
 
-    /// Asks the controller to move this broker's leaderships, and waits until it has. Gives up without a controller.
+    /// Asks the controller to move this broker's leaderships, and waits until it has. Gives up
+    /// without a controller.
     pub(crate) async fn controlled_shutdown(&self) {
         if !self.has_controller() {
             return;
@@ -348,7 +352,8 @@ impl MetadataProgress {
         self.responses = Some((self.responses.map_or(now, |(first, _)| first), now));
     }
 
-    /// Returns for how long the controller has responded to heartbeats without contacting this node through Raft.
+    /// Returns for how long the controller has responded to heartbeats without contacting this node
+    /// through Raft.
     fn leader_silence(&mut self, leader_contact: Option<Instant>) -> Duration {
         if leader_contact.is_none() || leader_contact != self.leader_contact {
             self.leader_contact = leader_contact;

@@ -41,7 +41,8 @@ const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(15);
 const LOST_QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest that the response to an admin request waits for this node to apply the changes.
 const PUBLICATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most admin requests that this node has in flight to the controller. Each needs a connection; others wait.
+/// The most admin requests that this node has in flight to the controller. Each needs a connection;
+/// others wait.
 const ADMIN_REQUESTS_MAX: u64 = 4;
 /// The longest that a stopping controller waits for its successor.
 const RESIGNATION_TIMEOUT: Duration = Duration::from_millis(500);
@@ -94,11 +95,13 @@ struct Services {
 }
 
 impl Node {
-    /// Opens the metadata log and starts to join the cluster. Does not wait for other nodes. Call it after every shard
-    /// has started its broker, and before the cluster listener accepts connections.
+    /// Opens the metadata log and starts to join the cluster. Does not wait for other nodes. Call
+    /// it after every shard has started its broker, and before the cluster listener accepts
+    /// connections.
     ///
     /// # Errors
-    /// Fails if the metadata log cannot be opened, or a standalone data directory cannot be converted.
+    /// Fails if the metadata log cannot be opened, or a standalone data directory cannot be
+    /// converted.
     pub fn start(mut params: NodeParams) -> LocalBoxFuture<'static, Result<Self, ClusterError>> {
         Box::pin(async move {
             assert!(!params.config.voters.is_empty(), "a cluster has voters");
@@ -234,7 +237,8 @@ impl Node {
         self.services.quorum.balancer_status()
     }
 
-    /// Returns whether the node is in contact with a controller, apart from interruptions as short as an election.
+    /// Returns whether the node is in contact with a controller, apart from interruptions as short
+    /// as an election.
     pub fn is_connected(&self) -> bool {
         self.lifecycle.is_connected()
     }
@@ -252,13 +256,14 @@ impl Node {
         }
     }
 
-    /// Waits until the node cannot continue, for example because another process has its ID. The server must then stop.
+    /// Waits until the node cannot continue, for example because another process has its ID. The
+    /// server must then stop.
     pub async fn failed(&self) -> ClusterError {
         self.failure.wait().await
     }
 
-    /// Hands this node's leaderships to other nodes. Takes a few seconds at most, even without a quorum. All shards must
-    /// keep serving clients and peers until it returns.
+    /// Hands this node's leaderships to other nodes. Takes a few seconds at most, even without a
+    /// quorum. All shards must keep serving clients and peers until it returns.
     pub fn controlled_shutdown(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
             if self.failure.is_reported() {
@@ -291,8 +296,8 @@ impl Node {
         })
     }
 
-    /// Stops the control plane. Call it after the brokers have stopped. `is_synced` says whether every shard has made
-    /// all its records durable since then.
+    /// Stops the control plane. Call it after the brokers have stopped. `is_synced` says whether
+    /// every shard has made all its records durable since then.
     pub fn stop(self, is_synced: bool) -> LocalBoxFuture<'static, ()> {
         Box::pin(async move {
             drop(self.tasks);
@@ -305,10 +310,11 @@ impl Node {
     }
 }
 
-/// Opens this node's part in the quorum, converting a standalone data directory first if there is one.
+/// Opens this node's part in the quorum, converting a standalone data directory first if there is
+/// one.
 ///
-/// A conversion takes effect with its last step, which marks the data directory. Until then the directory is still a
-/// standalone one, and the next attempt starts afresh.
+/// A conversion takes effect with its last step, which marks the data directory. Until then the
+/// directory is still a standalone one, and the next attempt starts afresh.
 async fn open_quorum(
     params: &mut NodeParams,
     failure: &Rc<Failure>,
@@ -445,7 +451,8 @@ impl Services {
     }
 }
 
-/// The broker's reference to the control plane. It is weak, because the control plane refers to the broker.
+/// The broker's reference to the control plane. It is weak, because the control plane refers to the
+/// broker.
 struct BrokerLink(Weak<Services>);
 
 impl ControlPlane for BrokerLink {

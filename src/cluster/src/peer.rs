@@ -22,7 +22,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for all of [`PeerConnector::connect`], including authentication.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout for a response to a Kafka request, in addition to any wait that the request specifies.
+/// The timeout for a response to a Kafka request, in addition to any wait that the request
+/// specifies.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The size limit of a response to a Kafka request. Replica fetchers set their own.
@@ -52,7 +53,8 @@ impl PeerError {
     }
 }
 
-/// Opens connections to other nodes, with this node's TLS and SASL settings. Cheap to clone, and `Send`.
+/// Opens connections to other nodes, with this node's TLS and SASL settings. Cheap to clone, and
+/// `Send`.
 #[derive(Clone, Debug)]
 pub struct PeerConnector {
     config: Arc<RwLock<Arc<Config>>>,
@@ -85,12 +87,14 @@ impl PeerConnector {
         Arc::make_mut(&mut config).tls = Some(tls);
     }
 
-    /// Makes this connector and its clones dial the second address of each pair in place of the first.
+    /// Makes this connector and its clones dial the second address of each pair in place of the
+    /// first.
     pub(crate) fn set_moves(&self, moves: Vec<(Address, Address)>) {
         self.moves.get_or_init(|| moves);
     }
 
-    /// Connects to a cluster listener, and asks to be served by its shard `shard` (modulo its shard count).
+    /// Connects to a cluster listener, and asks to be served by its shard `shard` (modulo its shard
+    /// count).
     ///
     /// # Errors
     /// Fails if the peer is unreachable or either side does not authenticate the other.
@@ -135,9 +139,9 @@ impl PeerConnector {
     }
 }
 
-/// Sends a ClusterRpc request, whose payload the peer passes to its control plane, and returns the response's payload.
-/// Either payload may have up to 32 MiB. After an error, or if the future is dropped, the connection must not be used
-/// again.
+/// Sends a ClusterRpc request, whose payload the peer passes to its control plane, and returns the
+/// response's payload. Either payload may have up to 32 MiB. After an error, or if the future is
+/// dropped, the connection must not be used again.
 pub(crate) async fn call_control_plane(
     connection: &mut PeerConnection,
     payload: Bytes,

@@ -148,8 +148,8 @@ fn summarize(peers: &BTreeMap<i32, Peer>, voters: &[i32]) -> PeerStatus {
 }
 
 impl PeerMonitor {
-    /// Returns the addresses of each other member: those in the metadata log, and the one in `--voters`. A node that
-    /// knows no members yet watches the configured voters.
+    /// Returns the addresses of each other member: those in the metadata log, and the one in
+    /// `--voters`. A node that knows no members yet watches the configured voters.
     fn addresses(&self, members: &[MemberStatus]) -> BTreeMap<i32, Vec<Address>> {
         let mut all = BTreeMap::<i32, Vec<Address>>::new();
         for MemberStatus { member, .. } in members {

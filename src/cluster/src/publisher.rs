@@ -91,14 +91,15 @@ impl MetadataPublisher {
         }
     }
 
-    /// Forgets what the [registration](Self::registration) reported, once the controller has committed it.
+    /// Forgets what the [registration](Self::registration) reported, once the controller has
+    /// committed it.
     pub(crate) async fn clear_reported_losses(&self) -> Result<(), ClusterError> {
         self.set_loss_mark(false).await?;
         self.cached_topics.clear().await
     }
 
-    /// Records that a shutdown has synced all write-cached records. Does nothing if the cached topics are still those of
-    /// an earlier incarnation.
+    /// Records that a shutdown has synced all write-cached records. Does nothing if the cached
+    /// topics are still those of an earlier incarnation.
     pub(crate) async fn record_synced_shutdown(&self) {
         if self.version() > 0
             && let Err(error) = self.cached_topics.clear().await
@@ -107,9 +108,9 @@ impl MetadataPublisher {
         }
     }
 
-    /// Publishes each image that contains the registration with `broker_epoch`. Older images are never published: they
-    /// could assign roles that an earlier incarnation has already played, or lack replicas that it has stored (safety
-    /// rule 5). Returns only with an error.
+    /// Publishes each image that contains the registration with `broker_epoch`. Older images are
+    /// never published: they could assign roles that an earlier incarnation has already played, or
+    /// lack replicas that it has stored (safety rule 5). Returns only with an error.
     pub(crate) async fn run(
         &self,
         identity: &BrokerIdentity,

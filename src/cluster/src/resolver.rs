@@ -1,6 +1,8 @@
-//! A cache of the other nodes' IP addresses, so that a slow or failing name server cannot prevent a failover.
+//! A cache of the other nodes' IP addresses, so that a slow or failing name server cannot prevent a
+//! failover.
 //!
-//! A connection uses the last known addresses, and starts a lookup for the next connection (as in RFC 8767).
+//! A connection uses the last known addresses, and starts a lookup for the next connection (as in
+//! RFC 8767).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +14,8 @@ use tailwater_shards::{Instant, now, resolve, sleep, spawn};
 
 /// The shortest time between two lookups of a name.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(250);
-/// The interval at which a connection checks for the result of a name's first lookup, which any shard may run.
+/// The interval at which a connection checks for the result of a name's first lookup, which any
+/// shard may run.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The most hosts in the cache, well above the number of nodes. At the limit, the cache is cleared.
 const HOSTS_MAX: usize = 1024;
@@ -30,7 +33,8 @@ struct Host {
 pub(crate) struct Resolver(Arc<Mutex<BTreeMap<String, Host>>>);
 
 impl Resolver {
-    /// Returns a host's last known addresses. Waits only for its first lookup, which continues if this is cancelled.
+    /// Returns a host's last known addresses. Waits only for its first lookup, which continues if
+    /// this is cancelled.
     pub(crate) async fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {
         if let Ok(ip) = name.parse() {
             return Ok(vec![ip]);

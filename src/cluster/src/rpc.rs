@@ -1,8 +1,8 @@
 //! The messages between control planes, which travel as the payload of ClusterRpc requests.
 //!
-//! A payload is a format version, a CBOR header, and for Raft messages the bytes that follow it. CBOR names its fields,
-//! so a later version can add some without a new format version. They must have `#[serde(default)]`, or a rolling
-//! upgrade fails.
+//! A payload is a format version, a CBOR header, and for Raft messages the bytes that follow it.
+//! CBOR names its fields, so a later version can add some without a new format version. They must
+//! have `#[serde(default)]`, or a rolling upgrade fails.
 
 use std::time::Duration;
 
@@ -28,7 +28,8 @@ use crate::{PeerConnection, PeerError, StorageSettings};
 const FORMAT_VERSION: u8 = 2;
 /// The version that the development builds before 0.1.0 sent.
 const PRERELEASE_VERSION: u8 = 1;
-/// The bytes before the header: the format version, and the header's length as a little-endian `u32`.
+/// The bytes before the header: the format version, and the header's length as a little-endian
+/// `u32`.
 const PREFIX_BYTES: usize = 5;
 /// The size limit of a CBOR header.
 const HEADER_BYTES_MAX: usize = 16 << 20;
@@ -57,7 +58,8 @@ pub(crate) enum RequestBody {
     Controller(ControllerRequest),
     /// Asks for the lag of consumers in partitions that the node leads.
     ConsumerLag(LagRequest),
-    /// Asks for the node's disk space, replica sizes and traffic. Sent only while the balancer is enabled.
+    /// Asks for the node's disk space, replica sizes and traffic. Sent only while the balancer is
+    /// enabled.
     Load,
     /// Reads `_schemas`, which the node leads.
     SchemaLog(SchemaLogRead),
@@ -122,7 +124,8 @@ pub(crate) enum ControllerOutcome {
         /// The cluster address of the node that it believes to be.
         leader_address: Option<String>,
     },
-    /// The node stopped being the active controller before the request's changes were committed. They still may be.
+    /// The node stopped being the active controller before the request's changes were committed.
+    /// They still may be.
     Unknown,
 }
 
@@ -186,8 +189,9 @@ pub(crate) async fn decode<T: DeserializeOwned + Send + 'static>(
     Ok((header, payload))
 }
 
-/// Counts the data items in `cbor` (RFC 8949, section 3). Returns `None` if a string, array or map declares more bytes or
-/// items than can follow it: some types, such as `SmallVec`, allocate the declared length before they read an item.
+/// Counts the data items in `cbor` (RFC 8949, section 3). Returns `None` if a string, array or map
+/// declares more bytes or items than can follow it: some types, such as `SmallVec`, allocate the
+/// declared length before they read an item.
 fn count_items(mut cbor: &[u8]) -> Option<usize> {
     const BYTE_STRING: u8 = 2;
     const TEXT_STRING: u8 = 3;

@@ -12,7 +12,8 @@ pub struct StorageSettings {
 }
 
 impl StorageSettings {
-    /// Describes a node with the given `--remote-storage` URL, whose query parameters may differ between nodes.
+    /// Describes a node with the given `--remote-storage` URL, whose query parameters may differ
+    /// between nodes.
     pub fn new(bucket_url: Option<&str>, is_encrypted: bool) -> Self {
         let location = bucket_url.and_then(|url| url.split('?').next());
         Self {
@@ -21,8 +22,9 @@ impl StorageSettings {
         }
     }
 
-    /// Returns whether a node with these settings must not join nodes with those of `cluster`. Other differences occur
-    /// while a bucket or encryption is introduced one node at a time. `is_new` says whether the node has no data yet.
+    /// Returns whether a node with these settings must not join nodes with those of `cluster`.
+    /// Other differences occur while a bucket or encryption is introduced one node at a time.
+    /// `is_new` says whether the node has no data yet.
     pub(crate) fn conflicts_with(&self, cluster: &Self, is_new: bool) -> bool {
         let both_upload = self.bucket.is_some() && cluster.bucket.is_some();
         let would_weaken_encryption = is_new && cluster.is_encrypted && !self.is_encrypted;

@@ -5,12 +5,12 @@
 //! | [`kafka`] | big-endian, with varints, compact lengths and tagged fields | requests, responses and coordinator records |
 //! | [`disk`] | little-endian, with fixed-width lengths | storage files, cluster metadata and producer snapshots |
 //!
-//! [`consumer_protocol`] has the only messages that this crate defines, because the group coordinator and the client
-//! both need them and neither depends on the other.
+//! [`consumer_protocol`] has the only messages that this crate defines, because the group
+//! coordinator and the client both need them and neither depends on the other.
 //!
-//! Readers treat their input as untrusted. They never panic, they return slices of the input instead of copies, and
-//! they check every length and count against the remaining input before the caller can allocate for it. Writers panic
-//! on a length that the encoding cannot represent.
+//! Readers treat their input as untrusted. They never panic, they return slices of the input
+//! instead of copies, and they check every length and count against the remaining input before the
+//! caller can allocate for it. Writers panic on a length that the encoding cannot represent.
 //!
 //! ```
 //! use bytes::BufMut;

@@ -1,8 +1,9 @@
 //! The state machine interface shared by the group and transaction coordinators.
 //!
-//! A [`CoordinatorShard`] receives the current time and an event, and returns a [`CoordinatorResult`]: records for its partition of an
-//! internal topic, replies that may be sent once those records are durable, and follow-up work. It is synchronous, has
-//! no clock, I/O or randomness, and can be rebuilt from its records alone. The broker's coordinator runtime
+//! A [`CoordinatorShard`] receives the current time and an event, and returns a
+//! [`CoordinatorResult`]: records for its partition of an internal topic, replies that may be sent
+//! once those records are durable, and follow-up work. It is synchronous, has no clock, I/O or
+//! randomness, and can be rebuilt from its records alone. The broker's coordinator runtime
 //! (`broker/src/coordinator/`) drives it.
 //!
 //! This crate also has the common building blocks: timers, memory budgets and record errors.

@@ -1,7 +1,8 @@
 //! Memory budgets for coordinator state.
 //!
-//! Each step receives the remaining budget ([`MemoryBudget`]). New entries are rejected first, while existing entries may grow
-//! slightly further. Records replayed from the log are always accepted.
+//! Each step receives the remaining budget ([`MemoryBudget`]). New entries are rejected first,
+//! while existing entries may grow slightly further. Records replayed from the log are always
+//! accepted.
 
 /// The error returned when the memory budget is exhausted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,8 +24,8 @@ impl MemoryBudget {
         old: u64::MAX,
     };
 
-    /// Returns what remains of `budget` when `used` bytes are in use. One eighth of the budget is reserved for the
-    /// growth of existing entries.
+    /// Returns what remains of `budget` when `used` bytes are in use. One eighth of the budget is
+    /// reserved for the growth of existing entries.
     pub const fn remaining(used: u64, budget: u64) -> MemoryBudget {
         MemoryBudget {
             new: (budget - budget / 8).saturating_sub(used),

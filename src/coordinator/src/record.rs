@@ -1,4 +1,5 @@
-//! What the record formats of both coordinators share. Keys and values use Kafka's encoding, and start with a version.
+//! What the record formats of both coordinators share. Keys and values use Kafka's encoding, and
+//! start with a version.
 
 use bytes::BufMut;
 use tailwater_codec::DecodeError;

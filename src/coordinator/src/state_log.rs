@@ -1,7 +1,7 @@
 //! Conventions for logging state changes.
 //!
-//! An event's message and its `reason` field must be fixed phrases, because the binary's subscriber limits the rate of
-//! each combination.
+//! An event's message and its `reason` field must be fixed phrases, because the binary's subscriber
+//! limits the rate of each combination.
 
 /// The log target of changes to topics, partitions, groups and transactions.
 pub const STATE_TARGET: &str = "tailwater::state";

@@ -11,8 +11,8 @@ use crate::memory_budget::MemoryBudget;
 use crate::record::RecordError;
 use crate::topics::Topics;
 
-/// Inputs to one state machine step: the current time, a random ID and the remaining memory budget. The caller supplies
-/// them so that the state machine stays deterministic.
+/// Inputs to one state machine step: the current time, a random ID and the remaining memory budget.
+/// The caller supplies them so that the state machine stays deterministic.
 #[derive(Debug, Clone, Copy)]
 pub struct StepContext {
     /// Monotonic time, used for deadlines.
@@ -27,8 +27,8 @@ pub struct StepContext {
     pub new_id: Uuid,
     /// The memory that the state machine may still allocate.
     pub memory_budget: MemoryBudget,
-    /// Whether the disk is full or replication has stalled. The state machine then receives no ticks and only read-only
-    /// requests, and must defer any writes that it would initiate itself.
+    /// Whether the disk is full or replication has stalled. The state machine then receives no
+    /// ticks and only read-only requests, and must defer any writes that it would initiate itself.
     pub is_disk_full: bool,
 }
 
@@ -39,7 +39,8 @@ pub struct ReplyTo(pub u64);
 /// A record for the coordinator's internal topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// The key in Kafka's format: a version that identifies the record type, followed by the key fields.
+    /// The key in Kafka's format: a version that identifies the record type, followed by the key
+    /// fields.
     pub key: Bytes,
     /// The value in Kafka's format, or `None` for a tombstone.
     pub value: Option<Bytes>,
@@ -55,10 +56,11 @@ impl Record {
 /// The result of one state machine step.
 #[derive(Debug)]
 pub struct CoordinatorResult<Reply, Work = ()> {
-    /// Records to append atomically, in this order, as one batch. The state machine has already applied them, so if the
-    /// append fails it must be discarded and reloaded from its log.
+    /// Records to append atomically, in this order, as one batch. The state machine has already
+    /// applied them, so if the append fails it must be discarded and reloaded from its log.
     pub records: Vec<Record>,
-    /// The producer ID and epoch, if the records are transactional. They then take effect when the transaction commits.
+    /// The producer ID and epoch, if the records are transactional. They then take effect when the
+    /// transaction commits.
     pub transaction: Option<(i64, i16)>,
     /// Replies to send once everything appended so far, including `records`, is durable.
     pub replies: Vec<(ReplyTo, Reply)>,
@@ -108,8 +110,8 @@ pub trait CoordinatorShard: Sized + 'static {
     /// Creates an empty state machine.
     fn new(config: Arc<Self::Config>) -> Self;
 
-    /// Returns the maximum batch size for one step's records, and the minimum log growth that justifies a snapshot,
-    /// both in bytes.
+    /// Returns the maximum batch size for one step's records, and the minimum log growth that
+    /// justifies a snapshot, both in bytes.
     fn batch_and_snapshot_bytes(&self) -> (u64, u64);
 
     /// Returns the estimated memory usage in bytes.
@@ -121,20 +123,23 @@ pub trait CoordinatorShard: Sized + 'static {
     /// Returns whether `reply` rejects all or part of its request because of a memory limit.
     fn is_at_limit(reply: &Self::Reply) -> bool;
 
-    /// Estimates the memory in bytes for the coordinator state copied into `reply` and into the response built from it.
+    /// Estimates the memory in bytes for the coordinator state copied into `reply` and into the
+    /// response built from it.
     fn reply_bytes(reply: &Self::Reply) -> usize;
 
-    /// Applies the next record of the log. `transaction` is the producer ID of the open transaction that the record
-    /// belongs to, if any.
+    /// Applies the next record of the log. `transaction` is the producer ID of the open transaction
+    /// that the record belongs to, if any.
     ///
     /// # Errors
     /// Fails if a record of a known type cannot be decoded. The state is then unchanged.
     fn replay(&mut self, record: &Record, transaction: Option<i64>) -> Result<(), RecordError>;
 
-    /// Applies a transaction marker: the producer's pending records take effect on commit and are discarded on abort.
+    /// Applies a transaction marker: the producer's pending records take effect on commit and are
+    /// discarded on abort.
     fn replay_txn_marker(&mut self, producer_id: i64, commits: bool);
 
-    /// Performs one bounded slice of the initialization that follows log replay. Returns whether more remains.
+    /// Performs one bounded slice of the initialization that follows log replay. Returns whether
+    /// more remains.
     fn prepare(&mut self, inputs: &StepContext, topics: &dyn Topics) -> bool;
 
     /// Finishes loading and starts serving requests.
@@ -173,8 +178,9 @@ pub trait CoordinatorShard: Sized + 'static {
         topics: &dyn Topics,
     ) -> CoordinatorResult<Self::Reply, Self::Work>;
 
-    /// Returns the next chunk of snapshot records after the cursor `after`, and a new cursor if more may follow. The
-    /// chunk ends as soon as its size reaches `bytes`. Records of open transactions are excluded.
+    /// Returns the next chunk of snapshot records after the cursor `after`, and a new cursor if
+    /// more may follow. The chunk ends as soon as its size reaches `bytes`. Records of open
+    /// transactions are excluded.
     fn snapshot_after(
         &self,
         after: Option<&Self::Cursor>,

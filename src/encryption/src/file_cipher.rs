@@ -23,7 +23,8 @@ use aes::{Aes256, Aes256Enc, Block};
 
 use crate::DataKey;
 
-/// The size of an AES block. Each is encrypted independently, so a write may be torn at any multiple of this.
+/// The size of an AES block. Each is encrypted independently, so a write may be torn at any
+/// multiple of this.
 pub const CIPHER_BLOCK_BYTES: usize = 16;
 
 /// The size of an XTS data unit. The unit's number in its file is the tweak.
@@ -68,8 +69,8 @@ impl FileCipher {
 
     /// Decrypts the bytes that were read at byte `position` of the file.
     ///
-    /// A cipher block of zeros was never written, and decrypts to zeros like a hole in an unencrypted file. Encryption
-    /// produces such a block with probability 2^-128.
+    /// A cipher block of zeros was never written, and decrypts to zeros like a hole in an
+    /// unencrypted file. Encryption produces such a block with probability 2^-128.
     ///
     /// # Panics
     /// As [`Self::encrypt`].
@@ -87,8 +88,9 @@ impl fmt::Debug for FileCipher {
 
 /// Consecutive data units to encrypt or decrypt.
 ///
-/// The `aes` crate runs this inside a function that is compiled for the CPU's widest vector instructions. Everything below
-/// is inlined into that function, so that its loops use those instructions too.
+/// The `aes` crate runs this inside a function that is compiled for the CPU's widest vector
+/// instructions. Everything below is inlined into that function, so that its loops use those
+/// instructions too.
 struct Units<'a> {
     tweak: &'a Aes256Enc,
     /// The number of the first unit in its file.
@@ -198,12 +200,14 @@ fn copy_zero_blocks(input: &[u8], output: &mut [u8]) {
     }
 }
 
-/// For each block `j` of a unit, the low and high word of the encrypted tweak times x^j in GF(2^128).
+/// For each block `j` of a unit, the low and high word of the encrypted tweak times x^j in
+/// GF(2^128).
 #[repr(align(64))]
 struct Masks([[u64; 2]; UNIT_BLOCKS]);
 
 impl Masks {
-    /// The number of masks that are computed independently of each other, which lets the compiler vectorize.
+    /// The number of masks that are computed independently of each other, which lets the compiler
+    /// vectorize.
     const STRIDE: usize = 32;
 
     #[inline(always)]
@@ -217,7 +221,8 @@ impl Masks {
     }
 }
 
-/// Multiplies by x^`power` modulo x^128 + x^7 + x^2 + x + 1, in constant time. `power` is at most 57.
+/// Multiplies by x^`power` modulo x^128 + x^7 + x^2 + x + 1, in constant time. `power` is at most
+/// 57.
 #[inline(always)]
 fn times_x_to_the([low, high]: [u64; 2], power: usize) -> [u64; 2] {
     // Take the top `power` bits of each word. The shift has two steps, because a single shift by 64

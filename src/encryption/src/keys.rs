@@ -27,8 +27,8 @@ const ID_BYTES: usize = 8;
 const SALT_BYTES: usize = 32;
 const CHECKSUM_BYTES: usize = 4;
 
-/// The length of a wrapped key: version, master key ID, salt, encrypted key, tag and checksum. The checksum needs no key,
-/// so a damaged ID is reported as corruption and not as a wrong key.
+/// The length of a wrapped key: version, master key ID, salt, encrypted key, tag and checksum. The
+/// checksum needs no key, so a damaged ID is reported as corruption and not as a wrong key.
 pub const WRAPPED_KEY_BYTES: usize =
     1 + ID_BYTES + SALT_BYTES + KEY_BYTES + TAG_BYTES + CHECKSUM_BYTES;
 
@@ -107,7 +107,8 @@ impl MasterKey {
     /// Parses 32 bytes in base64 or hexadecimal, and ignores surrounding whitespace.
     ///
     /// # Errors
-    /// [`EncryptionError::InvalidKey`] for anything else, so that a password is never taken for a key.
+    /// [`EncryptionError::InvalidKey`] for anything else, so that a password is never taken for a
+    /// key.
     pub fn parse(text: &[u8]) -> Result<Self, EncryptionError> {
         let text = text.trim_ascii();
         let digit = |byte: u8| char::from(byte).to_digit(16);
@@ -135,7 +136,8 @@ impl MasterKey {
         self.id
     }
 
-    /// Returns the key and nonce that wrap one data key. The nonce can be fixed, because each salt gives another key.
+    /// Returns the key and nonce that wrap one data key. The nonce can be fixed, because each salt
+    /// gives another key.
     fn wrapping_key(&self, salt: &[u8; SALT_BYTES]) -> (aead::LessSafeKey, aead::Nonce) {
         let nonce = aead::Nonce::assume_unique_for_key([0; aead::NONCE_LEN]);
         (self.secret.derive_gcm("wrap", salt), nonce)
@@ -171,8 +173,8 @@ impl MasterKeys {
         !self.previous.is_empty()
     }
 
-    /// Wraps `key` with the current master key, into [`WRAPPED_KEY_BYTES`] bytes. `context` says what the key is for, and
-    /// is authenticated. `salt` must be random and new for every call.
+    /// Wraps `key` with the current master key, into [`WRAPPED_KEY_BYTES`] bytes. `context` says
+    /// what the key is for, and is authenticated. `salt` must be random and new for every call.
     #[must_use]
     pub fn wrap(&self, key: &DataKey, context: &[u8], salt: [u8; 32]) -> Vec<u8> {
         let (cipher, nonce) = self.current.wrapping_key(&salt);
@@ -190,8 +192,8 @@ impl MasterKeys {
     /// Unwraps a key with whichever master key wrapped it.
     ///
     /// # Errors
-    /// [`EncryptionError::WrongKey`] if that key is not in this set, and [`EncryptionError::Corrupt`] if `wrapped` is
-    /// damaged or has another `context`.
+    /// [`EncryptionError::WrongKey`] if that key is not in this set, and
+    /// [`EncryptionError::Corrupt`] if `wrapped` is damaged or has another `context`.
     pub fn unwrap(&self, wrapped: &[u8], context: &[u8]) -> Result<DataKey, EncryptionError> {
         let wrapped = WrappedKey::parse(wrapped).ok_or(EncryptionError::Corrupt)?;
         let mut all = std::iter::once(&*self.current).chain(&*self.previous);

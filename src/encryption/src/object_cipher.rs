@@ -9,8 +9,8 @@ pub const TAG_BYTES: usize = 16;
 
 /// The cipher of one upload of one object.
 ///
-/// The object's name, the chunk number and a last-chunk flag are authenticated, so chunks cannot be reordered or moved
-/// to another object, and an object cannot be truncated unnoticed.
+/// The object's name, the chunk number and a last-chunk flag are authenticated, so chunks cannot be
+/// reordered or moved to another object, and an object cannot be truncated unnoticed.
 #[derive(Debug)]
 pub struct ObjectCipher {
     key: Box<LessSafeKey>,
@@ -18,8 +18,8 @@ pub struct ObjectCipher {
 }
 
 impl ObjectCipher {
-    /// Derives an object's cipher. The chunk number is the nonce, so a writer must use a new random `salt` each time that
-    /// it encrypts an object, and seal each chunk number once.
+    /// Derives an object's cipher. The chunk number is the nonce, so a writer must use a new random
+    /// `salt` each time that it encrypts an object, and seal each chunk number once.
     #[must_use]
     pub fn new(key: &DataKey, salt: &[u8; 32], object_name: &str) -> Self {
         Self {
@@ -40,7 +40,8 @@ impl ObjectCipher {
     /// Decrypts a chunk in place. The plaintext is all but the last [`TAG_BYTES`] bytes.
     ///
     /// # Errors
-    /// [`EncryptionError::Corrupt`] if authentication fails. The buffer's contents are then unspecified.
+    /// [`EncryptionError::Corrupt`] if authentication fails. The buffer's contents are then
+    /// unspecified.
     pub fn open(
         &self,
         chunk: u64,

@@ -40,7 +40,8 @@ fn sealed_chunk() -> Vec<u8> {
     [&data[..], &tag].concat()
 }
 
-/// The inputs of vectors 10 to 14 of IEEE 1619-2007, with the first and last block that OpenSSL computes for them.
+/// The inputs of vectors 10 to 14 of IEEE 1619-2007, with the first and last block that OpenSSL
+/// computes for them.
 #[test]
 fn xts_matches_ieee_1619_vectors() {
     let key = |text| hex(text).try_into().unwrap();

@@ -1,7 +1,8 @@
 //! The large groups that wait for a target assignment.
 //!
-//! A coordinator partition has at most one [`AssignmentJob`](crate::AssignmentJob) in flight, and serves its groups in
-//! turn. A job takes its snapshot when it starts, so it covers all changes that arrived while the group waited.
+//! A coordinator partition has at most one [`AssignmentJob`](crate::AssignmentJob) in flight, and
+//! serves its groups in turn. A job takes its snapshot when it starts, so it covers all changes
+//! that arrived while the group waited.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;

@@ -2,7 +2,8 @@
 
 use crate::assignor::Assignor;
 
-/// The directions in which a non-empty group may migrate between the classic and consumer (KIP-848) protocols.
+/// The directions in which a non-empty group may migrate between the classic and consumer (KIP-848)
+/// protocols.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MigrationPolicy {
     /// Both upgrades and downgrades are allowed.
@@ -51,11 +52,11 @@ pub struct GroupConfig {
     pub session_timeout_min_ms: i32,
     /// `group.max.session.timeout.ms`: 1,800,000. Classic protocol.
     pub session_timeout_max_ms: i32,
-    /// `group.initial.rebalance.delay.ms`: 3,000 in Kafka. The time that an empty group waits for more members after
-    /// the first. Each new member extends the wait, up to the rebalance timeout.
+    /// `group.initial.rebalance.delay.ms`: 3,000 in Kafka. The time that an empty group waits for
+    /// more members after the first. Each new member extends the wait, up to the rebalance timeout.
     pub initial_rebalance_delay_ms: i32,
-    /// `group.max.size`: unlimited in Kafka. The maximum number of members of a classic group, including pending
-    /// members.
+    /// `group.max.size`: unlimited in Kafka. The maximum number of members of a classic group,
+    /// including pending members.
     pub classic_members_max: usize,
     /// The maximum time that a new member waits in its first JoinGroup: 300,000, as in Kafka.
     pub new_member_join_timeout_ms: i32,
@@ -75,16 +76,18 @@ pub struct GroupConfig {
     pub offsets_retention_ms: i64,
     /// `offsets.retention.check.interval.ms`: 600,000.
     pub offsets_retention_check_ms: i64,
-    /// The maximum number of bytes that one request may write, for a group's members or a commit's offsets. Larger
-    /// requests are rejected, because their records must fit in one batch.
+    /// The maximum number of bytes that one request may write, for a group's members or a commit's
+    /// offsets. Larger requests are rejected, because their records must fit in one batch.
     pub batch_bytes_max: u64,
-    /// The minimum log growth, in bytes, between snapshots. A snapshot is due once the log has grown by both this much
-    /// and the size of the last snapshot. Loading replays the snapshot plus that growth.
+    /// The minimum log growth, in bytes, between snapshots. A snapshot is due once the log has
+    /// grown by both this much and the size of the last snapshot. Loading replays the snapshot plus
+    /// that growth.
     pub snapshot_bytes_min: u64,
     /// The maximum number of groups per coordinator partition.
     pub groups_max: usize,
-    /// The size of the largest consumer-protocol group whose assignment is computed within a heartbeat: its partitions
-    /// plus its members times its topics. Larger groups get an [`AssignmentJob`](crate::AssignmentJob).
+    /// The size of the largest consumer-protocol group whose assignment is computed within a
+    /// heartbeat: its partitions plus its members times its topics. Larger groups get an
+    /// [`AssignmentJob`](crate::AssignmentJob).
     pub inline_assignment_size_max: usize,
 }
 

@@ -1,8 +1,8 @@
 //! The state machine for the groups and offsets of one `__consumer_offsets` partition.
 //!
-//! It owns the groups, their timers and the requests that wait for other members. Invariants: every reply follows from
-//! records that have already been emitted, and [`GroupCoordinatorShard::replay`] of all those records yields the same
-//! [`GroupCoordinatorShard::snapshot`].
+//! It owns the groups, their timers and the requests that wait for other members. Invariants: every
+//! reply follows from records that have already been emitted, and [`GroupCoordinatorShard::replay`]
+//! of all those records yields the same [`GroupCoordinatorShard::snapshot`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -93,7 +93,8 @@ impl CoordinatorShard for GroupCoordinatorShard {
         self.groups.end_transaction(producer_id, commits);
     }
 
-    /// Starts the session timers of the next slice of groups after replay. Returns whether more groups remain.
+    /// Starts the session timers of the next slice of groups after replay. Returns whether more
+    /// groups remain.
     fn prepare(&mut self, inputs: &StepContext, topics: &dyn Topics) -> bool {
         let mut has_more = false;
         let outcome = self.step(inputs, topics, |groups, step| {
@@ -125,8 +126,8 @@ impl CoordinatorShard for GroupCoordinatorShard {
         })
     }
 
-    /// Drops the reply to a waiting request whose client has disconnected. The member remains until its session
-    /// expires.
+    /// Drops the reply to a waiting request whose client has disconnected. The member remains until
+    /// its session expires.
     fn cancel(&mut self, to: ReplyTo) {
         self.parked.remove(&to);
     }
@@ -155,11 +156,11 @@ impl CoordinatorShard for GroupCoordinatorShard {
         self.step(inputs, topics, Groups::topics_deleted)
     }
 
-    /// Returns the next chunk of snapshot records after the cursor `after`, and a new cursor if more may follow. The
-    /// chunk ends with the record that brings it to `bytes`.
+    /// Returns the next chunk of snapshot records after the cursor `after`, and a new cursor if
+    /// more may follow. The chunk ends with the record that brings it to `bytes`.
     ///
-    /// Other steps may run between calls. Replaying all chunks, followed by every record written since the first call,
-    /// yields the same state as replaying the whole log.
+    /// Other steps may run between calls. Replaying all chunks, followed by every record written
+    /// since the first call, yields the same state as replaying the whole log.
     fn snapshot_after(
         &self,
         after: Option<&SnapshotCursor>,
@@ -188,7 +189,8 @@ impl CoordinatorShard for GroupCoordinatorShard {
 }
 
 impl GroupCoordinatorShard {
-    /// Applies the result of a job that this instance has emitted. It emits no other job until then.
+    /// Applies the result of a job that this instance has emitted. It emits no other job until
+    /// then.
     pub fn complete_assignment(
         &mut self,
         inputs: &StepContext,
@@ -200,8 +202,9 @@ impl GroupCoordinatorShard {
         })
     }
 
-    /// Returns the records that lower every committed offset beyond `end_offset(topic, partition)` to that offset. It
-    /// changes no state and visits all offsets at once, so it is meant for an offline restore.
+    /// Returns the records that lower every committed offset beyond `end_offset(topic, partition)`
+    /// to that offset. It changes no state and visits all offsets at once, so it is meant for an
+    /// offline restore.
     pub fn clamp_offsets(&self, end_offset: &dyn Fn(&str, i32) -> i64) -> Vec<Record> {
         self.groups.offsets.clamp(end_offset)
     }
@@ -211,8 +214,8 @@ impl GroupCoordinatorShard {
         self.groups.snapshot_after(None, usize::MAX).0
     }
 
-    /// Returns the committed offsets of the first group and topic that sort after `after`. Other steps may run between
-    /// calls.
+    /// Returns the committed offsets of the first group and topic that sort after `after`. Other
+    /// steps may run between calls.
     pub fn offsets_after(
         &self,
         after: Option<(&str, &str)>,

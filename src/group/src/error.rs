@@ -7,8 +7,8 @@ use thiserror::Error;
 
 use crate::request::CommitOffsets;
 
-/// An error returned by the group coordinator. Its `Display` text is used for responses that have an error message
-/// field.
+/// An error returned by the group coordinator. Its `Display` text is used for responses that have
+/// an error message field.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum GroupError {
     /// The coordinator is still loading its log.
@@ -84,8 +84,8 @@ pub enum GroupError {
     /// The regular expression does not compile, or is too large.
     #[error("{0}")]
     InvalidRegularExpression(String),
-    /// The topics that match the member's regular expression are unknown or out of date. The caller computes them and
-    /// repeats the heartbeat with [`crate::ConsumerHeartbeat::regex_matches`].
+    /// The topics that match the member's regular expression are unknown or out of date. The caller
+    /// computes them and repeats the heartbeat with [`crate::ConsumerHeartbeat::regex_matches`].
     #[error("The subscription's regular expression has not been resolved yet.")]
     UnresolvedRegex(Arc<str>),
     /// A consumer-protocol member used an OffsetCommit version without member epochs.
@@ -107,7 +107,8 @@ pub enum GroupError {
         "Deleting offsets of a topic is forbidden while the consumer group is actively subscribed to it."
     )]
     GroupSubscribedToTopic,
-    /// The coordinator's memory or group limit has been reached, so the group or member cannot be added.
+    /// The coordinator's memory or group limit has been reached, so the group or member cannot be
+    /// added.
     #[error("{0}")]
     LimitReached(String),
     /// The coordinator's memory or group limit has been reached, so the offset cannot be stored.
@@ -185,8 +186,8 @@ impl GroupError {
         }
     }
 
-    /// Converts `StaleMemberEpoch` to `IllegalGeneration` for a transactional commit, because producers do not handle
-    /// member epoch errors.
+    /// Converts `StaleMemberEpoch` to `IllegalGeneration` for a transactional commit, because
+    /// producers do not handle member epoch errors.
     pub(crate) fn for_transaction(self, commit: &CommitOffsets) -> GroupError {
         match self {
             GroupError::StaleMemberEpoch if commit.transaction.is_some() => {
@@ -224,7 +225,8 @@ impl GroupError {
             GroupError::ClusterDenied => 31,
             GroupError::RebalanceInProgress => 27,
             GroupError::UnsupportedVersion | GroupError::FeatureDisabled(_) => 35,
-            // INVALID_COMMIT_OFFSET_SIZE, as for a commit too large for the log. Clients do not retry it.
+            // INVALID_COMMIT_OFFSET_SIZE, as for a commit too large for the log. Clients do not
+            // retry it.
             GroupError::CommitLimitReached(_) => 28,
             GroupError::InvalidRequest(_) => 42,
             GroupError::TransactionEnded => 48,

@@ -106,7 +106,8 @@ impl Group {
         }
     }
 
-    /// Validates the commit of one partition's offset. Only consumer-protocol groups check at this level.
+    /// Validates the commit of one partition's offset. Only consumer-protocol groups check at this
+    /// level.
     pub(crate) fn validate_offset(
         &self,
         commit: &CommitOffsets,
@@ -160,8 +161,8 @@ impl Group {
         }
     }
 
-    /// Returns when the retention period starts for an offset committed at `commit_ms`, or `None` if offsets cannot
-    /// expire in the current state.
+    /// Returns when the retention period starts for an offset committed at `commit_ms`, or `None`
+    /// if offsets cannot expire in the current state.
     pub(crate) fn retention_start_ms(&self, commit_ms: i64) -> Option<i64> {
         match self {
             Group::Classic(group) => group.retention_start_ms(commit_ms),

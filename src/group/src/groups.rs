@@ -35,8 +35,9 @@ use crate::timers::Timer;
 /// The maximum number of protocols in a JoinGroup request, because they are compared pairwise.
 const PROTOCOLS_MAX: usize = 100;
 
-/// The approximate number of groups and member sessions whose timers are started in one step of loading, which keeps
-/// the step under a millisecond. A group's sessions are never split across steps.
+/// The approximate number of groups and member sessions whose timers are started in one step of
+/// loading, which keeps the step under a millisecond. A group's sessions are never split across
+/// steps.
 const SESSIONS_PER_STEP_MAX: usize = 1_000;
 
 /// The maximum length of a string in a record.
@@ -234,7 +235,8 @@ impl Groups {
         }
     }
 
-    /// Removes a group whose tombstone was replayed. If it still has offsets, an empty group takes its place.
+    /// Removes a group whose tombstone was replayed. If it still has offsets, an empty group takes
+    /// its place.
     pub(crate) fn drop_replayed(&mut self, id: &Arc<str>) {
         if let Some(old) = self.by_id.remove(id) {
             self.bytes -= old.bytes();
@@ -324,7 +326,8 @@ impl Groups {
             return classic::reject_join(step, to, error, &join.member);
         }
 
-        // A stopped Kafka Streams application can return to the classic protocol: a new member replaces its empty streams group. Share groups and active streams groups reject the join.
+        // A stopped Kafka Streams application can return to the classic protocol: a new member
+        // replaces its empty streams group. Share groups and active streams groups reject the join.
         if let Some(Group::Modern(group)) = self.find(&join.group) {
             let is_streams_group = self.find_modern::<StreamsGroup>(&join.group).is_ok();
             if !is_streams_group || !group.is_idle() || !join.member.is_empty() {
@@ -505,7 +508,8 @@ impl Groups {
     pub(crate) fn loaded(&mut self, step: &mut Step<'_>) {
         while self.begin_sessions(step) {}
         self.set_retention_timer(step, step.config.offsets_retention_check_ms.max(1));
-        // A topic may have been deleted just before the last shutdown, and possibly re-created since.
+        // A topic may have been deleted just before the last shutdown, and possibly re-created
+        // since.
         self.topics_deleted(step);
     }
 
@@ -531,7 +535,8 @@ impl Groups {
         }
     }
 
-    /// Returns the snapshot records of groups and offsets after the cursor `after`, stopping once they reach `bytes`.
+    /// Returns the snapshot records of groups and offsets after the cursor `after`, stopping once
+    /// they reach `bytes`.
     pub(crate) fn snapshot_after(
         &self,
         after: Option<&SnapshotCursor>,

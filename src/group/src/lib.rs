@@ -1,15 +1,16 @@
-//! The group coordinator: a deterministic state machine for consumer groups of both protocols, share groups, streams
-//! groups and their offsets.
+//! The group coordinator: a deterministic state machine for consumer groups of both protocols,
+//! share groups, streams groups and their offsets.
 //!
-//! It receives the current time and an event (a [`Request`], a timer or a topic change), and returns a [`CoordinatorResult`]:
-//! records for its partition of `__consumer_offsets`, and replies that may be sent once those records are durable. It
-//! is synchronous, has no clock, I/O or randomness, and does not depend on the wire protocol. Its state can be rebuilt
-//! from its records alone.
+//! It receives the current time and an event (a [`Request`], a timer or a topic change), and
+//! returns a [`CoordinatorResult`]: records for its partition of `__consumer_offsets`, and replies
+//! that may be sent once those records are durable. It is synchronous, has no clock, I/O or
+//! randomness, and does not depend on the wire protocol. Its state can be rebuilt from its records
+//! alone.
 //!
 //! Record keys and values use Kafka's formats, so Kafka's tools can read them.
 //!
-//! Sources: Kafka's group protocol (KIP-62, KIP-345, KIP-394, KIP-429, KIP-814) and the consumer rebalance protocol
-//! (KIP-848).
+//! Sources: Kafka's group protocol (KIP-62, KIP-345, KIP-394, KIP-429, KIP-814) and the consumer
+//! rebalance protocol (KIP-848).
 
 mod assignment_queue;
 mod assignor;

@@ -1,9 +1,10 @@
 //! Estimates of the memory used by groups and offsets.
 //!
-//! Each step of the coordinator receives the remaining memory budget ([`tailwater_coordinator::MemoryBudget`]). When it
-//! runs low, new groups, members and offsets are rejected first. Existing ones may grow slightly further, so that
-//! current members can still rebalance when no new members are admitted. Offsets that replace others of the same size,
-//! and records replayed from the log, are always accepted.
+//! Each step of the coordinator receives the remaining memory budget
+//! ([`tailwater_coordinator::MemoryBudget`]). When it runs low, new groups, members and offsets are
+//! rejected first. Existing ones may grow slightly further, so that current members can still
+//! rebalance when no new members are admitted. Offsets that replace others of the same size, and
+//! records replayed from the log, are always accepted.
 
 use tailwater_coordinator::MemoryLimitExceeded;
 
@@ -32,8 +33,8 @@ pub(crate) const TOPIC_BYTES: u64 = 768;
 /// The size of a committed offset, excluding its metadata.
 pub(crate) const OFFSET_BYTES: u64 = 144;
 
-/// The minimum metadata size charged for every offset. Replacing an existing offset with up to this much metadata
-/// therefore succeeds even when the memory budget is exhausted.
+/// The minimum metadata size charged for every offset. Replacing an existing offset with up to this
+/// much metadata therefore succeeds even when the memory budget is exhausted.
 pub(crate) const METADATA_BYTES: u64 = 64;
 
 /// Returns the estimated memory usage of an empty group with this ID.

@@ -1,7 +1,9 @@
-//! Request dispatch for consumer-protocol (KIP-848) groups, and migration between the two group protocols.
+//! Request dispatch for consumer-protocol (KIP-848) groups, and migration between the two group
+//! protocols.
 //!
-//! A classic consumer group is upgraded when the first consumer-protocol member joins, and downgraded when the last one
-//! leaves. Offsets are keyed by group ID, so migration does not affect them.
+//! A classic consumer group is upgraded when the first consumer-protocol member joins, and
+//! downgraded when the last one leaves. Offsets are keyed by group ID, so migration does not affect
+//! them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,7 +24,8 @@ use crate::reply::{ConsumerDescription, ConsumerHeartbeatReply, Reply};
 use crate::request::{ConsumerHeartbeat, Heartbeat, JoinGroup, LeaveGroup, SyncGroup};
 use crate::step::Step;
 
-/// The maximum number of topic names in a subscription, which limits the cost of sorting and comparing them.
+/// The maximum number of topic names in a subscription, which limits the cost of sorting and
+/// comparing them.
 const NAMES_MAX: usize = 100_000;
 
 /// Extracts the inputs that a consumer-protocol group needs from a step.
@@ -107,8 +110,8 @@ impl Groups {
         self.begin(step, request, group, records)
     }
 
-    /// Applies the first heartbeat to a newly built consumer-protocol group. On success, the group replaces any
-    /// existing group with the same ID.
+    /// Applies the first heartbeat to a newly built consumer-protocol group. On success, the group
+    /// replaces any existing group with the same ID.
     fn begin(
         &mut self,
         step: &mut Step<'_>,
@@ -136,7 +139,8 @@ impl Groups {
         Ok(reply)
     }
 
-    /// Applies an event to a consumer-protocol group, then updates its timer and downgrades it if required.
+    /// Applies an event to a consumer-protocol group, then updates its timer and downgrades it if
+    /// required.
     fn with_consumer<R>(
         &mut self,
         step: &mut Step<'_>,
@@ -162,7 +166,8 @@ impl Groups {
         Ok(reply)
     }
 
-    /// Queues a group if it needs an assignment job, and starts the next job unless one is in flight.
+    /// Queues a group if it needs an assignment job, and starts the next job unless one is in
+    /// flight.
     fn schedule_assignment(&mut self, step: &mut Step<'_>, id: &str) {
         if let Some((id, Group::Consumer(group))) = self.by_id.get_key_value(id)
             && group.needs_job
@@ -180,7 +185,8 @@ impl Groups {
         }
     }
 
-    /// Applies the result of the assignment job in flight, unless its group has been deleted or downgraded.
+    /// Applies the result of the assignment job in flight, unless its group has been deleted or
+    /// downgraded.
     pub(crate) fn complete_assignment(
         &mut self,
         step: &mut Step<'_>,
@@ -215,7 +221,9 @@ impl Groups {
         self.insert(id, Group::Classic(classic));
     }
 
-    /// Handles JoinGroup for a consumer-protocol group. Returns `false` if the caller must handle the request as a classic join: either there is no such group, or the group was empty and has been removed.
+    /// Handles JoinGroup for a consumer-protocol group. Returns `false` if the caller must handle
+    /// the request as a classic join: either there is no such group, or the group was empty and has
+    /// been removed.
     pub(crate) fn join_consumer(
         &mut self,
         step: &mut Step<'_>,
@@ -277,7 +285,8 @@ impl Groups {
 
     /// Processes the expired deadlines of a consumer-protocol group.
     pub(crate) fn consumer_due(&mut self, step: &mut Step<'_>, id: &str) {
-        // The only error is that the group has since been downgraded or deleted, which leaves nothing to do.
+        // The only error is that the group has since been downgraded or deleted, which leaves
+        // nothing to do.
         let _ = self.with_consumer(step, id, |group, context, out| {
             group.timer = None;
             Ok(((), group.on_deadline(context, out)))

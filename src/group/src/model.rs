@@ -61,7 +61,8 @@ struct Model {
     /// The number of durable records. `batches` holds the end position of each batch.
     durable: usize,
     batches: Vec<usize>,
-    /// Deferred replies, each with the number of records that must be durable before it is delivered.
+    /// Deferred replies, each with the number of records that must be durable before it is
+    /// delivered.
     pending_replies: VecDeque<(usize, ReplyTo, Reply)>,
     /// The owner of each partition in each generation.
     owners: BTreeMap<(i32, u8), Arc<str>>,

@@ -13,7 +13,8 @@ use crate::error::GroupError;
 use crate::request::TopicRef;
 use crate::{ShareOffset, ShareState, StreamsHeartbeatReply};
 
-/// The reply to a [`Request`](crate::Request). Each request variant has a corresponding reply variant.
+/// The reply to a [`Request`](crate::Request). Each request variant has a corresponding reply
+/// variant.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Reply {
     /// The reply to `Join`. An error includes a member ID, which may be empty.
@@ -44,7 +45,8 @@ pub enum Reply {
     ShareHeartbeat(Result<ShareGroupHeartbeatResponse, GroupError>),
     /// The reply to `ShareDescribe`.
     ShareDescribed(Result<DescribedShareGroup, GroupError>),
-    /// The reply to `ShareOffsets`, or to `ChangeShareOffsets` with the offsets from before the change.
+    /// The reply to `ShareOffsets`, or to `ChangeShareOffsets` with the offsets from before the
+    /// change.
     ShareOffsets(Result<Vec<ShareOffset>, GroupError>),
     /// The reply to `ShareState`.
     ShareState(Result<ShareState, GroupError>),
@@ -54,8 +56,8 @@ pub enum Reply {
     StreamsDescribed(Result<DescribedStreamsGroup, GroupError>),
 }
 
-/// The estimated memory for one member, topic or offset, excluding its strings. It covers both the coordinator's reply
-/// and the Kafka response built from that reply.
+/// The estimated memory for one member, topic or offset, excluding its strings. It covers both the
+/// coordinator's reply and the Kafka response built from that reply.
 const ENTRY_BYTES: usize = 160;
 
 /// The estimated memory of a group's description, as a multiple of its encoded size.
@@ -63,7 +65,8 @@ const DECODED_SIZE_FACTOR: usize = 4;
 
 /// Estimates the memory for the description of a streams group.
 fn streams_group_bytes(group: &DescribedStreamsGroup) -> usize {
-    // Count each config and tag as an entry. An empty pair of strings takes far more memory than its three encoded bytes.
+    // Count each config and tag as an entry. An empty pair of strings takes far more memory than
+    // its three encoded bytes.
     let mut entries = 0;
     let subtopologies = group
         .topology
@@ -87,8 +90,8 @@ fn streams_group_bytes(group: &DescribedStreamsGroup) -> usize {
 }
 
 impl Reply {
-    /// Estimates the memory taken by the group state that is copied into a read-only reply and into the Kafka response
-    /// built from it.
+    /// Estimates the memory taken by the group state that is copied into a read-only reply and into
+    /// the Kafka response built from it.
     pub fn state_bytes(&self) -> usize {
         match self {
             Reply::Fetched(Ok(fetched)) => fetched.bytes(),
@@ -110,8 +113,8 @@ impl Reply {
             | Reply::StreamsDescribed(Err(_))
             | Reply::ShareOffsets(Err(_))
             | Reply::ShareState(Err(_)) => 0,
-            // These replies need no accounting: each either occurs only once per request, or is no larger than its
-            // request.
+            // These replies need no accounting: each either occurs only once per request, or is no
+            // larger than its request.
             Reply::Joined(_)
             | Reply::Synced(_)
             | Reply::Heartbeat(_)

@@ -1,5 +1,5 @@
-//! The group coordinator's requests, with one variant per API. The caller splits a request that names several groups,
-//! because they may have different coordinators.
+//! The group coordinator's requests, with one variant per API. The caller splits a request that
+//! names several groups, because they may have different coordinators.
 
 use std::sync::Arc;
 
@@ -53,8 +53,9 @@ pub enum Request {
 }
 
 impl Request {
-    /// Returns whether the request is treated as a write to the log. ConsumerGroupHeartbeat is not treated as one,
-    /// because it skips its writes while the disk is full ([`tailwater_coordinator::StepContext::is_disk_full`]).
+    /// Returns whether the request is treated as a write to the log. ConsumerGroupHeartbeat is not
+    /// treated as one, because it skips its writes while the disk is full
+    /// ([`tailwater_coordinator::StepContext::is_disk_full`]).
     pub const fn may_write(&self) -> bool {
         match self {
             Request::Join(_)
@@ -110,13 +111,14 @@ pub struct JoinGroup {
     pub rebalance_timeout_ms: i32,
     /// Whether a new dynamic member must first obtain a member ID (version 4 and later, KIP-394).
     pub requires_known_member_id: bool,
-    /// Whether a returning static leader supports skipping the assignment (version 9 and later, KIP-814).
+    /// Whether a returning static leader supports skipping the assignment (version 9 and later,
+    /// KIP-814).
     pub can_skip_assignment: bool,
     /// The reason for joining, for logging.
     pub reason: Option<Arc<str>>,
-    /// Whether the member's subscription names a topic that the requester is not authorized to describe. This does not
-    /// matter in a classic group, but the assignments of a consumer-protocol group would reveal whether the topic
-    /// exists.
+    /// Whether the member's subscription names a topic that the requester is not authorized to
+    /// describe. This does not matter in a classic group, but the assignments of a
+    /// consumer-protocol group would reveal whether the topic exists.
     pub has_denied_topics: bool,
 }
 
@@ -194,7 +196,8 @@ pub struct CommitOffsets {
     pub instance: Option<Arc<str>>,
     /// The retention time (versions 2 to 4), or `None` for the broker's default.
     pub retention_ms: Option<i64>,
-    /// Whether the request version supports member epochs (version 9 and later), as consumer-protocol members require.
+    /// Whether the request version supports member epochs (version 9 and later), as
+    /// consumer-protocol members require.
     pub supports_member_epochs: bool,
     /// The transaction, if the offsets take effect only when it commits.
     pub transaction: Option<CommitTransaction>,
@@ -209,8 +212,9 @@ pub struct CommitTransaction {
     pub producer_id: i64,
     /// The producer epoch.
     pub epoch: i16,
-    /// When the broker began to verify the transaction, on its monotonic clock. With this and the next field the broker
-    /// rejects a commit that arrives after its transaction has ended; the state machine ignores both.
+    /// When the broker began to verify the transaction, on its monotonic clock. With this and the
+    /// next field the broker rejects a commit that arrives after its transaction has ended; the
+    /// state machine ignores both.
     pub verified_ns: u64,
     /// The epoch of the transaction coordinator that verified the transaction.
     pub coordinator_epoch: i32,
@@ -300,11 +304,12 @@ pub struct ConsumerHeartbeat {
     pub owned: Option<Vec<(Uuid, Vec<i32>)>>,
     /// Whether the member ID may be empty on a join (version 0).
     pub allows_empty_member_id: bool,
-    /// An identifier of the requester's permissions, or `None` if the requester may describe every topic. Members share
-    /// the list of topics that match a regular expression only if this value is the same.
+    /// An identifier of the requester's permissions, or `None` if the requester may describe every
+    /// topic. Members share the list of topics that match a regular expression only if this value
+    /// is the same.
     pub access_scope: Option<Arc<str>>,
-    /// The topics that match the member's regular expression. The caller sets this when it repeats the request after
-    /// [`crate::GroupError::UnresolvedRegex`].
+    /// The topics that match the member's regular expression. The caller sets this when it repeats
+    /// the request after [`crate::GroupError::UnresolvedRegex`].
     pub regex_matches: Option<RegexMatches>,
 }
 

@@ -1,8 +1,8 @@
 //! Limits the size of the records that one request writes, because they must fit in one batch.
 //!
-//! Kafka attempts the append and returns the log's error. Here a failed append would leave the state machine ahead of
-//! its log and force a reload of all its groups. Oversized requests are therefore rejected before any state changes,
-//! with the same error code as in Kafka.
+//! Kafka attempts the append and returns the log's error. Here a failed append would leave the
+//! state machine ahead of its log and force a reload of all its groups. Oversized requests are
+//! therefore rejected before any state changes, with the same error code as in Kafka.
 
 use std::sync::Arc;
 
@@ -70,8 +70,8 @@ impl Groups {
         request: &Request,
     ) -> bool {
         let max = step.config.batch_bytes_max;
-        // Checks whether a member's `new` bytes, added to the size of the group's other members, exceed the maximum
-        // batch size. A request that adds no bytes is never too large.
+        // Checks whether a member's `new` bytes, added to the size of the group's other members,
+        // exceed the maximum batch size. A request that adds no bytes is never too large.
         let too_large = |new: u64, group: &str, member: &str, instance: &Option<Arc<str>>| {
             let group = self.find(group);
             let other_members_bytes =

@@ -1,8 +1,10 @@
-//! Positions in the sequence of snapshot records, so that a snapshot can pause after any record and resume later.
+//! Positions in the sequence of snapshot records, so that a snapshot can pause after any record and
+//! resume later.
 //!
-//! Invariant: a group's records have a fixed order, and a record that does not change during the snapshot is emitted
-//! exactly once. A record that does change is also written to the log after the snapshot's starting offset, so it does
-//! not matter whether the snapshot emitted its old or its new value.
+//! Invariant: a group's records have a fixed order, and a record that does not change during the
+//! snapshot is emitted exactly once. A record that does change is also written to the log after the
+//! snapshot's starting offset, so it does not matter whether the snapshot emitted its old or its
+//! new value.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -16,8 +16,8 @@ pub(crate) struct Step<'a> {
     pub(crate) config: &'a GroupConfig,
     pub(crate) topics: &'a dyn Topics,
     pub(crate) timers: &'a mut Timers,
-    /// Requests whose replies are deferred until other members act. At most two per member: one JoinGroup and one
-    /// SyncGroup.
+    /// Requests whose replies are deferred until other members act. At most two per member: one
+    /// JoinGroup and one SyncGroup.
     pub(crate) parked: &'a mut BTreeSet<ReplyTo>,
     /// The remaining memory budget.
     pub(crate) memory_budget: MemoryBudget,

@@ -1,5 +1,5 @@
-//! A test harness for the group coordinator, with a simulated clock, log and topics. After every step the invariants
-//! must hold, and replaying the log must produce the same snapshot.
+//! A test harness for the group coordinator, with a simulated clock, log and topics. After every
+//! step the invariants must hold, and replaying the log must produce the same snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -173,7 +173,8 @@ impl Harness {
         self.take_snapshot();
     }
 
-    /// Adds the next chunk to the snapshot. Once it is complete, asserts that it rebuilds the current state.
+    /// Adds the next chunk to the snapshot. Once it is complete, asserts that it rebuilds the
+    /// current state.
     fn take_snapshot(&mut self) {
         let after = self.snapshot.after.take();
         let bytes = [1, 300, 1 << 20][usize::try_from(self.steps % 3).unwrap()];
@@ -203,7 +204,8 @@ impl Harness {
         coordinator
     }
 
-    /// Rebuilds a coordinator from the compacted log: the latest record of each key, without tombstones.
+    /// Rebuilds a coordinator from the compacted log: the latest record of each key, without
+    /// tombstones.
     fn compacted(&self) -> GroupCoordinatorShard {
         let indexed = self.log.iter().enumerate();
         let newest: BTreeMap<&Bytes, usize> =
@@ -217,7 +219,8 @@ impl Harness {
         coordinator
     }
 
-    /// Simulates a restart in which only the first `records` records survive. Waiting requests get no reply.
+    /// Simulates a restart in which only the first `records` records survive. Waiting requests get
+    /// no reply.
     pub(crate) fn restart(&mut self, records: usize) {
         self.coordinator = self.rebuilt(records);
         self.log.truncate(records);
@@ -240,7 +243,8 @@ impl Harness {
         to
     }
 
-    /// Sends a request and returns its immediate reply. Resolves regular expressions as the server does.
+    /// Sends a request and returns its immediate reply. Resolves regular expressions as the server
+    /// does.
     pub(crate) fn call(&mut self, request: Request) -> Reply {
         let to = self.send(request.clone());
         let reply = self
@@ -305,7 +309,8 @@ impl Harness {
         id
     }
 
-    /// Creates a stable group of dynamic members. Returns their IDs, with the leader first, and the generation.
+    /// Creates a stable group of dynamic members. Returns their IDs, with the leader first, and the
+    /// generation.
     pub(crate) fn stable(&mut self, group: &str, count: usize) -> (Vec<Arc<str>>, i32) {
         let ids: Vec<Arc<str>> = (0..count).map(|_| self.member_id(group)).collect();
         let pending_joins: Vec<ReplyTo> = ids

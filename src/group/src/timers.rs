@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-/// The event that a timer triggers. When it fires, its group or member may be gone or have a later deadline.
+/// The event that a timer triggers. When it fires, its group or member may be gone or have a later
+/// deadline.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Timer {
     /// A classic member's session timeout, with the group ID and the member ID.

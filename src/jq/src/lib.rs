@@ -1,7 +1,8 @@
 //! jq expressions over records, for `tailwater consume --jq` and transforms.
 //!
-//! A record is `{topic, partition, offset, timestamp, key, value, headers: [{key, value}]}`. A key or value that is JSON is
-//! parsed. Otherwise UTF-8 becomes a string, and other bytes become `{"base64": "..."}`.
+//! A record is `{topic, partition, offset, timestamp, key, value, headers: [{key, value}]}`. A key
+//! or value that is JSON is parsed. Otherwise UTF-8 becomes a string, and other bytes become
+//! `{"base64": "..."}`.
 //!
 //! ```
 //! let program = tailwater_jq::Program::new(".value.n + 1", None)?;
@@ -37,7 +38,8 @@ impl Program {
         let filter = compiler::compile(code, variables.is_none())?;
         let variables = match variables {
             Some(variables) => variables,
-            // Every run converts the variables, so keep the environment only if the expression uses it.
+            // Every run converts the variables, so keep the environment only if the expression uses
+            // it.
             None if code.contains("$ENV") => environment(),
             None => Vec::new(),
         };
@@ -88,7 +90,8 @@ pub fn member<'a>(object: &'a Val, name: &'static str) -> Option<&'a Val> {
     }
 }
 
-/// Returns whether bytes are JSON that is not nested so deeply that parsing it could overflow the stack.
+/// Returns whether bytes are JSON that is not nested so deeply that parsing it could overflow the
+/// stack.
 fn is_json(bytes: &[u8]) -> bool {
     const DEPTH_MAX: usize = 128;
     // The number of opening brackets is an upper bound on the depth.
@@ -149,7 +152,8 @@ pub fn to_json(value: &Val) -> Vec<u8> {
     json
 }
 
-/// Returns the bytes of a key, value or header: none for null, the content of a string or of `{"base64": ..}`, or else JSON.
+/// Returns the bytes of a key, value or header: none for null, the content of a string or of
+/// `{"base64": ..}`, or else JSON.
 ///
 /// # Errors
 /// The value has invalid Base64, or something that JSON lacks.

@@ -83,7 +83,8 @@ fn is_broad(acl: &Acl) -> bool {
     acl.pattern == NamePattern::Prefixed || is_wildcard(acl)
 }
 
-/// Returns whether an ACL allows access by a wildcard or a prefix, which may also match local resources.
+/// Returns whether an ACL allows access by a wildcard or a prefix, which may also match local
+/// resources.
 pub(crate) fn is_broad_grant(acl: &Acl) -> bool {
     acl.permission == Permission::Allow && is_broad(acl)
 }

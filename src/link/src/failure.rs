@@ -19,13 +19,14 @@ pub(crate) struct FetchFailure {
     /// When the partition may be fetched again.
     pub(crate) until: Instant,
     backoff: Backoff,
-    /// Whether an error code from the source has been logged. Further ones are suppressed until a fetch succeeds.
+    /// Whether an error code from the source has been logged. Further ones are suppressed until a
+    /// fetch succeeds.
     error_code_logged: bool,
 }
 
 impl FetchFailure {
-    /// Returns the state after another error. `before` is the previous state, or `None` if this is the first error
-    /// since a successful fetch.
+    /// Returns the state after another error. `before` is the previous state, or `None` if this is
+    /// the first error since a successful fetch.
     pub(crate) fn after(before: Option<Self>, problem: LinkError, now: Instant) -> Self {
         let before = before.as_ref();
         let mut backoff = before.map_or(FETCH_BACKOFF, |before| before.backoff);
@@ -36,7 +37,8 @@ impl FetchFailure {
             // The fetcher logs a connection error once for all of its partitions.
             false
         } else if problem.indicates_stale_metadata() {
-            // Leader changes are routine, so log an error code only after it has persisted for several seconds.
+            // Leader changes are routine, so log an error code only after it has persisted for
+            // several seconds.
             let is_due = pause == backoff.max() && !error_code_logged;
             error_code_logged |= is_due;
             is_due

@@ -1,8 +1,8 @@
 //! The fetch state of one mirrored partition: its source leader, next fetch position and lag.
 //!
-//! The leader may change while a fetch waits at the old leader, so two fetchers can request the same records. A
-//! response is used only if its [`Position`] is still current, and its fetcher then has exclusive access to the
-//! partition until the records are durable.
+//! The leader may change while a fetch waits at the old leader, so two fetchers can request the
+//! same records. A response is used only if its [`Position`] is still current, and its fetcher then
+//! has exclusive access to the partition until the records are durable.
 
 use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
@@ -22,7 +22,8 @@ use crate::tombstones::TombstoneClock;
 /// If the source has not responded for longer than this, the elapsed time is reported as lag.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// A lag of zero that the source has not confirmed for this long is an error, even before the fetch times out.
+/// A lag of zero that the source has not confirmed for this long is an error, even before the fetch
+/// times out.
 const CAUGHT_UP_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// A partition's leader in the source cluster.
@@ -84,8 +85,8 @@ struct FetchStateInner {
     /// The maximum timestamp of the last mirrored batch.
     newest_ms: Option<i64>,
     tombstone_clock: TombstoneClock,
-    /// Whether the source cluster has returned the same offset gap twice. The gap is then accepted as real: the topic
-    /// was once compacted, or the source does not report that it is compacted.
+    /// Whether the source cluster has returned the same offset gap twice. The gap is then accepted
+    /// as real: the topic was once compacted, or the source does not report that it is compacted.
     has_gaps: bool,
     /// Whether the comparison of the local log with the source's had to be put off. It is repeated
     /// once the source's high watermark reaches the local log end.
@@ -189,8 +190,8 @@ impl MirrorFetchState {
 
         let mut leader = state.leader?;
         if leader.epoch >= 0 {
-            // The source's metadata may be stale, so send the highest known leader epoch. A deposed leader rejects a
-            // newer epoch, and therefore cannot cause a truncation.
+            // The source's metadata may be stale, so send the highest known leader epoch. A deposed
+            // leader rejects a newer epoch, and therefore cannot cause a truncation.
             leader.epoch = leader.epoch.max(self.replica.source_epoch());
         }
         Some(Position {
@@ -205,9 +206,9 @@ impl MirrorFetchState {
         self.state.borrow().has_gaps || self.replica.topic().config.compact
     }
 
-    /// Returns the truncation needed to match the source cluster, in which leader epoch `epoch` ends at offset `end`. A
-    /// partition with offset gaps is treated as compacted, because the source's topic configuration may not be
-    /// readable.
+    /// Returns the truncation needed to match the source cluster, in which leader epoch `epoch`
+    /// ends at offset `end`. A partition with offset gaps is treated as compacted, because the
+    /// source's topic configuration may not be readable.
     pub(crate) fn truncation_for(&self, epoch: i32, end: i64) -> Truncation {
         self.replica
             .truncation_for(epoch, end, self.may_have_gaps())
@@ -271,7 +272,8 @@ impl MirrorFetchState {
             .is_some_and(|failure| failure.problem == *problem)
     }
 
-    /// Records a response to the fetch sent at `requested_at`. `ends` is `None` if the source's offsets are unchanged.
+    /// Records a response to the fetch sent at `requested_at`. `ends` is `None` if the source's
+    /// offsets are unchanged.
     pub(crate) fn record_response(&self, ends: Option<SourceOffsets>, requested_at: Instant) {
         let mut state = self.state.borrow_mut();
         let ends = ends.or(state.last_response.map(|(ends, _)| ends));
@@ -331,8 +333,8 @@ impl MirrorFetchState {
         let silent = requested_at.elapsed();
         let silent_ms = silent.as_millis() as u64;
 
-        // While records are missing, the lag is the age of the newest mirrored record. Its timestamp
-        // may be in the future, so the time since the mirror fell behind counts too.
+        // While records are missing, the lag is the age of the newest mirrored record. Its
+        // timestamp may be in the future, so the time since the mirror fell behind counts too.
         let mut age_ms = 0;
         if source.high_watermark > status.end {
             let times = [state.newest_ms, state.tombstone_clock.behind_since_ms()];

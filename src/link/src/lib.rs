@@ -61,7 +61,8 @@ pub struct Links {
 }
 
 impl Links {
-    /// Creates the state for `shards` shards. The fetches of one shard request at most `shard_bytes_max` bytes in total.
+    /// Creates the state for `shards` shards. The fetches of one shard request at most
+    /// `shard_bytes_max` bytes in total.
     pub fn new(
         secrets: Option<Arc<dyn LinkSecrets>>,
         shards: u16,
@@ -75,14 +76,15 @@ impl Links {
         })
     }
 
-    /// Runs the current shard's part of the links in the metadata. `cluster_id` is the local one, as clients see it. Call
-    /// it once every shard has its broker, and drop the future only at shutdown.
+    /// Runs the current shard's part of the links in the metadata. `cluster_id` is the local one,
+    /// as clients see it. Call it once every shard has its broker, and drop the future only at
+    /// shutdown.
     pub fn run(self: Arc<Self>, broker: Broker, cluster_id: String) -> LocalBoxFuture<'static, ()> {
         Box::pin(service::run(self, broker, cluster_id))
     }
 
-    /// Returns the status of each link with only the partitions that this node leads, up to a second old. Can be called
-    /// from any thread.
+    /// Returns the status of each link with only the partitions that this node leads, up to a
+    /// second old. Can be called from any thread.
     pub fn local_statuses(&self) -> Vec<LinkStatus> {
         let running = self
             .running

@@ -27,9 +27,9 @@ use crate::shared_state::{Routes, TICK};
 use crate::source::{CachedClient, Source};
 use crate::{security_sync, tombstones};
 
-/// The topic configurations that control retention, with values that retain everything. These keys are copied even if
-/// the source topic uses its defaults, because the local defaults may differ. The values here apply if the source's
-/// configurations are not readable.
+/// The topic configurations that control retention, with values that retain everything. These keys
+/// are copied even if the source topic uses its defaults, because the local defaults may differ.
+/// The values here apply if the source's configurations are not readable.
 const RETAIN_ALL_CONFIGS: [(&str, &str); 3] = [
     ("cleanup.policy", "delete"),
     ("retention.bytes", "-1"),
@@ -63,7 +63,8 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
                 return Ok(());
             };
 
-            // Load the source's settings again after any failure, because its secret may have been rotated.
+            // Load the source's settings again after any failure, because its secret may have been
+            // rotated.
             let cached = source
                 .take()
                 .filter(|loaded| loaded.link == config && !were_routes_stale);
@@ -95,7 +96,8 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
         {
             refresh = refresh.min(REVERSAL_TIME);
         }
-        // Back off exponentially during an outage, and while fetchers keep reporting stale metadata.
+        // Back off exponentially during an outage, and while fetchers keep reporting stale
+        // metadata.
         let has_failed = report.problem.is_some();
         backoff.set_max(refresh);
         let pause = if has_failed || were_routes_stale {
@@ -144,7 +146,8 @@ enum Relation<'a> {
     Ordinary,
     /// Each is a mirror of the other, so neither is writable.
     Cycle,
-    /// The local topic took over at these positions, and the source topic must not grow beyond them.
+    /// The local topic took over at these positions, and the source topic must not grow beyond
+    /// them.
     FailedOver(&'a [Handover]),
     /// The local topic took over in a switchover, but the source topic does not mirror it yet.
     Unreversed,
@@ -155,7 +158,8 @@ struct MetadataSync<'a> {
     link: &'a ShardLink,
     source: &'a Arc<Source>,
     report: &'a mut LinkReport,
-    /// The topics that have switched over but are not mirrored by their source, and when that was first seen.
+    /// The topics that have switched over but are not mirrored by their source, and when that was
+    /// first seen.
     unreversed: &'a mut BTreeMap<Arc<str>, Instant>,
 }
 
@@ -182,7 +186,8 @@ impl MetadataSync<'_> {
             return Ok(());
         }
 
-        // Publish the leaders first, because the following steps may block on an unreachable broker.
+        // Publish the leaders first, because the following steps may block on an unreachable
+        // broker.
         self.publish_routes(
             &cluster,
             self.link.routes().and_then(|routes| routes.complete_at),
@@ -195,7 +200,8 @@ impl MetadataSync<'_> {
         Ok(())
     }
 
-    /// Makes the local topics match the source's selected topics, and reports each topic's problems.
+    /// Makes the local topics match the source's selected topics, and reports each topic's
+    /// problems.
     async fn sync_topics(
         &mut self,
         client: &mut Client<OnShard>,
@@ -203,7 +209,8 @@ impl MetadataSync<'_> {
     ) -> Result<(), LinkError> {
         let link = self.link;
         let config = &self.source.link;
-        // This image is older than the responses below, so a switchover in between does not look like a cycle.
+        // This image is older than the responses below, so a switchover in between does not look
+        // like a cycle.
         let image = self.link.broker.image();
 
         // Delete the mirrors whose source topic is gone.
@@ -387,8 +394,9 @@ impl MetadataSync<'_> {
         self.link.shared.routes.store(Some(Arc::new(routes)));
     }
 
-    /// Deletes a mirror topic if its source topic has been deleted. A topic is also missing from a listing if the user
-    /// has lost permission or the broker's metadata is stale, so every source broker is queried for the topic by name.
+    /// Deletes a mirror topic if its source topic has been deleted. A topic is also missing from a
+    /// listing if the user has lost permission or the broker's metadata is stale, so every source
+    /// broker is queried for the topic by name.
     async fn delete_if_removed(
         &self,
         client: &mut Client<OnShard>,
@@ -449,7 +457,8 @@ impl MetadataSync<'_> {
                 && local.followed().is_none_or(|origin| origin.held.is_some())
         });
 
-        // Two clusters that link to each other must not bring back a topic that one of them has deleted.
+        // Two clusters that link to each other must not bring back a topic that one of them has
+        // deleted.
         if has_stopped || self.mirrors_this_cluster(&configs) {
             return Ok(());
         }
@@ -514,7 +523,8 @@ impl MetadataSync<'_> {
         Ok(self.link.broker.change_mirrors(request).await?)
     }
 
-    /// Returns the source configurations to apply locally, and a warning that lists the unsupported ones.
+    /// Returns the source configurations to apply locally, and a warning that lists the unsupported
+    /// ones.
     fn overrides(&self, configs: Vec<ConfigEntry>) -> (BTreeMap<String, String>, Option<String>) {
         let is_compacted = configs.iter().any(|entry| {
             entry.name == "cleanup.policy"
@@ -524,7 +534,8 @@ impl MetadataSync<'_> {
                     .is_some_and(|policy| policy.contains("compact"))
         });
         let is_copied = |entry: &ConfigEntry| match entry.name.as_str() {
-            // The source's default belongs with its replication factor, which a mirror does not get either.
+            // The source's default belongs with its replication factor, which a mirror does not get
+            // either.
             "min.insync.replicas" => entry.is_set && entry.is_override,
             // Copy even the default, because it decides whether a tombstone may have been missed.
             "delete.retention.ms" if is_compacted => true,

@@ -50,7 +50,8 @@ struct MirroredEnd {
     is_promoted: bool,
 }
 
-/// A group's committed offset at the source, and the same offset clamped to the end of the mirrored data.
+/// A group's committed offset at the source, and the same offset clamped to the end of the mirrored
+/// data.
 #[derive(Debug, Clone, Copy)]
 struct SourceOffset {
     at_source: i64,
@@ -58,8 +59,8 @@ struct SourceOffset {
 }
 
 impl SourceOffset {
-    /// Returns whether to commit this offset locally. `before` is the offset seen by the previous sync, and `local` is
-    /// the local group's offset.
+    /// Returns whether to commit this offset locally. `before` is the offset seen by the previous
+    /// sync, and `local` is the local group's offset.
     fn is_due(
         self,
         before: Option<SourceOffset>,
@@ -75,8 +76,8 @@ impl SourceOffset {
                 && before.map_or(local.is_none(), |before| self.clamped > before.clamped);
         }
 
-        // On the first sync, a local committed offset above the source group's means that the source group was rewound,
-        // unless local members committed that offset.
+        // On the first sync, a local committed offset above the source group's means that the
+        // source group was rewound, unless local members committed that offset.
         let was_rewound = before.map_or(!had_members, |before| self.at_source < before.at_source);
         is_ahead || (was_rewound && local != Some(self.clamped))
     }
@@ -103,9 +104,11 @@ struct Offsets {
     broker: Broker,
     /// The topics that have been mirrored since this process started.
     topics: BTreeSet<Uuid>,
-    /// The offsets seen by the previous sync, by group. Limited by the number of groups at the source.
+    /// The offsets seen by the previous sync, by group. Limited by the number of groups at the
+    /// source.
     seen: BTreeMap<String, BTreeMap<Partition, SourceOffset>>,
-    /// A group with a local offset that is ahead of the source's, or that the source lacks, as found by this sync.
+    /// A group with a local offset that is ahead of the source's, or that the source lacks, as
+    /// found by this sync.
     group_ahead: Option<String>,
 }
 
@@ -158,8 +161,8 @@ pub(crate) async fn run(link: Rc<ShardLink>) {
 }
 
 impl Offsets {
-    /// Syncs the matching groups, continuing after failures. Returns the first error. If `is_final`, it waits for the
-    /// offsets of transactions that are completing.
+    /// Syncs the matching groups, continuing after failures. Returns the first error. If
+    /// `is_final`, it waits for the offsets of transactions that are completing.
     async fn sync_groups(
         &mut self,
         cached: &mut CachedClient,
@@ -207,8 +210,8 @@ impl Offsets {
             outcome = outcome.and(taken);
         }
 
-        // Look for local groups that the source lacks, only to report them. A coordinator that is still
-        // loading lists its groups in a later sync.
+        // Look for local groups that the source lacks, only to report them. A coordinator that is
+        // still loading lists its groups in a later sync.
         let local = self.broker.list_groups(ListGroups::default()).await;
         for listing in local.iter().flatten() {
             let group = Group::new(&listing.group, listing.kind);
@@ -324,8 +327,8 @@ impl Offsets {
             let before = self.seen.get(name).and_then(|all| all.get(&partition));
             let committed = local.get(&partition).copied();
             if seen.is_due(before.copied(), committed, copied, had_members) {
-                // A consumer waits until its metadata reaches the leader epoch that was committed with its offset, so
-                // omit a leader epoch that the local partition has not reached.
+                // A consumer waits until its metadata reaches the leader epoch that was committed
+                // with its offset, so omit a leader epoch that the local partition has not reached.
                 let has_epoch = seen.at_source <= end
                     && self.has_reached_epoch(&partition, commit.leader_epoch);
                 due.push(OffsetToCommit {
@@ -345,7 +348,8 @@ impl Offsets {
             .await
             .map_err(failed)?;
 
-        // Keep earlier entries: a partition can be missing from one sync, for example during a truncation.
+        // Keep earlier entries: a partition can be missing from one sync, for example during a
+        // truncation.
         let seen = self.seen.entry(name.to_owned()).or_default();
         let image = self.broker.image();
         seen.retain(|(topic, _), _| image.topic(topic).is_some());
@@ -383,7 +387,8 @@ impl Offsets {
         else {
             unreachable!("reply type does not match the request")
         };
-        // DescribeGroups fails for KIP-848 consumer groups, so an error counts as having had members.
+        // DescribeGroups fails for KIP-848 consumer groups, so an error counts as having had
+        // members.
         Ok(!described.is_ok_and(|group| group.protocol_type.is_empty()))
     }
 

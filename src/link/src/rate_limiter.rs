@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tailwater_shards::{Instant, now};
 
-/// The burst window. Unused allowance accumulates for this long, and one fetch requests at most one window's worth of
-/// bytes.
+/// The burst window. Unused allowance accumulates for this long, and one fetch requests at most one
+/// window's worth of bytes.
 const BURST: Duration = Duration::from_millis(100);
 
 /// Returns the maximum number of bytes that one fetch should request.

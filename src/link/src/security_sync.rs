@@ -106,7 +106,8 @@ impl<'a> AclSync<'a> {
         for acl in image.security().acls.iter() {
             work.spend(1).await;
             let is_included = scope.includes(&acl);
-            // Also track the grant of a deleted mirror, which would apply to a new local topic with its name.
+            // Also track the grant of a deleted mirror, which would apply to a new local topic with
+            // its name.
             let is_dangling = acl.resource == ResourceType::Topic
                 && acl.permission == Permission::Allow
                 && image.topic(&acl.name).is_none();
@@ -192,7 +193,8 @@ impl<'a> AclSync<'a> {
             if index == IMPORTS_MAX {
                 return None;
             }
-            // After a switchover, narrowed grants must not return to the cluster that has the original.
+            // After a switchover, narrowed grants must not return to the cluster that has the
+            // original.
             if self.imported.contains(&acl) || !is_covered(&acl, &self.own, &mut work).await {
                 wanted.insert(acl);
             }

@@ -1,6 +1,6 @@
-//! The client side of a fetch session (KIP-227). An incremental request lists only the partitions whose position
-//! changed, and its response only those with changes. A new session starts when the set of partitions or a leader epoch
-//! changes.
+//! The client side of a fetch session (KIP-227). An incremental request lists only the partitions
+//! whose position changed, and its response only those with changes. A new session starts when the
+//! set of partitions or a leader epoch changes.
 
 use std::time::Duration;
 
@@ -31,8 +31,8 @@ pub(crate) struct Session {
     epoch: i32,
     /// The partitions and positions last sent to the source.
     sent_positions: Vec<(TopicPartition, Position)>,
-    /// The index of the first partition in a full request. It rotates because the source fills its response in request
-    /// order.
+    /// The index of the first partition in a full request. It rotates because the source fills its
+    /// response in request order.
     rotation: usize,
 }
 
@@ -96,7 +96,8 @@ impl Session {
         }
     }
 
-    /// Returns whether the last request was incremental, so that its response omits unchanged partitions.
+    /// Returns whether the last request was incremental, so that its response omits unchanged
+    /// partitions.
     pub(crate) fn is_incremental(&self) -> bool {
         self.epoch > 0
     }
@@ -106,8 +107,8 @@ impl Session {
         self.id = id;
     }
 
-    /// Makes the next request a full fetch. Needed when response data may have been discarded, because the source would
-    /// not send it again in the same session.
+    /// Makes the next request a full fetch. Needed when response data may have been discarded,
+    /// because the source would not send it again in the same session.
     pub(crate) fn reset(&mut self) {
         self.sent_positions.clear();
     }

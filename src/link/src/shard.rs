@@ -1,5 +1,5 @@
-//! One link on one shard. Keeps the fetch state of each partition that the shard leads, and runs a fetcher for each
-//! source broker that leads one of them.
+//! One link on one shard. Keeps the fetch state of each partition that the shard leads, and runs a
+//! fetcher for each source broker that leads one of them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -25,8 +25,8 @@ use crate::{Links, fetcher, metadata_sync, offsets, rate_limiter};
 const FETCH_BYTES_MAX: u64 = 8 << 20;
 const FETCH_BYTES_MIN: u64 = 16 << 10;
 
-/// The interval for publishing metrics, completing promotions, and finding leaderships that began without a metadata
-/// change.
+/// The interval for publishing metrics, completing promotions, and finding leaderships that began
+/// without a metadata change.
 const SLOW_TICK: Duration = Duration::from_secs(1);
 
 /// The state that a link's tasks on one shard share.
@@ -169,19 +169,21 @@ impl ShardLink {
             .cloned()
     }
 
-    /// Returns the source's metadata, if it was read with the current [configuration](Self::config).
+    /// Returns the source's metadata, if it was read with the current
+    /// [configuration](Self::config).
     pub(crate) fn routes(&self) -> Option<Arc<Routes>> {
         let config = self.config()?;
         Option::clone(&self.shared.routes.load()).filter(|routes| routes.source.link == config)
     }
 
-    /// Returns this shard's partitions that the source broker `node` leads, or `None` if there are none.
+    /// Returns this shard's partitions that the source broker `node` leads, or `None` if there are
+    /// none.
     pub(crate) fn led_by(&self, node: i32) -> Option<Vec<Rc<MirrorFetchState>>> {
         self.led_by.borrow().get(&node).cloned()
     }
 
-    /// Returns one fetcher's byte limit, given the shard's memory budget and the rate limit. The source broker still
-    /// returns a first batch that is larger than this limit.
+    /// Returns one fetcher's byte limit, given the shard's memory budget and the rate limit. The
+    /// source broker still returns a first batch that is larger than this limit.
     pub(crate) fn fetch_bytes_max(&self) -> i32 {
         let parts = self.broker.image().links().count() * self.led_by.borrow().len();
         let part = self.links.shard_bytes_max / parts.max(1) as u64;
@@ -190,7 +192,8 @@ impl ShardLink {
             .clamp(FETCH_BYTES_MIN, FETCH_BYTES_MAX) as i32
     }
 
-    /// Charges the records of a fetch response against the rate limit, and waits until the rate allows them.
+    /// Charges the records of a fetch response against the rate limit, and waits until the rate
+    /// allows them.
     pub(crate) async fn throttle(&self, bytes: usize) {
         let rate = || self.config().and_then(|config| config.bytes_per_s);
         let charged = rate();

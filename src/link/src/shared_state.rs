@@ -1,5 +1,5 @@
-//! State shared between a link's tasks on all shards. Writers replace a value as a whole, so a lock is held only to
-//! copy a pointer and never on the data path.
+//! State shared between a link's tasks on all shards. Writers replace a value as a whole, so a lock
+//! is held only to copy a pointer and never on the data path.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -90,7 +90,8 @@ pub(crate) struct Routes {
 }
 
 impl Routes {
-    /// Returns the source of a mirror or promoted topic, unless it has been replaced or the mirror is held.
+    /// Returns the source of a mirror or promoted topic, unless it has been replaced or the mirror
+    /// is held.
     pub(crate) fn source_of(&self, local: &Topic) -> Option<&Arc<tailwater_client::Topic>> {
         let origin = local
             .origin

@@ -11,12 +11,14 @@ use tailwater_shards::spawn_blocking_io;
 
 use crate::error::LinkError;
 
-/// How long a request to the source is retried. After that, the failure is reported and the next sync tries again.
+/// How long a request to the source is retried. After that, the failure is reported and the next
+/// sync tries again.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node's store of the credentials that links name.
 pub trait LinkSecrets: Debug + Send + Sync {
-    /// Returns the client configuration for the servers `bootstrap`, with the secret `name`. May block.
+    /// Returns the client configuration for the servers `bootstrap`, with the secret `name`. May
+    /// block.
     ///
     /// # Errors
     /// A message for the link's status, which must not contain the secret.

@@ -15,14 +15,17 @@ use tailwater_metadata::link::SourceEnd;
 use tailwater_shards::{random_uuid, wall_clock_ms};
 use uuid::{Builder, Uuid};
 
-/// Progress is recorded this many times per `delete.retention.ms`, but at most once per minimum interval.
+/// Progress is recorded this many times per `delete.retention.ms`, but at most once per minimum
+/// interval.
 const MARKS_PER_RETENTION: i64 = 16;
 const MARK_INTERVAL_MIN_MS: i64 = 10_000;
 
-/// After this time without a response, the source may have had a `delete.retention.ms` that the link has not seen.
+/// After this time without a response, the source may have had a `delete.retention.ms` that the
+/// link has not seen.
 const OUTAGE_MIN_MS: i64 = 15_000;
 
-/// Returns an ID for a new mirror that tells every later leader when the copy began (UUID version 7, RFC 9562).
+/// Returns an ID for a new mirror that tells every later leader when the copy began (UUID version
+/// 7, RFC 9562).
 pub(crate) fn new_topic_id() -> Uuid {
     let random = *random_uuid().last_chunk().expect("a UUID has 16 bytes");
     Builder::from_unix_timestamp_millis(wall_clock_ms().cast_unsigned(), &random).into_uuid()

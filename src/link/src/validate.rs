@@ -1,7 +1,7 @@
 //! Validates fetched batches before they are appended. Performs no I/O.
 //!
-//! Kafka's batch CRC does not cover the base offset or the leader epoch, so these are checked against the neighbouring
-//! batches, the high watermark and the current leader epoch.
+//! Kafka's batch CRC does not cover the base offset or the leader epoch, so these are checked
+//! against the neighbouring batches, the high watermark and the current leader epoch.
 
 use tailwater_record::{BatchHeader, BatchRange, RecordError, batches, crc_is_valid_in_steps};
 use tailwater_shards::mutant::{self, Mutant};
@@ -15,20 +15,21 @@ use crate::fetch_state::{Position, SourceOffsets};
 pub(crate) struct ValidationState {
     pub(crate) position: Position,
     pub(crate) source: SourceOffsets,
-    /// Whether the local log is empty. The first batch may then start before the log start offset, if it contains that
-    /// offset.
+    /// Whether the local log is empty. The first batch may then start before the log start offset,
+    /// if it contains that offset.
     pub(crate) is_empty: bool,
     pub(crate) may_have_gaps: bool,
 }
 
-/// Returns the leading batches whose offsets and epochs are valid, and the error of the first invalid one.
+/// Returns the leading batches whose offsets and epochs are valid, and the error of the first
+/// invalid one.
 pub(crate) fn valid_prefix(
     records: &[u8],
     mut expected: ValidationState,
 ) -> (Vec<BatchRange>, Option<LinkError>) {
     let mut passed = Vec::new();
-    // Whether the last accepted batch skipped offsets or changed the leader epoch. If so, and the next batch is out of
-    // sequence, either of the two batches may be the corrupt one.
+    // Whether the last accepted batch skipped offsets or changed the leader epoch. If so, and the
+    // next batch is out of sequence, either of the two batches may be the corrupt one.
     let mut follows_gap = false;
     for batch in batches(records) {
         let offset = expected.position.offset;
@@ -109,8 +110,8 @@ impl ValidationState {
         let what = if (offset < end && !holds_start) || header.last_offset_delta < 0 {
             format!("the previous batch ends at offset {end}")
         } else if offset > end && header.next_offset() > self.source.high_watermark {
-            // The high watermark is checked only for a batch after an offset gap. Kafka samples the high watermark
-            // before it reads the log, so valid batches may extend past it.
+            // The high watermark is checked only for a batch after an offset gap. Kafka samples the
+            // high watermark before it reads the log, so valid batches may extend past it.
             "it extends past the high watermark".to_owned()
         } else if epoch < last_epoch || (0..epoch).contains(&leader.epoch) {
             format!(

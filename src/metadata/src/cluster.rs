@@ -11,12 +11,14 @@ use uuid::Uuid;
 
 use crate::config::{BrokerSettings, CORDON_CONFIG, MAINTENANCE_CONFIG, Overrides};
 
-/// The feature whose level is the version of the metadata format. A new kind of record may be written only once the
-/// level that introduces it is finalized, which requires that every registered broker supports it.
+/// The feature whose level is the version of the metadata format. A new kind of record may be
+/// written only once the level that introduces it is finalized, which requires that every
+/// registered broker supports it.
 pub const METADATA_FORMAT_FEATURE: &str = "tailwater.metadata.version";
 
-/// Kafka's `metadata.version` and its fixed level, 4.0-IV3. Tools such as kafka-ui derive the broker's capabilities from
-/// it, and treat a level that is newer than they are as unknown. It is only reported, and never stored.
+/// Kafka's `metadata.version` and its fixed level, 4.0-IV3. Tools such as kafka-ui derive the
+/// broker's capabilities from it, and treat a level that is newer than they are as unknown. It is
+/// only reported, and never stored.
 pub const KAFKA_METADATA_VERSION: (&str, i16) = ("metadata.version", 25);
 
 /// The only level of [`METADATA_FORMAT_FEATURE`] that a release supports.
@@ -38,7 +40,8 @@ pub const SHARE_FEATURE: &str = "share.version";
 /// The feature that enables streams groups.
 pub const STREAMS_FEATURE: &str = "streams.version";
 
-/// The distance by which a recovery raises leader epochs above any that another copy of the cluster may have used.
+/// The distance by which a recovery raises leader epochs above any that another copy of the cluster
+/// may have used.
 pub const LEADER_EPOCH_GAP: i32 = 10_000;
 
 /// The distance by which a recovery raises producer IDs above any that another copy of the cluster
@@ -75,7 +78,8 @@ pub struct Endpoint {
     pub port: u16,
 }
 
-/// What a broker process reports about itself when it registers (KIP-631). It does not change while the process runs.
+/// What a broker process reports about itself when it registers (KIP-631). It does not change while
+/// the process runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokerIdentity {
     /// The node ID.
@@ -86,8 +90,9 @@ pub struct BrokerIdentity {
     pub directory: Uuid,
     /// The number of startups on that directory, including this one.
     pub generation: u64,
-    /// The ID of the node's copy of the metadata log, which identifies it as a Raft member (KIP-853). It changes
-    /// whenever that copy is lost, even if the rest of the data directory is intact.
+    /// The ID of the node's copy of the metadata log, which identifies it as a Raft member
+    /// (KIP-853). It changes whenever that copy is lost, even if the rest of the data directory is
+    /// intact.
     pub metadata_directory: Uuid,
     /// The address at which the other nodes reach this one.
     pub cluster_endpoint: Endpoint,
@@ -116,7 +121,8 @@ pub struct BrokerRegistration {
     pub identity: Arc<BrokerIdentity>,
     /// The broker epoch: the metadata version at which this incarnation registered.
     pub epoch: i64,
-    /// Whether the broker is fenced. A fenced broker leads nothing, is in no ISR and is hidden from clients.
+    /// Whether the broker is fenced. A fenced broker leads nothing, is in no ISR and is hidden from
+    /// clients.
     pub is_fenced: bool,
     /// Whether the broker has begun a controlled shutdown.
     pub is_shutting_down: bool,
@@ -162,7 +168,8 @@ impl ClusterImage {
         self.id
     }
 
-    /// Returns the ID by which the nodes recognize each other. It is the cluster ID until a lost quorum is recovered.
+    /// Returns the ID by which the nodes recognize each other. It is the cluster ID until a lost
+    /// quorum is recovered.
     pub fn quorum_id(&self) -> Uuid {
         self.recovered_quorums.last().copied().unwrap_or(self.id)
     }

@@ -1,4 +1,5 @@
-//! Controller requests about brokers, replicas and the metadata quorum. Names and fields follow Kafka's requests.
+//! Controller requests about brokers, replicas and the metadata quorum. Names and fields follow
+//! Kafka's requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,13 +8,14 @@ use uuid::Uuid;
 
 use crate::{BrokerIdentity, BrokerIds, MetadataError, PartitionState};
 
-/// A broker's request to join the cluster (KIP-631). The response is its broker epoch. Repeating it has no effect.
+/// A broker's request to join the cluster (KIP-631). The response is its broker epoch. Repeating it
+/// has no effect.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RegisterBrokerRequest {
     /// The broker.
     pub identity: BrokerIdentity,
-    /// Whether the data directory may lack records that an earlier incarnation acknowledged. The broker then loses its
-    /// place among the eligible leader replicas (KIP-966).
+    /// Whether the data directory may lack records that an earlier incarnation acknowledged. The
+    /// broker then loses its place among the eligible leader replicas (KIP-966).
     pub may_have_lost_records: bool,
     /// The topics that may lack acknowledged records because an earlier incarnation served them
     /// with `write.caching`.
@@ -33,7 +35,8 @@ pub struct BrokerHeartbeatRequest {
     pub is_ready: bool,
     /// Whether the broker asks for a controlled shutdown.
     pub wants_shutdown: bool,
-    /// Whether the broker's disk is full or stalled. It then leaves every ISR that keeps its minimum size without it.
+    /// Whether the broker's disk is full or stalled. It then leaves every ISR that keeps its
+    /// minimum size without it.
     pub is_degraded: bool,
     /// The result of the broker's current probes of the bucket, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -56,13 +59,14 @@ pub struct BrokerHeartbeatResponse {
     pub is_fenced: bool,
     /// Whether the controlled shutdown is complete, so that the broker may exit.
     pub should_shut_down: bool,
-    /// Whether the broker should probe the bucket, because some broker reports [`BucketAccess::Failing`].
+    /// Whether the broker should probe the bucket, because some broker reports
+    /// [`BucketAccess::Failing`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub should_probe_bucket: bool,
 }
 
-/// A leader's request to change the ISR of some partitions (KIP-497). The response has, for each change in order, the
-/// partition's new state.
+/// A leader's request to change the ISR of some partitions (KIP-497). The response has, for each
+/// change in order, the partition's new state.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AlterPartitionRequest {
     /// The leader's broker ID.
@@ -90,12 +94,13 @@ pub struct IsrChange {
     pub leader_epoch: i32,
     /// The partition epoch of that state.
     pub partition_epoch: i32,
-    /// Each member's broker ID and broker epoch (KIP-903). The epoch may be -1 for a member that is already in the ISR.
+    /// Each member's broker ID and broker epoch (KIP-903). The epoch may be -1 for a member that is
+    /// already in the ISR.
     pub new_isr: Vec<(i32, i64)>,
 }
 
-/// A broker's report that some of its replicas are corrupt. The controller removes it from their ISR and ELR, unless
-/// it has the only replica.
+/// A broker's report that some of its replicas are corrupt. The controller removes it from their
+/// ISR and ELR, unless it has the only replica.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReportLostReplicasRequest {
     /// The broker's ID.
@@ -131,14 +136,17 @@ pub struct UnregisterBrokerRequest {
 pub struct ElectLeadersRequest {
     /// Whether to hold unclean elections instead of electing the preferred replicas.
     pub is_unclean: bool,
-    /// The topic name and index of each partition, or `None` for all partitions that need an election.
+    /// The topic name and index of each partition, or `None` for all partitions that need an
+    /// election.
     pub partitions: Option<Vec<(String, i32)>>,
 }
 
-/// A request to start or cancel reassignments (KIP-455). The response has one result per entry, in order.
+/// A request to start or cancel reassignments (KIP-455). The response has one result per entry, in
+/// order.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AlterReassignmentsRequest {
-    /// The topic name, partition index and target replicas. `None` cancels the ongoing reassignment.
+    /// The topic name, partition index and target replicas. `None` cancels the ongoing
+    /// reassignment.
     pub reassignments: Vec<(String, i32, Option<BrokerIds>)>,
     /// Whether the number of replicas may change (KIP-860).
     pub allow_replication_factor_change: bool,

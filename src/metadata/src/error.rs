@@ -22,7 +22,8 @@ pub enum MetadataError {
     /// The topic does not exist. Used where Kafka's message includes the name.
     #[error("The topic '{0}' does not exist.")]
     NoSuchTopic(String),
-    /// The topic name is invalid, or the operation is not allowed on this topic; the message says why.
+    /// The topic name is invalid, or the operation is not allowed on this topic; the message says
+    /// why.
     #[error("{0}")]
     InvalidTopic(String),
     /// A topic with this name already exists.
@@ -46,7 +47,8 @@ pub enum MetadataError {
     /// The request exceeds a limit of this broker; the message names it.
     #[error("{0}")]
     PolicyViolation(String),
-    /// The request would modify a mirror topic, which is a read-only mirror of a topic in another cluster.
+    /// The request would modify a mirror topic, which is a read-only mirror of a topic in another
+    /// cluster.
     #[error(
         "Topic {topic} is a mirror of the cluster at {of}: write there, or make it writable with `tailwater links switchover`."
     )]
@@ -64,7 +66,8 @@ pub enum MetadataError {
     /// There is no link with this name.
     #[error("Link {0} does not exist.")]
     NoSuchLink(String),
-    /// The request would change records or metadata on a broker that serves another cluster's bucket.
+    /// The request would change records or metadata on a broker that serves another cluster's
+    /// bucket.
     #[error(
         "This broker is a read-only view of {0}. Send writes and changes to the cluster that owns that bucket."
     )]
@@ -84,7 +87,8 @@ pub enum MetadataError {
     /// The broker epoch is not that of the current registration, or there is none.
     #[error("Broker epoch has changed.")]
     StaleBrokerEpoch,
-    /// The broker does not support a finalized feature level, or its registration is malformed; the message says how.
+    /// The broker does not support a finalized feature level, or its registration is malformed; the
+    /// message says how.
     #[error("{0}")]
     InvalidRegistration(String),
     /// The leader epoch in an ISR change is older than the partition's.
@@ -93,7 +97,8 @@ pub enum MetadataError {
     /// The partition epoch in an ISR change is older than the partition's.
     #[error("The given update version was invalid.")]
     InvalidUpdateVersion,
-    /// The proposed ISR adds a broker that is not active, or names an old broker epoch (KIP-841, KIP-903).
+    /// The proposed ISR adds a broker that is not active, or names an old broker epoch (KIP-841,
+    /// KIP-903).
     #[error("The new ISR contains at least one ineligible replica.")]
     IneligibleReplica,
     /// The request names another cluster than the one with this ID.
@@ -114,7 +119,8 @@ pub enum MetadataError {
     /// There is no reassignment to cancel.
     #[error("No partition reassignment is in progress.")]
     NoReassignmentInProgress,
-    /// A feature level is unsupported, or is a downgrade that was not requested; the message says which.
+    /// A feature level is unsupported, or is a downgrade that was not requested; the message says
+    /// which.
     #[error("{0}")]
     InvalidFeatureUpdate(String),
     /// The node is a voter already.
@@ -141,7 +147,8 @@ impl From<DecodeError> for MetadataError {
 }
 
 impl MetadataError {
-    /// Returns the Kafka error code. The match is exhaustive so that every new variant must be mapped.
+    /// Returns the Kafka error code. The match is exhaustive so that every new variant must be
+    /// mapped.
     pub fn code(&self) -> i16 {
         match self {
             Self::UnknownTopicOrPartition | Self::NoSuchTopic(_) => {

@@ -28,7 +28,8 @@ pub const COORDINATOR_NOT_AVAILABLE: i16 = 15;
 pub const NOT_COORDINATOR: i16 = 16;
 /// The topic name is invalid.
 pub const INVALID_TOPIC_EXCEPTION: i16 = 17;
-/// The ISR is smaller than `min.insync.replicas`, or transaction verification is temporarily unavailable.
+/// The ISR is smaller than `min.insync.replicas`, or transaction verification is temporarily
+/// unavailable.
 pub const NOT_ENOUGH_REPLICAS: i16 = 19;
 /// The ISR shrank below `min.insync.replicas` after the batch was appended.
 pub const NOT_ENOUGH_REPLICAS_AFTER_APPEND: i16 = 20;
@@ -96,7 +97,8 @@ pub const DELEGATION_TOKEN_AUTH_DISABLED: i16 = 61;
 pub const DELEGATION_TOKEN_NOT_FOUND: i16 = 62;
 /// The delegation token belongs to another principal.
 pub const DELEGATION_TOKEN_OWNER_MISMATCH: i16 = 63;
-/// Delegation token requests are not allowed on connections that are unauthenticated or authenticated with a token.
+/// Delegation token requests are not allowed on connections that are unauthenticated or
+/// authenticated with a token.
 pub const DELEGATION_TOKEN_REQUEST_NOT_ALLOWED: i16 = 64;
 /// The principal is not authorized to manage other users' delegation tokens.
 pub const DELEGATION_TOKEN_AUTHORIZATION_FAILED: i16 = 65;

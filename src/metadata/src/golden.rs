@@ -1,5 +1,5 @@
-//! Tests that pin the bytes of metadata records and snapshots. Existing data directories must stay readable, so a
-//! format change needs a new version, not an edit of `golden.txt`.
+//! Tests that pin the bytes of metadata records and snapshots. Existing data directories must stay
+//! readable, so a format change needs a new version, not an edit of `golden.txt`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use crate::config::BrokerScope;
 use crate::security::{SECRET_BYTES, SecurityRecord};
 use crate::{Handover, MetadataRecord, MetadataState, Origin, Phase};
 
-/// One line of hexadecimal for each of [`records`], and a last one for the snapshot of the state that they produce.
+/// One line of hexadecimal for each of [`records`], and a last one for the snapshot of the state
+/// that they produce.
 const GOLDEN: &str = include_str!("golden.txt");
 
 fn security_records() -> Vec<SecurityRecord> {

@@ -29,8 +29,8 @@ pub struct Topic {
     pub id: Uuid,
     /// The partition count.
     pub partitions: i32,
-    /// The generation (process run) in which the topic was created. The topic's leader epoch is the number of
-    /// generations since then.
+    /// The generation (process run) in which the topic was created. The topic's leader epoch is the
+    /// number of generations since then.
     pub created_generation: u64,
     /// The configuration set on the topic itself, by key.
     pub overrides: BTreeMap<String, String>,
@@ -56,14 +56,15 @@ impl Topic {
         self.is_uploaded() && !self.is_internal()
     }
 
-    /// Returns the stored state of a partition, or `None` on a standalone broker or if there is no such partition.
+    /// Returns the stored state of a partition, or `None` on a standalone broker or if there is no
+    /// such partition.
     #[inline]
     pub fn state(&self, partition: i32) -> Option<&PartitionState> {
         self.states.get(usize::try_from(partition).ok()?)
     }
 
-    /// Returns the source topic's details while this is a mirror topic, that is, until its promotion completes. Clients
-    /// cannot modify a mirror topic.
+    /// Returns the source topic's details while this is a mirror topic, that is, until its
+    /// promotion completes. Clients cannot modify a mirror topic.
     pub fn mirror(&self) -> Option<&Origin> {
         self.origin
             .as_deref()
@@ -77,8 +78,8 @@ impl Topic {
             .filter(|origin| origin.phase == Phase::Following)
     }
 
-    /// Returns whether a read-only broker serves the topic from another cluster's bucket. Unlike other mirror topics,
-    /// it has the same ID as its source.
+    /// Returns whether a read-only broker serves the topic from another cluster's bucket. Unlike
+    /// other mirror topics, it has the same ID as its source.
     pub fn is_bucket_view(&self) -> bool {
         self.followed()
             .is_some_and(|origin| origin.topic_id == self.id)
@@ -121,8 +122,8 @@ impl Topic {
     }
 }
 
-/// All topics and the broker's settings at one version. A change creates a new image that shares most of its structure
-/// with the old one. A request uses one image throughout.
+/// All topics and the broker's settings at one version. A change creates a new image that shares
+/// most of its structure with the old one. A request uses one image throughout.
 #[derive(Clone, Debug)]
 pub struct MetadataImage {
     version: u64,
@@ -170,20 +171,20 @@ impl MetadataImage {
         }
     }
 
-    /// Returns the version, which increases with each record. In a cluster it is the metadata offset, and is the same on
-    /// every node. On a standalone broker it counts from startup.
+    /// Returns the version, which increases with each record. In a cluster it is the metadata
+    /// offset, and is the same on every node. On a standalone broker it counts from startup.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// Returns a version since which only [journal marks](crate::JournalMark) have changed. Caches should use it,
-    /// because marks change several times per second. It can differ between nodes.
+    /// Returns a version since which only [journal marks](crate::JournalMark) have changed. Caches
+    /// should use it, because marks change several times per second. It can differ between nodes.
     pub fn version_without_marks(&self) -> u64 {
         self.version_without_marks
     }
 
-    /// Returns the cluster's ID and brokers. Returns `None` on a standalone broker, and on a node that has not joined its
-    /// cluster yet.
+    /// Returns the cluster's ID and brokers. Returns `None` on a standalone broker, and on a node
+    /// that has not joined its cluster yet.
     #[inline]
     pub fn cluster(&self) -> Option<&ClusterImage> {
         self.cluster.as_deref()
@@ -231,7 +232,8 @@ impl MetadataImage {
         self.next_producer_id = self.next_producer_id.max(id);
     }
 
-    /// Returns the IDs of the deleted topics that may still have objects in remote storage, in ascending order.
+    /// Returns the IDs of the deleted topics that may still have objects in remote storage, in
+    /// ascending order.
     pub fn remote_deletions(&self) -> impl ExactSizeIterator<Item = Uuid> {
         self.remote_deletions.iter().copied()
     }
@@ -246,7 +248,8 @@ impl MetadataImage {
             .is_none_or(|cluster| cluster.features().get(name) >= Some(&level))
     }
 
-    /// Checks that the cluster has finalized `level` of [`METADATA_FORMAT_FEATURE`]. A standalone broker always has.
+    /// Checks that the cluster has finalized `level` of [`METADATA_FORMAT_FEATURE`]. A standalone
+    /// broker always has.
     ///
     /// # Errors
     /// `InvalidConfig`, with a message that begins with `subject`, such as "Remote log storage".
@@ -281,7 +284,8 @@ impl MetadataImage {
             .filter(move |topic| topic.link() == Some(name))
     }
 
-    /// Returns the client metrics subscriptions, then the groups that have configurations, and then the links.
+    /// Returns the client metrics subscriptions, then the groups that have configurations, and then
+    /// the links.
     pub fn configured_resources(
         &self,
     ) -> impl ExactSizeIterator<Item = (&ConfigResource, &Overrides)> {
@@ -466,7 +470,8 @@ impl MetadataImage {
     pub(crate) fn set_version(&mut self, version: u64) {
         self.version = version;
         self.version_without_marks = version;
-        // An image from a snapshot can replace an older one, whose cached authorization decisions must not be reused.
+        // An image from a snapshot can replace an older one, whose cached authorization decisions
+        // must not be reused.
         self.access_version = version;
     }
 
@@ -514,7 +519,8 @@ impl MetadataImage {
         assert_eq!(config_bytes.sum::<usize>(), self.topic_config_bytes);
     }
 
-    /// Returns a warning that names the batch size limits that are clamped to the largest batch that this broker accepts.
+    /// Returns a warning that names the batch size limits that are clamped to the largest batch
+    /// that this broker accepts.
     pub fn clamped_limits_warning(&self) -> Option<String> {
         let settings = self.settings();
         let is_over = |value: Option<&str>| {

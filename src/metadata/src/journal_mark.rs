@@ -15,7 +15,8 @@ use crate::MetadataImage;
 /// The encoded size of a partition index and its mark.
 const ENTRY_BYTES: usize = 20;
 
-/// The marks by topic ID and partition index. Only existing topics with at least one mark have an entry.
+/// The marks by topic ID and partition index. Only existing topics with at least one mark have an
+/// entry.
 pub(crate) type JournalMarks = RedBlackTreeMapSync<Uuid, RedBlackTreeMapSync<i32, JournalMark>>;
 
 /// The minimum that the bucket must hold of a diskless partition. The default mark requires

@@ -1,15 +1,18 @@
-//! Cluster metadata: topics, configuration, ACLs, credentials and quotas, and the controller that changes them.
+//! Cluster metadata: topics, configuration, ACLs, credentials and quotas, and the controller that
+//! changes them.
 //!
 //! The design follows Kafka's KRaft controller (KIP-631):
 //!
 //! - A [`MetadataImage`] is an immutable version of all metadata. Every shard holds the latest one.
-//! - The [`Controller`] validates each [`ControllerRequest`] and returns a [`Decision`]: the response, and the
-//!   [`MetadataRecord`]s that must be durable before the response is sent.
+//! - The [`Controller`] validates each [`ControllerRequest`] and returns a [`Decision`]: the
+//!   response, and the [`MetadataRecord`]s that must be durable before the response is sent.
 //! - [`MetadataState`] rebuilds the image from a snapshot and the records after it.
-//! - [`config`] defines Kafka's topic and broker configuration keys and resolves their effective values.
+//! - [`config`] defines Kafka's topic and broker configuration keys and resolves their effective
+//!   values.
 //!
-//! The crate does no I/O and has no clock. Storing the records and publishing images to the shards is the caller's
-//! job. Every failure is a [`MetadataError`], which has a Kafka [error code](error_code) and message.
+//! The crate does no I/O and has no clock. Storing the records and publishing images to the shards
+//! is the caller's job. Every failure is a [`MetadataError`], which has a Kafka
+//! [error code](error_code) and message.
 //!
 //! # Example
 //!

@@ -1,8 +1,10 @@
-//! Limits on what clients can store in metadata, which every shard holds in memory and every checkpoint copies.
+//! Limits on what clients can store in metadata, which every shard holds in memory and every
+//! checkpoint copies.
 //!
-//! The controller checks them when a change is requested, never during replay, so a data directory that exceeds a
-//! limit still starts. A change that adds nothing is always allowed. Sizes count the bytes that a client chooses;
-//! the fixed overhead of an entry is bounded by the entry count. (docs/security.md)
+//! The controller checks them when a change is requested, never during replay, so a data directory
+//! that exceeds a limit still starts. A change that adds nothing is always allowed. Sizes count the
+//! bytes that a client chooses; the fixed overhead of an entry is bounded by the entry count.
+//! (docs/security.md)
 
 use std::collections::BTreeMap;
 
@@ -21,14 +23,15 @@ pub(crate) const ACLS: Limit = Limit::new("ACLs", 500_000, 64 << 20);
 pub(crate) const CREDENTIALS: Limit = Limit::new("SCRAM credentials", 100_000, 16 << 20);
 pub(crate) const QUOTAS: Limit = Limit::new("quota entities", 100_000, 16 << 20);
 pub(crate) const TOKENS: Limit = Limit::new("delegation tokens", 10_000, 32 << 20);
-/// The limit on one owner's delegation tokens. Any authenticated user may create tokens, so each gets only a fraction
-/// of [`TOKENS`].
+/// The limit on one owner's delegation tokens. Any authenticated user may create tokens, so each
+/// gets only a fraction of [`TOKENS`].
 pub(crate) const TOKENS_PER_OWNER: Limit = Limit::new("delegation tokens per owner", 500, 1 << 20);
-/// The limit on one requester's delegation tokens. It is larger than [`TOKENS_PER_OWNER`], because a job scheduler
-/// requests tokens on behalf of many owners (KIP-373).
+/// The limit on one requester's delegation tokens. It is larger than [`TOKENS_PER_OWNER`], because
+/// a job scheduler requests tokens on behalf of many owners (KIP-373).
 pub(crate) const TOKENS_PER_REQUESTER: Limit =
     Limit::new("delegation tokens per requester", 2_500, 4 << 20);
-/// The limit on dynamic broker configs. It applies separately to the cluster-wide defaults and to this broker's values.
+/// The limit on dynamic broker configs. It applies separately to the cluster-wide defaults and to
+/// this broker's values.
 pub(crate) const BROKER_CONFIGS: Limit = Limit::new("dynamic broker configs", 1_000, 256 << 10);
 pub(crate) const RESOURCE_CONFIGS: Limit = Limit::new("configured groups", 100_000, 16 << 20);
 /// The most client metrics subscriptions. The limit is low because each new client is matched
@@ -54,8 +57,8 @@ impl Usage {
         usage
     }
 
-    /// Returns the usage after an entry of `old` bytes is replaced by one of `new` bytes. `None` means that the entry
-    /// does not exist.
+    /// Returns the usage after an entry of `old` bytes is replaced by one of `new` bytes. `None`
+    /// means that the entry does not exist.
     pub(crate) fn replacing(mut self, old: Option<usize>, new: Option<usize>) -> Self {
         if let Some(bytes) = new {
             self.count += 1;

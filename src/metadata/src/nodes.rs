@@ -14,7 +14,8 @@ pub type ShardConfigs = Vec<(String, String)>;
 #[derive(Clone, Debug)]
 pub struct Nodes {
     node_id: i32,
-    /// The configuration differences of each shard's broker. Empty when the process is advertised as a single broker.
+    /// The configuration differences of each shard's broker. Empty when the process is advertised
+    /// as a single broker.
     shards: Vec<ShardConfigs>,
 }
 

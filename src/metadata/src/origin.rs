@@ -1,4 +1,5 @@
-//! The source and mirroring state of a topic that is, or was, a mirror of a topic in another cluster.
+//! The source and mirroring state of a topic that is, or was, a mirror of a topic in another
+//! cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ pub struct Origin {
     /// The reason why mirroring has stopped until an operator decides. `None` unless the topic is
     /// on hold.
     pub held: Option<Arc<str>>,
-    /// The lowest leader epoch of a standalone broker's mirror, which may have had its own epochs before a switchover.
+    /// The lowest leader epoch of a standalone broker's mirror, which may have had its own epochs
+    /// before a switchover.
     pub epoch_floor: i32,
     /// The source cluster's bootstrap servers, as `HOST:PORT,...`.
     pub source: Arc<str>,
@@ -44,9 +46,11 @@ pub enum Phase {
     /// Records come only from the source.
     #[default]
     Following,
-    /// Mirroring has stopped, producers are still rejected, and the partitions abort their open transactions.
+    /// Mirroring has stopped, producers are still rejected, and the partitions abort their open
+    /// transactions.
     Promoting {
-        /// The generation (process run) in which mirroring stopped. Each later restart adds one to the leader epochs.
+        /// The generation (process run) in which mirroring stopped. Each later restart adds one to
+        /// the leader epochs.
         generation: u64,
     },
     /// Promotion is complete, and the topic is an ordinary topic.
@@ -68,7 +72,8 @@ pub struct Handover {
 }
 
 impl Origin {
-    /// Returns whether `id` is the mirrored topic rather than another with the same name. A nil ID matches any.
+    /// Returns whether `id` is the mirrored topic rather than another with the same name. A nil ID
+    /// matches any.
     pub fn is_topic(&self, id: Uuid) -> bool {
         self.topic_id == id || self.topic_id.is_nil() || id.is_nil()
     }
@@ -81,7 +86,8 @@ impl Origin {
             .map_or(-1, |epoch| *epoch)
     }
 
-    /// Returns where mirroring of a partition ended, if the topic is promoted and the partition was mirrored.
+    /// Returns where mirroring of a partition ended, if the topic is promoted and the partition was
+    /// mirrored.
     pub fn handover(&self, partition: i32) -> Option<Handover> {
         let Phase::Promoted { handovers, .. } = &self.phase else {
             return None;
@@ -89,8 +95,8 @@ impl Origin {
         handovers.get(usize::try_from(partition).ok()?).copied()
     }
 
-    /// Returns a partition's leader epoch in generation (process run) `now`: the source cluster's leader epoch, plus
-    /// one for a promotion and one for each restart after it.
+    /// Returns a partition's leader epoch in generation (process run) `now`: the source cluster's
+    /// leader epoch, plus one for a promotion and one for each restart after it.
     pub(crate) fn leader_epoch(&self, partition: i32, now: u64) -> i32 {
         let local_epochs = match self.phase {
             Phase::Following => return self.epoch(partition).max(self.epoch_floor),

@@ -23,7 +23,8 @@ pub const NO_LEADER: i32 = -1;
 
 /// A partition's leader, epochs and replica sets, like Kafka's `PartitionRegistration`.
 ///
-/// A cluster stores it in [`Topic::states`]. A standalone broker [derives](Self::unreplicated) it on demand.
+/// A cluster stores it in [`Topic::states`]. A standalone broker [derives](Self::unreplicated) it
+/// on demand.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionState {
     /// The broker ID of the leader, or [`NO_LEADER`].
@@ -35,21 +36,24 @@ pub struct PartitionState {
     pub partition_epoch: i32,
     /// The brokers that hold a replica. The first is the preferred leader.
     pub replicas: BrokerIds,
-    /// The in-sync replicas: a subset of `replicas` that includes the leader. Empty if there is no leader.
+    /// The in-sync replicas: a subset of `replicas` that includes the leader. Empty if there is no
+    /// leader.
     pub isr: BrokerIds,
-    /// The eligible leader replicas (KIP-966): replicas outside the ISR that have every committed record.
+    /// The eligible leader replicas (KIP-966): replicas outside the ISR that have every committed
+    /// record.
     pub elr: BrokerIds,
-    /// While the partition has no leader, the replica to elect if the ISR and the ELR are both empty: normally its last
-    /// leader. Otherwise [`NO_LEADER`].
+    /// While the partition has no leader, the replica to elect if the ISR and the ELR are both
+    /// empty: normally its last leader. Otherwise [`NO_LEADER`].
     pub last_known_leader: i32,
-    /// The members of `replicas` whose log is known to be lost or corrupt, until they rejoin the ISR. Only an unclean
-    /// election can choose them, and only if no other replica is available.
+    /// The members of `replicas` whose log is known to be lost or corrupt, until they rejoin the
+    /// ISR. Only an unclean election can choose them, and only if no other replica is available.
     pub lost_replicas: BrokerIds,
     /// The members of `replicas` that an ongoing reassignment adds.
     pub adding_replicas: BrokerIds,
     /// The members of `replicas` that an ongoing reassignment removes.
     pub removing_replicas: BrokerIds,
-    /// The last event after which the log may differ from the bucket. Only clusters with a bucket record it.
+    /// The last event after which the log may differ from the bucket. Only clusters with a bucket
+    /// record it.
     pub reset: Option<LogReset>,
     /// Whether the [balancer](crate::balancer) started the ongoing reassignment.
     pub is_balancing: bool,
@@ -67,8 +71,8 @@ pub struct LogReset {
 }
 
 impl PartitionState {
-    /// Derives the state of a partition whose only replica is on broker `leader`, in the given generation (process
-    /// run).
+    /// Derives the state of a partition whose only replica is on broker `leader`, in the given
+    /// generation (process run).
     #[inline]
     pub fn unreplicated(topic: &Topic, partition: i32, generation: u64, leader: i32) -> Self {
         let epoch = leader_epoch(topic, partition, generation);
@@ -186,7 +190,8 @@ fn decode_ids(from: &mut Reader<'_>) -> Result<BrokerIds, DecodeError> {
     (0..from.count(4)?).map(|_| from.i32()).collect()
 }
 
-/// Derives a leader epoch from the generation, so that it increases on every restart without a write per partition.
+/// Derives a leader epoch from the generation, so that it increases on every restart without a
+/// write per partition.
 fn leader_epoch(topic: &Topic, partition: i32, generation: u64) -> i32 {
     if let Some(origin) = &topic.origin {
         return origin.leader_epoch(partition, generation);

@@ -16,7 +16,8 @@ use std::sync::Arc;
 use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
-/// The record format version. A format change takes the next number; older versions must stay readable.
+/// The record format version. A format change takes the next number; older versions must stay
+/// readable.
 const VERSION: u8 = 1;
 
 /// The byte that identifies each kind of record. These numbers are stored, so they never change.
@@ -101,8 +102,8 @@ pub enum MetadataRecord {
         /// The source topic and the mirroring state.
         origin: Arc<Origin>,
     },
-    /// Sets a mirror topic's origin (its source topic and mirroring state). Adds partitions if the origin has leader
-    /// epochs for more partitions than the topic has.
+    /// Sets a mirror topic's origin (its source topic and mirroring state). Adds partitions if the
+    /// origin has leader epochs for more partitions than the topic has.
     SetOrigin {
         /// The topic's ID.
         id: Uuid,
@@ -123,8 +124,8 @@ pub enum MetadataRecord {
         /// All of its dynamic values.
         values: BTreeMap<String, String>,
     },
-    /// Replaces the states of some partitions of a topic in a cluster. A new partition gets its first state in the same
-    /// batch of records that creates it.
+    /// Replaces the states of some partitions of a topic in a cluster. A new partition gets its
+    /// first state in the same batch of records that creates it.
     SetPartitionStates {
         /// The topic's ID.
         id: Uuid,
@@ -138,8 +139,8 @@ pub enum MetadataRecord {
         /// The level.
         level: i16,
     },
-    /// Begins or finishes the removal of a topic's objects from remote storage. The record that begins it directly
-    /// precedes the topic's `DeleteTopic`.
+    /// Begins or finishes the removal of a topic's objects from remote storage. The record that
+    /// begins it directly precedes the topic's `DeleteTopic`.
     SetRemoteDeletion {
         /// The topic's ID.
         id: Uuid,

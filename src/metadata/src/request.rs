@@ -1,7 +1,7 @@
 //! Requests to the controller and their responses.
 //!
-//! Both are plain data, so they can be sent to whichever thread or node runs the controller. A request carries the new
-//! topic IDs and the current time that it needs.
+//! Both are plain data, so they can be sent to whichever thread or node runs the controller. A
+//! request carries the new topic IDs and the current time that it needs.
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,7 +25,8 @@ use crate::{
     SourceTopic, TopicKey, Upsertion,
 };
 
-/// The number of journal marks that count as one item in [`ControllerRequest::has_more_items_than`].
+/// The number of journal marks that count as one item in
+/// [`ControllerRequest::has_more_items_than`].
 const MARKS_PER_ITEM: usize = 16;
 
 /// One kind of [`ControllerRequest`], with the type of its response.
@@ -37,7 +38,8 @@ pub trait ControllerCall: Into<ControllerRequest> {
     fn extract_response(response: ControllerResponse) -> Option<Self::Response>;
 }
 
-/// Defines [`ControllerRequest`], [`ControllerResponse`] and the [`ControllerCall`] implementations from one table.
+/// Defines [`ControllerRequest`], [`ControllerResponse`] and the [`ControllerCall`] implementations
+/// from one table.
 macro_rules! controller_calls {
     ($($name:ident($request:ident) -> $response:ty;)*) => {
         /// A request for [`Controller::handle`](crate::Controller::handle).
@@ -125,8 +127,8 @@ controller_calls! {
 }
 
 impl ControllerResponse {
-    /// Returns whether this is the kind of response that `request` calls for, and has the results that callers rely on.
-    /// A response from another node must pass this check before it is used.
+    /// Returns whether this is the kind of response that `request` calls for, and has the results
+    /// that callers rely on. A response from another node must pass this check before it is used.
     pub fn is_response_to(&self, request: &ControllerRequest) -> bool {
         use ControllerRequest as Request;
         match (self, request) {
@@ -160,8 +162,9 @@ impl ControllerResponse {
 }
 
 impl ControllerRequest {
-    /// Returns whether handling the request involves more than `limit` items, such as topics, configuration entries or
-    /// ACLs. Takes time proportional to `limit` at most, however large the request is.
+    /// Returns whether handling the request involves more than `limit` items, such as topics,
+    /// configuration entries or ACLs. Takes time proportional to `limit` at most, however large the
+    /// request is.
     pub fn has_more_items_than(&self, limit: usize, image: &MetadataImage) -> bool {
         match self {
             Self::CreateTopics(request) => {
@@ -253,8 +256,9 @@ pub struct FinishRemoteDeletionsRequest {
     pub topic_ids: Vec<Uuid>,
 }
 
-/// A leader's request to record what diskless partitions have stored. The response says for each update, in order,
-/// whether it was accepted. Requires [support](MetadataImage::supports_journal_marks) by all nodes.
+/// A leader's request to record what diskless partitions have stored. The response says for each
+/// update, in order, whether it was accepted. Requires
+/// [support](MetadataImage::supports_journal_marks) by all nodes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SetJournalMarksRequest {
     /// The new marks. If a partition has several updates, the last accepted update counts.
@@ -279,7 +283,8 @@ pub struct AlterConfigsRequest {
     pub validate_only: bool,
 }
 
-/// A request for a block of [`PRODUCER_ID_BLOCK`](crate::PRODUCER_ID_BLOCK) producer IDs. The response is the first ID.
+/// A request for a block of [`PRODUCER_ID_BLOCK`](crate::PRODUCER_ID_BLOCK) producer IDs. The
+/// response is the first ID.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AllocateProducerIdsRequest;
 
@@ -322,7 +327,8 @@ pub struct CreateTokenRequest {
     pub token: Token,
 }
 
-/// A request to renew or expire a delegation token. The response is the new expiry as Unix time in ms.
+/// A request to renew or expire a delegation token. The response is the new expiry as Unix time in
+/// ms.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SetTokenExpiryRequest {
     /// The token's ID.
@@ -342,7 +348,8 @@ pub struct RemoveExpiredTokensRequest {
     pub now_ms: i64,
 }
 
-/// A request to change mirror topics. A topic that is named by ID is ignored if it is no longer in the expected phase.
+/// A request to change mirror topics. A topic that is named by ID is ignored if it is no longer in
+/// the expected phase.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum MirrorRequest {
     /// Creates a mirror, or updates its partitions and configuration to match its source.

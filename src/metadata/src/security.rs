@@ -1,6 +1,7 @@
 //! Security metadata: SCRAM credentials, ACLs, quotas and delegation tokens.
 //!
-//! This module defines how they are stored in the metadata log and in snapshots. `tailwater_security` interprets them.
+//! This module defines how they are stored in the metadata log and in snapshots.
+//! `tailwater_security` interprets them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,10 +37,11 @@ pub struct Security {
     pub(super) acl_usage: Usage,
     pub(super) credential_usage: Usage,
     pub(super) quota_usage: Usage,
-    /// The distinct salt lengths and iteration counts of the stored credentials. Unknown users get decoy credentials
-    /// that imitate these.
+    /// The distinct salt lengths and iteration counts of the stored credentials. Unknown users get
+    /// decoy credentials that imitate these.
     shapes: Arc<BTreeSet<(Scram, Shape)>>,
-    /// The secret from which decoy salts for unknown users are derived. Set with the first credential.
+    /// The secret from which decoy salts for unknown users are derived. Set with the first
+    /// credential.
     secret: [u8; SECRET_BYTES],
 }
 
@@ -88,15 +90,17 @@ pub enum SecurityRecord {
 }
 
 impl Security {
-    /// Looks up the account of a user. An unknown user gets a decoy that resembles the existing credentials.
+    /// Looks up the account of a user. An unknown user gets a decoy that resembles the existing
+    /// credentials.
     pub fn account(&self, user: &str, mechanism: Scram) -> Account {
         let credential = self.credentials.get(&(Arc::from(user), mechanism));
         if let (Some(principal), Some(credential)) = (Principal::user(user), credential) {
             return Account::Known(principal, credential.clone());
         }
 
-        // Imitate the salt length and iteration count of an existing credential. The choice depends on a keyed hash of
-        // the user name, so that repeated attempts get the same answer, as they would for a real user.
+        // Imitate the salt length and iteration count of an existing credential. The choice depends
+        // on a keyed hash of the user name, so that repeated attempts get the same answer, as they
+        // would for a real user.
         let shapes: Vec<&Shape> = self
             .shapes
             .iter()
@@ -170,7 +174,8 @@ impl Security {
         }
     }
 
-    /// Inserts or removes each ACL with `update`, and adjusts the usage for the ACLs that it really added or removed.
+    /// Inserts or removes each ACL with `update`, and adjusts the usage for the ACLs that it really
+    /// added or removed.
     fn update_acls(&mut self, acls: &[Acl], update: fn(&mut Acls, &Acl)) {
         for acl in acls {
             let before = self.acls.len();

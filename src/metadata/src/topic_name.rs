@@ -34,7 +34,8 @@ fn is_legal(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-')
 }
 
-/// Returns a key that is equal for colliding names. Kafka treats '.' and '_' as the same, because its metric names do.
+/// Returns a key that is equal for colliding names. Kafka treats '.' and '_' as the same, because
+/// its metric names do.
 pub(crate) fn collision_key(name: &str) -> String {
     name.replace('.', "_")
 }

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use uuid::Uuid;
 
-/// A request's topic after lookup by `MetadataImage::resolve_name` or `resolve_id`. It omits the name: results are in
-/// request order, so the caller still has it.
+/// A request's topic after lookup by `MetadataImage::resolve_name` or `resolve_id`. It omits the
+/// name: results are in request order, so the caller still has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicTarget {
     /// The topic's id.
@@ -16,7 +16,8 @@ pub enum TopicTarget {
     UnknownId,
     /// The principal is not authorized for the topic, whether or not it exists.
     Denied,
-    /// The principal is not authorized for the request's transactional ID, so the whole request is rejected.
+    /// The principal is not authorized for the request's transactional ID, so the whole request is
+    /// rejected.
     DeniedTransaction,
 }
 

@@ -40,8 +40,8 @@ pub fn with_serve_flags(command: Command, service_keys: &'static [Key]) -> Comma
     CommandLine::augment(command, service_keys).arg(secure())
 }
 
-/// Runs the command `name`, or returns `None` if it is `serve` or not one of these commands. The error is a message for
-/// the user. A usage error exits the process.
+/// Runs the command `name`, or returns `None` if it is `serve` or not one of these commands. The
+/// error is a message for the user. A usage error exits the process.
 pub fn run(
     name: &str,
     matches: &ArgMatches,

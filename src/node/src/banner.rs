@@ -13,8 +13,9 @@ use tailwater_server::{ClusterInfo, ListenerInfo, PollMode, RunningServer, Shard
 use tailwater_shards::SkippedEngine;
 use tailwater_terminal::{build_line, service_lines, version};
 
-/// Formats the banner: listeners, shards and their CPUs, I/O engine, poll mode, memory, data directory, admin API
-/// and service addresses, configuration keys that have no effect, and the recovery summary.
+/// Formats the banner: listeners, shards and their CPUs, I/O engine, poll mode, memory, data
+/// directory, admin API and service addresses, configuration keys that have no effect, and the
+/// recovery summary.
 pub(crate) fn startup_banner(
     running: &RunningServer,
     admin: Option<String>,
@@ -124,8 +125,8 @@ fn cluster(info: &ClusterInfo) -> String {
     )
 }
 
-/// Explains why each preferred I/O engine is not used, and how to enable it. Engines that failed for the same reason,
-/// such as a seccomp filter, share their lines.
+/// Explains why each preferred I/O engine is not used, and how to enable it. Engines that failed
+/// for the same reason, such as a seccomp filter, share their lines.
 fn skipped_engine_lines(skipped: &[SkippedEngine]) -> String {
     let has_same_reason = |first: &SkippedEngine, second: &SkippedEngine| {
         first.reason.to_string() == second.reason.to_string()
@@ -142,8 +143,8 @@ fn skipped_engine_lines(skipped: &[SkippedEngine]) -> String {
     lines
 }
 
-/// Formats a listener's address, advertised address and protocol, and one line for each shard's own port
-/// (`shard-direct`).
+/// Formats a listener's address, advertised address and protocol, and one line for each shard's own
+/// port (`shard-direct`).
 fn listener(info: &ListenerInfo) -> String {
     let advertised = match &info.advertised {
         Some(advertised) => format!("advertised as {advertised}"),
@@ -171,7 +172,8 @@ fn listener(info: &ListenerInfo) -> String {
     )
 }
 
-/// Returns a warning line if a listener binds a wildcard address, as in a container, but advertises a loopback address.
+/// Returns a warning line if a listener binds a wildcard address, as in a container, but advertises
+/// a loopback address.
 fn loopback_warning(info: &ListenerInfo) -> String {
     // With `shard-direct` the listener advertises nothing itself, so check the first shard's
     // address.

@@ -1,4 +1,5 @@
-//! The names, labels and help texts of the metrics that the server collects from its shards. See `docs/metrics.md`.
+//! The names, labels and help texts of the metrics that the server collects from its shards. See
+//! `docs/metrics.md`.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Starts a broker in another program's process, for the `tailwater` library. It validates settings like `serve`, but
-//! reads no environment and sets up no logging, signal handlers or panic hook.
+//! Starts a broker in another program's process, for the `tailwater` library. It validates settings
+//! like `serve`, but reads no environment and sets up no logging, signal handlers or panic hook.
 
 use tailwater_admin::Admin;
 use tailwater_server::{RunningServer, Server};

@@ -1,7 +1,8 @@
 //! A broker as a process or inside one, and the commands that work on its host, files and bucket.
 //!
-//! `boot` converts settings to the server's configuration. [`Node`] runs the result as `tailwater serve` does, and
-//! [`embedded`] in another program. This crate does not depend on the client commands or the services.
+//! `boot` converts settings to the server's configuration. [`Node`] runs the result as
+//! `tailwater serve` does, and [`embedded`] in another program. This crate does not depend on the
+//! client commands or the services.
 //!
 //! ```no_run
 //! let line = tailwater_settings::CommandLine::default();

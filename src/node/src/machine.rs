@@ -27,8 +27,9 @@ pub(crate) fn host_name() -> String {
     }
 }
 
-/// Returns the default shard count: one per CPU, within the cgroup's quota. Spinning shards leave one CPU free, because
-/// they would otherwise starve the kernel's interrupt handling and worker threads.
+/// Returns the default shard count: one per CPU, within the cgroup's quota. Spinning shards leave
+/// one CPU free, because they would otherwise starve the kernel's interrupt handling and worker
+/// threads.
 pub(crate) fn shards_default(spinning: bool) -> u16 {
     let shards = shards::default_shards().unwrap_or(1);
     if spinning {
@@ -38,8 +39,8 @@ pub(crate) fn shards_default(spinning: bool) -> u16 {
     }
 }
 
-/// Returns the default memory budget: half of the host's or cgroup's memory, at most 4 GiB or 640 MiB per shard,
-/// whichever is more.
+/// Returns the default memory budget: half of the host's or cgroup's memory, at most 4 GiB or 640
+/// MiB per shard, whichever is more.
 pub(crate) fn memory_bytes_default(shards: usize) -> u64 {
     let least = [machine_memory_bytes(), cgroup_memory_bytes()]
         .into_iter()
@@ -53,12 +54,12 @@ pub(crate) fn memory_bytes_default(shards: usize) -> u64 {
     (available_bytes / 2).min(budget_bytes_max)
 }
 
-/// File descriptors reserved for the broker as a whole, such as for io_uring rings and the data directory's `root`
-/// file.
+/// File descriptors reserved for the broker as a whole, such as for io_uring rings and the data
+/// directory's `root` file.
 const BROKER_RESERVED_FILES: u64 = 64;
 
-/// File descriptors reserved per shard: up to 128 for the read cache, 64 for the appends that bypass the WAL, and 32 for
-/// other files being written.
+/// File descriptors reserved per shard: up to 128 for the read cache, 64 for the appends that
+/// bypass the WAL, and 32 for other files being written.
 const SHARD_RESERVED_FILES: u64 = 224;
 
 /// The size of a WAL file. Files are larger if the WAL would otherwise have more than seven.

@@ -17,7 +17,8 @@ pub(crate) struct Monitoring {
 }
 
 impl Monitoring {
-    /// Starts the admin API, which reports "starting" until the broker is serving. The error is a message for the user.
+    /// Starts the admin API, which reports "starting" until the broker is serving. The error is a
+    /// message for the user.
     pub(crate) fn start(
         address: Option<SocketAddr>,
         auth: AdminAuth,

@@ -3,10 +3,12 @@
 use std::backtrace::Backtrace;
 use std::io::Write;
 
-/// Makes every later panic, on any thread, print its message and a backtrace and then abort the process.
+/// Makes every later panic, on any thread, print its message and a backtrace and then abort the
+/// process.
 ///
-/// A panic can leave a shard's state half changed, so the broker must not go on. A hook does this instead of
-/// `panic = "abort"` so that all profiles behave alike, and so that code outside the broker can still unwind.
+/// A panic can leave a shard's state half changed, so the broker must not go on. A hook does this
+/// instead of `panic = "abort"` so that all profiles behave alike, and so that code outside the
+/// broker can still unwind.
 pub(crate) fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();
@@ -42,7 +44,8 @@ mod tests {
         let child = Command::new(std::env::current_exe().unwrap())
             .arg("panic_aborts_even_where_it_would_be_caught")
             .env(IS_CHILD, "1")
-            // Run in a temporary directory, because the abort may write a core file to the working directory.
+            // Run in a temporary directory, because the abort may write a core file to the working
+            // directory.
             .current_dir(directory.path())
             .output()
             .unwrap();

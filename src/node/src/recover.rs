@@ -40,13 +40,15 @@ const COLUMNS: [Column; 5] = [
 /// The arguments of `cluster recover`.
 #[derive(Debug, Args)]
 pub struct Recover {
-    /// Data directory of the surviving node, which must be stopped. If several survive, choose the one with the highest metadata version
+    /// Data directory of the surviving node, which must be stopped. If several survive, choose the
+    /// one with the highest metadata version
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
     /// WAL directory, if the node has a separate one
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
-    /// Skip the verification, which reads the whole data directory, and recover even if the data is damaged
+    /// Skip the verification, which reads the whole data directory, and recover even if the data is
+    /// damaged
     #[arg(long)]
     skip_verify: bool,
     #[command(flatten)]

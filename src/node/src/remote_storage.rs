@@ -13,12 +13,12 @@ use tailwater_tiered::{Bucket, RemoteConfig, RemoteError};
 
 use crate::offline::run_on_shard;
 
-/// Opens the store at `url` without sending it a request. Call it off the shards: the store's threads get the caller's
-/// CPU affinity.
+/// Opens the store at `url` without sending it a request. Call it off the shards: the store's
+/// threads get the caller's CPU affinity.
 ///
 /// # Errors
-/// The URL or the provider's environment variables are invalid, or the build lacks the `cloud` feature. The message
-/// does not repeat the URL, into which a user may have put credentials.
+/// The URL or the provider's environment variables are invalid, or the build lacks the `cloud`
+/// feature. The message does not repeat the URL, into which a user may have put credentials.
 pub(crate) fn open(url: &str) -> Result<Arc<dyn ObjectStore>, String> {
     match url.split_once("://") {
         Some(("file", path)) if path.starts_with('/') => Ok(Arc::new(DirectoryStore::new(path))),
@@ -35,8 +35,8 @@ pub(crate) fn open(url: &str) -> Result<Arc<dyn ObjectStore>, String> {
     }
 }
 
-/// Checks that the bucket can be listed and, for a read-only broker, that its metadata backup can be loaded. Writes
-/// nothing. The error is a message for the user.
+/// Checks that the bucket can be listed and, for a read-only broker, that its metadata backup can
+/// be loaded. Writes nothing. The error is a message for the user.
 pub(crate) fn check_readable(
     remote: &RemoteConfig,
     keys: Option<&MasterKeys>,
@@ -102,7 +102,8 @@ fn check_not_prerelease(remote: &RemoteConfig) -> Result<(), String> {
     }
 }
 
-/// Parses a cluster ID, either in Kafka's base64 form or as the UUID that names the cluster's prefix in a bucket.
+/// Parses a cluster ID, either in Kafka's base64 form or as the UUID that names the cluster's
+/// prefix in a bucket.
 pub(crate) fn parse_cluster_id(text: &str) -> Result<uuid::Uuid, String> {
     use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
     let from_base64 = || uuid::Uuid::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(text).ok()?).ok();

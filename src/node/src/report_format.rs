@@ -30,7 +30,8 @@ pub(crate) fn json_rows(columns: &[Column], rows: &[Row]) -> Value {
         .collect()
 }
 
-/// Writes to standard output. A reader such as `head` may close the pipe early; any other failure ends the process.
+/// Writes to standard output. A reader such as `head` may close the pipe early; any other failure
+/// ends the process.
 pub(crate) fn print_output(text: &str) {
     if let Err(error) = io::stdout().write_all(text.as_bytes())
         && error.kind() != io::ErrorKind::BrokenPipe

@@ -47,7 +47,8 @@ const UNVERIFIED_END: &str = "the end of diskless topics is unverified: the buck
 /// The arguments of `restore`.
 #[derive(Debug, Args)]
 pub struct Restore {
-    /// The lost cluster's --remote-storage URL. Without --topic, the restore takes over the bucket, so the old cluster can no longer upload to it
+    /// The lost cluster's --remote-storage URL. Without --topic, the restore takes over the bucket,
+    /// so the old cluster can no longer upload to it
     url: String,
     /// Data directory to create. It must be empty or hold an interrupted restore
     #[arg(long, value_name = "DIR", required_unless_present_any = ["dry_run", "topic"])]
@@ -55,7 +56,8 @@ pub struct Restore {
     /// Make the directory the first node of a cluster, whose other voters start empty
     #[arg(long)]
     cluster: bool,
-    /// Restore only this topic, to --data-dir or to the running cluster at -b. This only reads the bucket
+    /// Restore only this topic, to --data-dir or to the running cluster at -b. This only reads the
+    /// bucket
     #[arg(long, value_name = "NAME", conflicts_with = "cluster")]
     topic: Option<String>,
     /// Name of the topic in the running cluster [default: its former name]
@@ -77,7 +79,8 @@ pub struct Restore {
     cluster_id: Option<Uuid>,
     #[command(flatten)]
     keys: KeyArgs,
-    /// End a diskless partition at a missing or corrupt journal object, and lose its later records permanently
+    /// End a diskless partition at a missing or corrupt journal object, and lose its later records
+    /// permanently
     #[arg(long)]
     accept_journal_loss: bool,
     /// Show what would be restored, without writing anything. Needs no --data-dir
@@ -205,7 +208,8 @@ impl Restore {
         })
     }
 
-    /// Returns the command that starts a broker on the restored directory. The master key is a placeholder.
+    /// Returns the command that starts a broker on the restored directory. The master key is a
+    /// placeholder.
     fn serve_command(&self, data_dir: &Path, is_encrypted: bool) -> String {
         let mut command = format!(
             "tailwater serve --data-dir {} --node-id {}",
@@ -361,7 +365,8 @@ fn format_time(unix_ms: i64) -> String {
     time.map_or_else(|_| unix_ms.to_string(), |time| format!("{time:.3}"))
 }
 
-/// Returns the partitions for the table. It omits the empty ones of internal topics, of which there are dozens.
+/// Returns the partitions for the table. It omits the empty ones of internal topics, of which there
+/// are dozens.
 fn listed_partitions(report: &RestoreReport) -> impl Iterator<Item = &RestoredPartition> {
     let is_internal = |topic: &str| matches!(topic, OFFSETS_TOPIC | TRANSACTIONS_TOPIC);
     report

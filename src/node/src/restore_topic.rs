@@ -1,7 +1,9 @@
-//! `tailwater restore URL --topic NAME -b HOST`: produces one topic's committed records to a running cluster.
+//! `tailwater restore URL --topic NAME -b HOST`: produces one topic's committed records to a
+//! running cluster.
 //!
-//! The target sees an ordinary idempotent producer. It therefore authorizes, replicates and encrypts the records as
-//! usual, and none of the old cluster's producer IDs and leader epochs reach it.
+//! The target sees an ordinary idempotent producer. It therefore authorizes, replicates and
+//! encrypts the records as usual, and none of the old cluster's producer IDs and leader epochs
+//! reach it.
 
 use std::sync::Arc;
 
@@ -74,8 +76,8 @@ impl TargetTopic {
     }
 }
 
-/// Copies `backup` to the topic `name`, which must be missing or empty, and returns a row of [`COLUMNS`] for each
-/// partition. The client blocks the shard, which has nothing else to do.
+/// Copies `backup` to the topic `name`, which must be missing or empty, and returns a row of
+/// [`COLUMNS`] for each partition. The client blocks the shard, which has nothing else to do.
 pub(crate) async fn copy_topic(
     backup: &TopicBackup,
     mut client: BlockingClient,
@@ -275,7 +277,8 @@ impl TopicCopy {
 
     fn rows(&self) -> Vec<Row> {
         let row = |(index, progress): (usize, &PartitionProgress)| -> Row {
-            // The copy starts at offset 0, so the offsets are unchanged if the old ones had no gaps.
+            // The copy starts at offset 0, so the offsets are unchanged if the old ones had no
+            // gaps.
             let has_same_offsets = progress
                 .last_offset
                 .is_none_or(|last| last + 1 == progress.records);

@@ -25,7 +25,8 @@ use crate::monitoring::Monitoring;
 use crate::offline::run_on_shard;
 use crate::{admin_views, banner, boot, doctor, panic_hook, remote_storage, secure};
 
-/// By the shells' convention, a process that a signal ends exits with this plus the signal's number.
+/// By the shells' convention, a process that a signal ends exits with this plus the signal's
+/// number.
 const SIGNAL_EXIT_CODE_BASE: i32 = 128;
 
 /// A broker with a valid configuration, before it starts.
@@ -36,9 +37,11 @@ pub struct Node {
     pub config: ServerConfig,
     /// The protection of the admin API.
     pub admin_auth: AdminAuth,
-    /// The name and URL of each service that runs beside the broker, for the banner and the admin API.
+    /// The name and URL of each service that runs beside the broker, for the banner and the admin
+    /// API.
     pub service_urls: Vec<(String, String)>,
-    /// Whether SIGHUP stops the broker. It does not by default, because a broker may be meant to outlive its terminal.
+    /// Whether SIGHUP stops the broker. It does not by default, because a broker may be meant to
+    /// outlive its terminal.
     pub stops_on_hangup: bool,
     admin_address: Option<SocketAddr>,
     otlp: Option<OtlpConfig>,
@@ -75,7 +78,8 @@ fn check_root_file(settings: &Settings) -> Result<(), String> {
 }
 
 impl Node {
-    /// Loads and validates the settings. With `secure`, the first call generates certificates and an admin user.
+    /// Loads and validates the settings. With `secure`, the first call generates certificates and
+    /// an admin user.
     ///
     /// # Errors
     /// A setting is invalid. The error is a message for the user.
@@ -198,7 +202,8 @@ impl RunningNode {
         self.monitoring.admin_address()
     }
 
-    /// Prints the banner. Start everything else first, because a script that waits for it may stop the broker at once.
+    /// Prints the banner. Start everything else first, because a script that waits for it may stop
+    /// the broker at once.
     pub fn print_banner(&self) {
         print_banner(&banner::startup_banner(
             &self.server,
@@ -209,8 +214,8 @@ impl RunningNode {
         print_banner(&self.next_steps);
     }
 
-    /// Waits until the broker has stopped. Then calls `on_stopped`, while the admin API and an in-memory data directory
-    /// still exist.
+    /// Waits until the broker has stopped. Then calls `on_stopped`, while the admin API and an
+    /// in-memory data directory still exist.
     ///
     /// # Errors
     /// The broker failed. The error is a message for the user.
@@ -224,9 +229,9 @@ impl RunningNode {
     }
 }
 
-/// Makes SIGTERM and SIGINT exit the process immediately while the returned flag is set, that is, during startup. The
-/// next startup replays the WAL. An explicit handler is needed because in a container the broker runs as PID 1, for
-/// which the kernel applies no default signal action.
+/// Makes SIGTERM and SIGINT exit the process immediately while the returned flag is set, that is,
+/// during startup. The next startup replays the WAL. An explicit handler is needed because in a
+/// container the broker runs as PID 1, for which the kernel applies no default signal action.
 fn exit_on_signal_during_startup() -> std::io::Result<Arc<AtomicBool>> {
     let is_starting = Arc::new(AtomicBool::new(true));
     for signal in [SIGTERM, SIGINT] {
@@ -239,13 +244,14 @@ fn exit_on_signal_during_startup() -> std::io::Result<Arc<AtomicBool>> {
     Ok(is_starting)
 }
 
-/// Registers SIGUSR1 so that it no longer kills the process. A signal received during startup is handled afterwards.
+/// Registers SIGUSR1 so that it no longer kills the process. A signal received during startup is
+/// handled afterwards.
 fn signals() -> std::io::Result<Signals> {
     Signals::new([SIGUSR1])
 }
 
-/// Spawns the signal thread. SIGTERM or SIGINT starts a graceful shutdown, and a second one exits immediately. SIGUSR1
-/// logs the counters.
+/// Spawns the signal thread. SIGTERM or SIGINT starts a graceful shutdown, and a second one exits
+/// immediately. SIGUSR1 logs the counters.
 fn listen(
     mut signals: Signals,
     shutdown: Shutdown,

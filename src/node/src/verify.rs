@@ -16,8 +16,8 @@ use crate::encryption::KeyArgs;
 use crate::offline::run_on_shard;
 use crate::report_format::print_line;
 
-/// Verifies a data directory without modifying it. Returns an error if problems are found, so that scripts can detect
-/// them.
+/// Verifies a data directory without modifying it. Returns an error if problems are found, so that
+/// scripts can detect them.
 pub(crate) fn verify(
     dir: &Path,
     wal_dir: Option<&Path>,
@@ -85,7 +85,8 @@ fn print_text(report: &VerifyReport) {
     }
 }
 
-/// Returns a function that shows the verified and total bytes. The bar is erased when its last clone is dropped.
+/// Returns a function that shows the verified and total bytes. The bar is erased when its last
+/// clone is dropped.
 fn progress_bar() -> impl Fn(u64, u64) + Clone + Send + Sync {
     let progress = Arc::new(Progress::bytes("verifying", Some(0)));
     move |done_bytes, total_bytes| {

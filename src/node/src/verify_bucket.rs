@@ -50,7 +50,8 @@ impl Findings {
     }
 }
 
-/// Verifies a bucket without modifying it. Returns an error if problems are found; orphans are not problems.
+/// Verifies a bucket without modifying it. Returns an error if problems are found; orphans are not
+/// problems.
 ///
 /// If `target` is explicit, diskless topics are compared with that cluster.
 pub(crate) fn verify(
@@ -184,8 +185,8 @@ async fn check(
     };
     let report = bucket.verify_with_deletions(&is_deleted).await?;
 
-    // Look for missing manifests only now, so that the leaders of a new topic have had time to write
-    // them.
+    // Look for missing manifests only now, so that the leaders of a new topic have had time to
+    // write them.
     let mut backup_problems = Vec::from_iter(backup_problem);
     for topic in &diskless {
         let absent = bucket
@@ -233,7 +234,8 @@ async fn check(
     })
 }
 
-/// Describes the partitions that would be restored empty. The bucket does not show whether they ever had records.
+/// Describes the partitions that would be restored empty. The bucket does not show whether they
+/// ever had records.
 async fn find_empty_topics(
     bucket: &Bucket,
     backup: &MetadataBackup,

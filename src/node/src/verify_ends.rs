@@ -1,7 +1,8 @@
 //! The comparison of diskless partitions in a bucket with their running cluster.
 //!
-//! A bucket that has lost its newest journal objects looks like an earlier, valid one. But a high watermark covers only
-//! records that were in the bucket, so the bucket must reach every high watermark that was requested before it was read.
+//! A bucket that has lost its newest journal objects looks like an earlier, valid one. But a high
+//! watermark covers only records that were in the bucket, so the bucket must reach every high
+//! watermark that was requested before it was read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,7 +53,8 @@ impl HighWatermarks {
         Ok(Self(topics.collect()))
     }
 
-    /// Returns whether a topic that [`Self::load`] has omitted may exist, because the user lacks a permission. Blocks.
+    /// Returns whether a topic that [`Self::load`] has omitted may exist, because the user lacks a
+    /// permission. Blocks.
     pub(crate) fn is_hidden(target: &Target, name: &str, id: Uuid) -> anyhow::Result<bool> {
         let cluster = block_on(target.connect()?.describe(Some(&[name])))?;
         let denied = ErrorCode::TopicAuthorizationFailed.code();

@@ -18,7 +18,8 @@ pub enum Acks {
     Leader,
     /// acks=all (-1).
     All,
-    /// Internal and transactional writes, which must survive a power loss regardless of the topic's configuration.
+    /// Internal and transactional writes, which must survive a power loss regardless of the topic's
+    /// configuration.
     Durable,
 }
 

@@ -37,8 +37,8 @@ pub struct AppendedBatch {
     pub base_offset: i64,
     /// The offset after the batch's last record.
     pub end_offset: i64,
-    /// Whether the batch is a retry that was not appended again. The offsets are then those of the original, which
-    /// may not be committed yet.
+    /// Whether the batch is a retry that was not appended again. The offsets are then those of the
+    /// original, which may not be committed yet.
     pub is_duplicate: bool,
 }
 
@@ -46,8 +46,8 @@ impl Partition {
     /// Appends a client's validated batch, unless it is a duplicate (KIP-98).
     ///
     /// # Errors
-    /// Fails if the partition is unavailable or not led here, if the batch does not fit its producer's state, or if
-    /// storage rejects it.
+    /// Fails if the partition is unavailable or not led here, if the batch does not fit its
+    /// producer's state, or if storage rejects it.
     #[inline]
     pub fn append_as_leader(
         &self,
@@ -146,10 +146,12 @@ impl Partition {
         self.producers().rejected(header);
     }
 
-    /// Appends a batch that a coordinator built, without checking sequences. `now_ms` is in Unix ms.
+    /// Appends a batch that a coordinator built, without checking sequences. `now_ms` is in Unix
+    /// ms.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable or not led here, if its ISR is too small, or if storage rejects the batch.
+    /// Fails if the partition is unavailable or not led here, if its ISR is too small, or if
+    /// storage rejects the batch.
     pub fn append_internal(
         &self,
         batch: Bytes,
@@ -166,12 +168,12 @@ impl Partition {
         Ok(appended)
     }
 
-    /// Appends a marker that commits or aborts a producer's transaction, unless it is a duplicate. `now_ms` is in Unix
-    /// ms.
+    /// Appends a marker that commits or aborts a producer's transaction, unless it is a duplicate.
+    /// `now_ms` is in Unix ms.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable or not led here, if the marker's producer or coordinator epoch is stale,
-    /// or if storage rejects it.
+    /// Fails if the partition is unavailable or not led here, if the marker's producer or
+    /// coordinator epoch is stale, or if storage rejects it.
     pub fn append_marker(
         &self,
         marker: &TxnMarker,
@@ -243,8 +245,8 @@ impl Partition {
         self.producers().check_may_extend(producer_id, epoch, guard)
     }
 
-    /// Returns whether this replica leads and the producer has an open transaction in the given epoch. Its further
-    /// batches then need no verification, because a marker is certain to follow.
+    /// Returns whether this replica leads and the producer has an open transaction in the given
+    /// epoch. Its further batches then need no verification, because a marker is certain to follow.
     pub fn has_open_transaction(&self, producer_id: i64, epoch: i16) -> bool {
         self.is_leader() && self.producers().has_open_transaction(producer_id, epoch)
     }

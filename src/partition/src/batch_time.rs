@@ -1,4 +1,5 @@
-//! The timestamp of the oldest record that a consumer has yet to read, for the consumer lag metrics.
+//! The timestamp of the oldest record that a consumer has yet to read, for the consumer lag
+//! metrics.
 
 use tailwater_record::{BatchHeader, HEADER_BYTES};
 use tailwater_shards::yield_now;
@@ -18,8 +19,9 @@ pub struct BatchTime {
 }
 
 impl Partition {
-    /// Returns the first batch from offset `from` up to `upto` that is not a transaction marker, or `None` if there is
-    /// none. Reads one batch at a time, from disk if necessary; the caller limits the time that this takes.
+    /// Returns the first batch from offset `from` up to `upto` that is not a transaction marker, or
+    /// `None` if there is none. Reads one batch at a time, from disk if necessary; the caller
+    /// limits the time that this takes.
     ///
     /// # Errors
     /// Fails if the records were deleted or are corrupt, or if the batch exceeds 16 MiB.

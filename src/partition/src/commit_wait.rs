@@ -29,16 +29,17 @@ pub struct FollowerAck {
 }
 
 impl Partition {
-    /// Waits until the records below `end_offset` satisfy `acks`: first in the local log, then below the high
-    /// watermark. Each partition commits independently of the others.
+    /// Waits until the records below `end_offset` satisfy `acks`: first in the local log, then
+    /// below the high watermark. Each partition commits independently of the others.
     ///
-    /// If the replica may have lost and regained the leadership since the append, `end_offset` may name other records.
-    /// Call this without an await after the append, or rule that out.
+    /// If the replica may have lost and regained the leadership since the append, `end_offset` may
+    /// name other records. Call this without an await after the append, or rule that out.
     ///
     /// # Errors
-    /// The wait fails if this replica is a follower or its leader epoch ends, if the broker shuts down, or if the
-    /// [deadline](CommitWait::with_deadline) passes. While it waits for followers, it also fails if the partition is
-    /// deleted, and with [`Acks::All`] if the ISR is too small. After any failure the records may still be committed.
+    /// The wait fails if this replica is a follower or its leader epoch ends, if the broker shuts
+    /// down, or if the [deadline](CommitWait::with_deadline) passes. While it waits for followers,
+    /// it also fails if the partition is deleted, and with [`Acks::All`] if the ISR is too small.
+    /// After any failure the records may still be committed.
     #[inline]
     pub fn wait_committed(self: &Rc<Self>, end_offset: i64, acks: Acks) -> CommitWait {
         let acks = mutant::mutate(Mutant::AckOneBeforeWrite, acks, |acks| match acks {
@@ -72,8 +73,8 @@ pub struct CommitWait {
     partition: Rc<Partition>,
     end_offset: i64,
     acks: Acks,
-    /// The partition's leadership when the wait began. Once it changes, `end_offset` may be reused for another
-    /// leader's records.
+    /// The partition's leadership when the wait began. Once it changes, `end_offset` may be reused
+    /// for another leader's records.
     leadership: Option<u32>,
     /// The latest wait for the local log.
     log_wait: Option<(DurabilityLevel, WalWait)>,
@@ -102,8 +103,8 @@ impl CommitWait {
             .is_pending()
     }
 
-    /// Looks up the WAL batch to wait for, so that its [timings](Self::wal_batch_times) are known even if it is durable
-    /// before the first poll.
+    /// Looks up the WAL batch to wait for, so that its [timings](Self::wal_batch_times) are known
+    /// even if it is durable before the first poll.
     #[inline]
     pub fn find_wal_batch(&mut self) {
         let log = self.partition.log();
@@ -113,14 +114,16 @@ impl CommitWait {
         }
     }
 
-    /// Returns the timings of the WAL batch that was awaited, or `None` if the log already had the records.
+    /// Returns the timings of the WAL batch that was awaited, or `None` if the log already had the
+    /// records.
     #[inline]
     pub fn wal_batch_times(&self) -> Option<WalBatchTimes> {
         self.log_wait.as_ref().map(|(_, wait)| wait.batch_times())
     }
 
-    /// Returns the slowest follower of a wait that has just completed, or `None` if the local log was slower than all
-    /// followers or none was awaited. If the high watermark has advanced again since, it describes that advance.
+    /// Returns the slowest follower of a wait that has just completed, or `None` if the local log
+    /// was slower than all followers or none was awaited. If the high watermark has advanced again
+    /// since, it describes that advance.
     #[inline]
     pub fn slowest_follower(&self) -> Option<FollowerAck> {
         let ack = self.partition.replica()?.last_ack;
@@ -137,7 +140,8 @@ impl CommitWait {
         self.partition.is_diskless() && self.acks.needs_followers()
     }
 
-    /// Polls the local log. The required level is computed on every poll, because `write.caching` can change.
+    /// Polls the local log. The required level is computed on every poll, because `write.caching`
+    /// can change.
     fn poll_log(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), PartitionError>> {
         if self.leadership.is_none() || self.leadership != self.partition.leadership() {
             return Poll::Ready(Err(PartitionError::WrongRole));
@@ -147,7 +151,8 @@ impl CommitWait {
         let level = self.acks.local_level(self.partition.write_caching());
         let Some(level) = level.filter(|level| level.end_offset(log) < self.end_offset) else {
             if let Some((_, wait)) = &mut self.log_wait {
-                // The wait for a batch that bypassed the WAL learns of its WAL batch only in a poll.
+                // The wait for a batch that bypassed the WAL learns of its WAL batch only in a
+                // poll.
                 _ = Pin::new(wait).poll(&mut Context::from_waker(Waker::noop()));
             }
             return Poll::Ready(Ok(()));
@@ -200,8 +205,8 @@ impl CommitWait {
         Poll::Pending
     }
 
-    /// Polls the deadline. A timer is only started if the deadline is within `horizon` of now, or if there is no
-    /// horizon.
+    /// Polls the deadline. A timer is only started if the deadline is within `horizon` of now, or
+    /// if there is no horizon.
     fn poll_deadline(
         &mut self,
         cx: &mut Context<'_>,

@@ -6,8 +6,8 @@ use std::task::Waker;
 /// Identifies one wait for a partition's high watermark.
 pub(crate) type WaiterId = u64;
 
-/// Wakers by awaited offset. Each belongs to a live [`CommitWait`](crate::CommitWait), so the limits on requests in
-/// flight bound their number.
+/// Wakers by awaited offset. Each belongs to a live [`CommitWait`](crate::CommitWait), so the
+/// limits on requests in flight bound their number.
 #[derive(Default)]
 pub(crate) struct CommitWaiters {
     wakers: BTreeMap<(i64, WaiterId), Waker>,

@@ -174,7 +174,8 @@ impl Partition {
         self.diskless.as_ref()?.stream()
     }
 
-    /// Checks that the journal, if there is one, accepts a batch. Producers leave room for transaction markers.
+    /// Checks that the journal, if there is one, accepts a batch. Producers leave room for
+    /// transaction markers.
     #[inline]
     pub(crate) fn check_journal_room(&self, is_marker: bool) -> Result<(), PartitionError> {
         let Some(diskless) = &self.diskless else {
@@ -239,7 +240,8 @@ impl Partition {
         }
     }
 
-    /// Waits until the manifest of a diskless partition has the log start offset `offset`, which the next leader adopts.
+    /// Waits until the manifest of a diskless partition has the log start offset `offset`, which
+    /// the next leader adopts.
     pub(crate) async fn wait_manifest_log_start(
         &self,
         offset: i64,

@@ -24,11 +24,12 @@ pub enum PartitionError {
     /// The records were not committed before the deadline. They may still be committed later.
     #[error("the records were not committed in time")]
     TimedOut,
-    /// The ISR is smaller than `min.insync.replicas`, or the journal is full or stalled, so nothing was appended.
+    /// The ISR is smaller than `min.insync.replicas`, or the journal is full or stalled, so nothing
+    /// was appended.
     #[error("the ISR is smaller than min.insync.replicas")]
     NotEnoughReplicas,
-    /// The ISR became smaller than `min.insync.replicas` after the append, or the journal stalled. The records may still
-    /// be committed later.
+    /// The ISR became smaller than `min.insync.replicas` after the append, or the journal stalled.
+    /// The records may still be committed later.
     #[error("the ISR became smaller than min.insync.replicas before the records were committed")]
     NotEnoughReplicasAfterAppend,
     /// The caller's leader epoch is below the partition's.
@@ -63,7 +64,8 @@ pub enum PartitionError {
         /// The log start offset.
         log_start: i64,
     },
-    /// The offset is not committed on this replica yet, or its segment was deleted locally during the read.
+    /// The offset is not committed on this replica yet, or its segment was deleted locally during
+    /// the read.
     #[error("the high watermark has not caught up yet")]
     OffsetNotAvailable,
     /// The batch or marker does not fit its producer's state.
@@ -75,8 +77,8 @@ pub enum PartitionError {
     /// A copied batch does not follow the end of the log; the message gives offsets and epochs.
     #[error("{0}")]
     OutOfOrderAppend(String),
-    /// The log is offline, the disk is full, or a disk operation failed. The message may name files, so it is for logs
-    /// and not for clients.
+    /// The log is offline, the disk is full, or a disk operation failed. The message may name
+    /// files, so it is for logs and not for clients.
     #[error("{0}")]
     Storage(String),
     /// An in-memory broker is at its size limit. The message is for clients.
@@ -116,7 +118,8 @@ pub enum ProducerError {
         /// The producer ID.
         producer_id: i64,
     },
-    /// The batch's transaction may have ended since the coordinator verified it. A retry is verified again.
+    /// The batch's transaction may have ended since the coordinator verified it. A retry is
+    /// verified again.
     #[error("the batch must be verified with the transaction coordinator again")]
     VerificationExpired,
     /// The marker came from a coordinator with a stale epoch.

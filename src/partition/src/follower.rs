@@ -15,8 +15,8 @@ use crate::{Partition, PartitionError};
 pub enum Truncation {
     /// Keeps the batches that lie entirely below this offset.
     TruncateTo(i64),
-    /// Like `TruncateTo`, but further truncation may follow, because the local log has no batch of the leader epoch
-    /// that the leader returned.
+    /// Like `TruncateTo`, but further truncation may follow, because the local log has no batch of
+    /// the leader epoch that the leader returned.
     StepTo(i64),
     /// Deletes all records and restarts the log at this offset.
     RestartAt(i64),
@@ -28,17 +28,18 @@ impl Partition {
         self.log().last_epoch()
     }
 
-    /// Announces that a fetch has returned batches of `bytes` in total, which are about to be appended. Storage then
-    /// writes a large run of small batches only once.
+    /// Announces that a fetch has returned batches of `bytes` in total, which are about to be
+    /// appended. Storage then writes a large run of small batches only once.
     pub fn expect_appends(&self, bytes: usize) {
         self.log().expect_appends(bytes);
     }
 
-    /// Appends a batch of the leader unchanged. `producer_expiration_ms` is `producer.id.expiration.ms`.
+    /// Appends a batch of the leader unchanged. `producer_expiration_ms` is
+    /// `producer.id.expiration.ms`.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable or is led here, if the batch's leader epoch is not in the local metadata
-    /// yet, or if storage rejects the batch.
+    /// Fails if the partition is unavailable or is led here, if the batch's leader epoch is not in
+    /// the local metadata yet, or if storage rejects the batch.
     pub fn append_as_follower(
         &self,
         batch: Bytes,
@@ -106,8 +107,8 @@ impl Partition {
         Ok(self.log().advance_log_start(offset)?)
     }
 
-    /// Returns the truncation needed to match the leader, in whose log leader epoch `epoch` ends at offset `end`
-    /// (KIP-279).
+    /// Returns the truncation needed to match the leader, in whose log leader epoch `epoch` ends at
+    /// offset `end` (KIP-279).
     pub fn truncation_for(&self, epoch: i32, end: i64, leader_compacts: bool) -> Truncation {
         let log = self.log();
         let log_end = self.log_end();
@@ -116,8 +117,10 @@ impl Partition {
 
         // Fetch the whole log again in two cases:
         //
-        // - The logs diverge among the remote records. The leader drops the whole remote segment, which can start below the local log start offset.
-        // - The truncated records may have superseded older records, which compaction (here or on the leader) may then have removed.
+        // - The logs diverge among the remote records. The leader drops the whole remote segment,
+        //   which can start below the local log start offset.
+        // - The truncated records may have superseded older records, which compaction (here or on
+        //   the leader) may then have removed.
         let remote_end = log.remote().map_or(0, |summary| summary.end_offset);
         let diverges_in_remote = log.has_remote_only_records() && offset < remote_end;
         let may_be_compacted = offset < log.cleaned_end() || (offset < log_end && leader_compacts);
@@ -130,12 +133,13 @@ impl Partition {
         }
     }
 
-    /// Durably truncates the log, and awaits `announce` before serving reads again, so that consumers see the new
-    /// leader epoch and validate their position (KIP-320). Not cancellation safe.
+    /// Durably truncates the log, and awaits `announce` before serving reads again, so that
+    /// consumers see the new leader epoch and validate their position (KIP-320). Not cancellation
+    /// safe.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable or not a follower. If the disk is full or the log is corrupt, the records
-    /// stay unchanged.
+    /// Fails if the partition is unavailable or not a follower. If the disk is full or the log is
+    /// corrupt, the records stay unchanged.
     pub async fn truncate<E: From<PartitionError>>(
         &self,
         truncation: Truncation,
@@ -213,7 +217,8 @@ impl Partition {
         Ok(())
     }
 
-    /// Rebuilds producer state from the last batches below `offset`, including every transaction open at that offset.
+    /// Rebuilds producer state from the last batches below `offset`, including every transaction
+    /// open at that offset.
     async fn producers_below(&self, offset: i64) -> Result<ProducerStates, PartitionError> {
         let mut producers = ProducerStates::default();
         if mutant::is(Mutant::ProducerStateNotTruncated) {

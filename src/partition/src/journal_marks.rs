@@ -1,4 +1,5 @@
-//! A diskless leader's part in recording [`JournalMark`]s, by which a takeover detects that the bucket has lost records.
+//! A diskless leader's part in recording [`JournalMark`]s, by which a takeover detects that the
+//! bucket has lost records.
 //!
 //! # Invariants
 //!
@@ -19,7 +20,8 @@ pub trait MarkStore {
     /// Returns a partition's mark, from metadata that is at least as new as the partition's role.
     fn journal_mark(&self, tp: TopicPartition) -> JournalMark;
 
-    /// Records marks durably, and returns for each whether it was accepted, or `None` if no controller responds.
+    /// Records marks durably, and returns for each whether it was accepted, or `None` if no
+    /// controller responds.
     fn record_marks(
         &self,
         updates: Vec<JournalMarkUpdate>,
@@ -31,12 +33,14 @@ pub trait MarkStore {
 pub struct MarkQueue {
     /// The partitions whose journal has committed more than their mark covers.
     pub partitions: PartitionQueue,
-    /// Whether the controller does not respond. Writes then fail as on a former leader, which this broker may be.
+    /// Whether the controller does not respond. Writes then fail as on a former leader, which this
+    /// broker may be.
     pub is_stalled: Cell<bool>,
 }
 
 impl Partition {
-    /// Returns the mark for all that the journal has committed, or `None` unless this is a serving diskless leader.
+    /// Returns the mark for all that the journal has committed, or `None` unless this is a serving
+    /// diskless leader.
     pub fn next_mark(&self) -> Option<JournalMarkUpdate> {
         Some(self.mark_update(&*self.journal_stream()?))
     }

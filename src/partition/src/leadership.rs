@@ -26,16 +26,18 @@ pub struct ReplicationStats {
     pub isr_size: usize,
     /// The effective `min.insync.replicas`.
     pub min_isr: usize,
-    /// On the leader, the most records that a follower lacks, among those that have fetched in this leader epoch.
+    /// On the leader, the most records that a follower lacks, among those that have fetched in this
+    /// leader epoch.
     pub follower_lag_max: i64,
 }
 
 impl Partition {
-    /// Adopts the controller's state of the partition, unless a newer one is known. Does not wait for the disk.
+    /// Adopts the controller's state of the partition, unless a newer one is known. Does not wait
+    /// for the disk.
     ///
-    /// A new leader epoch fails all pending [commit waits](Self::wait_committed). If this replica is to lead while its
-    /// log is being truncated, it does so when the truncation ends, and is then listed in
-    /// [`deferred_leaders`](crate::ReplicaContext::deferred_leaders).
+    /// A new leader epoch fails all pending [commit waits](Self::wait_committed). If this replica
+    /// is to lead while its log is being truncated, it does so when the truncation ends, and is
+    /// then listed in [`deferred_leaders`](crate::ReplicaContext::deferred_leaders).
     pub fn apply_state(&self, state: &PartitionState) {
         let Some(mut replica) = self.replica() else {
             return;
@@ -62,7 +64,8 @@ impl Partition {
             let high_watermark = self.high_watermark();
             self.update_min_isr();
 
-            // If a removal advanced the high watermark, the pending requests were waiting for the removed follower.
+            // If a removal advanced the high watermark, the pending requests were waiting for the
+            // removed follower.
             if self.high_watermark() > high_watermark
                 && let Some(removed) = before.isr.iter().find(|id| !state.isr.contains(id))
                 && let Some(mut replica) = self.replica()
@@ -90,7 +93,8 @@ impl Partition {
         self.advance();
     }
 
-    /// Starts the current leader epoch if this replica is its leader and is able to. Returns whether it did.
+    /// Starts the current leader epoch if this replica is its leader and is able to. Returns
+    /// whether it did.
     pub(crate) fn begin_leading(&self) -> bool {
         let Some(mut replica) = self.replica() else {
             return false;
@@ -112,7 +116,8 @@ impl Partition {
             return false;
         }
 
-        // The start of the epoch need not be durable before serving, because no process leads twice in one epoch.
+        // The start of the epoch need not be durable before serving, because no process leads twice
+        // in one epoch.
         if self.topic().followed().is_none()
             && let Err(error) = self.log().begin_epoch(state.leader_epoch)
         {
@@ -152,7 +157,8 @@ impl Partition {
         state.effective_min_isr(self.topic().config.min_insync_replicas)
     }
 
-    /// Reevaluates a leader's decisions after its [`ReplicaContext`](crate::ReplicaContext) has changed.
+    /// Reevaluates a leader's decisions after its [`ReplicaContext`](crate::ReplicaContext) has
+    /// changed.
     pub fn refresh(&self) {
         if !self.is_leader() {
             return;
@@ -177,8 +183,8 @@ impl Partition {
         self.advance();
     }
 
-    /// Returns the ISR change that this leader wants the controller to commit, if any. It stays the same until a state
-    /// with a higher partition epoch is applied.
+    /// Returns the ISR change that this leader wants the controller to commit, if any. It stays the
+    /// same until a state with a higher partition epoch is applied.
     pub fn isr_proposal(&self) -> Option<IsrChange> {
         let replica = self.replica()?;
         Some(IsrChange {
@@ -207,8 +213,9 @@ impl Partition {
         }
     }
 
-    /// Returns whether this replica leads, and its high watermark has reached the start of its leader epoch. Until then
-    /// the high watermark may be lower than one that the previous leader reported (KIP-207).
+    /// Returns whether this replica leads, and its high watermark has reached the start of its
+    /// leader epoch. Until then the high watermark may be lower than one that the previous leader
+    /// reported (KIP-207).
     pub fn has_committed_epoch_start(&self) -> bool {
         let Some(replica) = self.replica() else {
             return self.is_leader();
@@ -217,7 +224,8 @@ impl Partition {
         isr.is_some_and(|isr| self.high_watermark().0 >= isr.epoch_start())
     }
 
-    /// Returns whether this is a leader that has lost contact with both the controller and its in-sync followers.
+    /// Returns whether this is a leader that has lost contact with both the controller and its
+    /// in-sync followers.
     #[inline]
     pub fn is_isolated(&self) -> bool {
         self.replica().is_some_and(|replica| {
@@ -225,7 +233,8 @@ impl Partition {
         })
     }
 
-    /// Checks that the partition serves the client requests that only a leader may serve. A mirror partition does.
+    /// Checks that the partition serves the client requests that only a leader may serve. A mirror
+    /// partition does.
     ///
     /// # Errors
     /// Fails if the partition is unavailable, is not led here, or is [isolated](Self::is_isolated).
@@ -239,11 +248,12 @@ impl Partition {
         }
     }
 
-    /// Checks the conditions in a cluster under which a leader accepts a produce request. `needs_isr` says whether the
-    /// request will wait for the in-sync replicas.
+    /// Checks the conditions in a cluster under which a leader accepts a produce request.
+    /// `needs_isr` says whether the request will wait for the in-sync replicas.
     ///
     /// # Errors
-    /// Fails if the leader is isolated or handing over, if the ISR is needed and too small, or if the journal has no room.
+    /// Fails if the leader is isolated or handing over, if the ISR is needed and too small, or if
+    /// the journal has no room.
     #[inline]
     pub fn check_accepts_produce(&self, needs_isr: bool) -> Result<(), PartitionError> {
         self.check_journal_room(false)?;
@@ -282,7 +292,8 @@ impl Partition {
         let ends = followers.map(|follower| follower.end_offset);
         let slowest = ends.filter(|end| *end >= 0).min();
 
-        // After a recovery, the lost replicas are added again, and the partition is under-replicated until then.
+        // After a recovery, the lost replicas are added again, and the partition is
+        // under-replicated until then.
         let added = replica
             .state
             .adding_replicas

@@ -1,8 +1,8 @@
 //! A partition replica on the shard that owns it: its log, role, high watermark and producer state.
 //!
-//! The [`Partition`] decides what is committed. Its log is private, so produce requests, coordinators and the mirror
-//! all append through it, and then [wait](Partition::wait_committed) for an offset. Nothing here knows about requests,
-//! connections, other partitions or other shards.
+//! The [`Partition`] decides what is committed. Its log is private, so produce requests,
+//! coordinators and the mirror all append through it, and then [wait](Partition::wait_committed)
+//! for an offset. Nothing here knows about requests, connections, other partitions or other shards.
 //!
 //! | To | Call |
 //! |---|---|
@@ -33,8 +33,8 @@
 //!
 //! # Invariants
 //!
-//! - Log start offset <= last stable offset <= high watermark <= log end offset. Only truncation lowers the high
-//!   watermark.
+//! - Log start offset <= last stable offset <= high watermark <= log end offset. Only truncation
+//!   lowers the high watermark.
 //! - Consumers never see a record that acks=all would not acknowledge.
 
 mod acks;

@@ -15,7 +15,8 @@ pub fn log_config(topic: &Topic) -> LogConfig {
     LogConfig {
         segment_bytes: segment_bytes(config),
         segment_ms: config.segment_ms,
-        // Retention is disabled for a mirror topic, whose log start offset follows that of the source cluster.
+        // Retention is disabled for a mirror topic, whose log start offset follows that of the
+        // source cluster.
         delete: config.delete && topic.mirror().is_none(),
         compact: config.compact.then(|| compaction(config)),
         retention_ms: config.retention_ms,

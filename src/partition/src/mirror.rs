@@ -19,8 +19,8 @@ impl Partition {
         self.is_leader() && self.topic().followed().is_some()
     }
 
-    /// Returns whether this is a mirror without records. Its first batch may start below its log start offset, which a
-    /// manifest must therefore not record yet.
+    /// Returns whether this is a mirror without records. Its first batch may start below its log
+    /// start offset, which a manifest must therefore not record yet.
     pub(crate) fn may_restart_lower(&self) -> bool {
         self.is_mirroring()
             && self.log_start() == self.log_end()
@@ -29,8 +29,9 @@ impl Partition {
                 .is_none_or(|summary| summary.segments == 0)
     }
 
-    /// Returns whether this replica leads, no transaction is open, and every replica that can be elected has exactly
-    /// this log. The high watermark alone does not show that: a follower may have more until it has fetched in this epoch.
+    /// Returns whether this replica leads, no transaction is open, and every replica that can be
+    /// elected has exactly this log. The high watermark alone does not show that: a follower may
+    /// have more until it has fetched in this epoch.
     pub fn is_settled(&self) -> bool {
         let end = self.log_end();
         self.check_serves_as_leader().is_ok()
@@ -51,7 +52,8 @@ impl Partition {
     /// replication, a replay or remote storage.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable, or if storage rejects the epoch or a marker. Another call continues.
+    /// Fails if the partition is unavailable, or if storage rejects the epoch or a marker. Another
+    /// call continues.
     pub fn take_over_if_promoted(&self) -> Result<Option<Handover>, PartitionError> {
         let Some(origin) = self.topic().origin.clone() else {
             return Ok(None);
@@ -66,8 +68,8 @@ impl Partition {
         Ok(Some(handover))
     }
 
-    /// Takes over a restored partition in leader epoch `epoch`. `source_epoch` is the last epoch that was copied. The
-    /// caller makes the changes durable with a checkpoint.
+    /// Takes over a restored partition in leader epoch `epoch`. `source_epoch` is the last epoch
+    /// that was copied. The caller makes the changes durable with a checkpoint.
     ///
     /// # Errors
     /// Fails like [`Self::take_over_if_promoted`].
@@ -100,10 +102,12 @@ impl Partition {
         let offset = log
             .epoch_end(source_epoch, end)
             .map_or(end, |(_, offset)| offset);
-        // Retention raises the start of the first local epoch, and an unclean election can lower it.
+        // Retention raises the start of the first local epoch, and an unclean election can lower
+        // it.
         let offset = recorded.map_or(offset, |handover| handover.offset.min(offset));
 
-        // Abort the open transactions. Their coordinator is in the source cluster, and will never write markers here.
+        // Abort the open transactions. Their coordinator is in the source cluster, and will never
+        // write markers here.
         let aborts = self.producers().aborts_below(offset);
         if !mutant::is(Mutant::SourceTransactionsKept) {
             for abort in &aborts {
@@ -120,7 +124,8 @@ impl Partition {
         Ok(Handover { offset, aborted })
     }
 
-    /// Like [`Self::take_over_if_promoted`], for callers that cannot fail. A promotion retries until it succeeds.
+    /// Like [`Self::take_over_if_promoted`], for callers that cannot fail. A promotion retries
+    /// until it succeeds.
     pub(crate) fn try_take_over_from_source(&self) {
         if self.check_available().is_ok()
             && let Err(error) = self.take_over_if_promoted()
@@ -129,7 +134,8 @@ impl Partition {
         }
     }
 
-    /// Checks a new batch for a frozen topic, which accepts only the batches of its open transactions.
+    /// Checks a new batch for a frozen topic, which accepts only the batches of its open
+    /// transactions.
     #[cold]
     pub(crate) fn check_frozen_append(&self, header: &BatchHeader) -> Result<(), PartitionError> {
         let topic = self.topic();

@@ -64,12 +64,13 @@ pub struct EpochEnd {
 }
 
 impl Partition {
-    /// Looks up an offset among the records that are visible at `isolation`. Finding none is not an error. Timestamps
-    /// are searched in the local log only; see [`Self::needs_remote_lookup`].
+    /// Looks up an offset among the records that are visible at `isolation`. Finding none is not an
+    /// error. Timestamps are searched in the local log only; see [`Self::needs_remote_lookup`].
     ///
     /// # Errors
-    /// Fails if the partition is unavailable or not led here, `current_leader_epoch` differs from its epoch, or a read
-    /// fails. A new leader also fails if the result could be lower than one that its predecessor returned (KIP-207).
+    /// Fails if the partition is unavailable or not led here, `current_leader_epoch` differs from
+    /// its epoch, or a read fails. A new leader also fails if the result could be lower than one
+    /// that its predecessor returned (KIP-207).
     pub async fn list_offset(
         &self,
         spec: OffsetSpec,
@@ -111,7 +112,8 @@ impl Partition {
     /// Like [`Self::list_offset`], but in any role, and the latest offset is the log end offset.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable or damaged, `current_leader_epoch` differs from its epoch, or a read fails.
+    /// Fails if the partition is unavailable or damaged, `current_leader_epoch` differs from its
+    /// epoch, or a read fails.
     pub async fn list_replica_offset(
         &self,
         spec: OffsetSpec,
@@ -151,7 +153,8 @@ impl Partition {
             OffsetSpec::Earliest => self.found_at(self.log_start()),
             OffsetSpec::EarliestLocal => self.found_at(log.local_log_start()),
             OffsetSpec::MaxTimestamp => {
-                // Like Kafka, return nothing if the record with the largest timestamp is not visible yet.
+                // Like Kafka, return nothing if the record with the largest timestamp is not
+                // visible yet.
                 let hit = log.max_timestamp(self.high_watermark().0).await?;
                 hit.filter(|hit| hit.offset < visible_end).into()
             }
@@ -184,7 +187,8 @@ impl Partition {
         })
     }
 
-    /// Returns `offset` with the epoch of its record, or like Kafka with the current epoch if the log is empty.
+    /// Returns `offset` with the epoch of its record, or like Kafka with the current epoch if the
+    /// log is empty.
     fn found_at(&self, offset: i64) -> OffsetFound {
         let leader_epoch = self
             .log()
@@ -197,11 +201,12 @@ impl Partition {
         }
     }
 
-    /// Returns the end of `leader_epoch`. On a standalone broker, the current epoch ends at the high watermark.
+    /// Returns the end of `leader_epoch`. On a standalone broker, the current epoch ends at the
+    /// high watermark.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable or not led here, or if `current_leader_epoch` differs from its epoch. In a
-    /// cluster, also fails if `leader_epoch` is newer than that.
+    /// Fails if the partition is unavailable or not led here, or if `current_leader_epoch` differs
+    /// from its epoch. In a cluster, also fails if `leader_epoch` is newer than that.
     pub fn epoch_end(
         &self,
         leader_epoch: i32,
@@ -235,12 +240,13 @@ impl Partition {
         })
     }
 
-    /// Advances the log start offset to `offset`, or to the high watermark if `offset` is -1 (KIP-107). Reads see the
-    /// change at once. The returned future yields the new log start offset when it is durable and all live followers have
-    /// adopted it. The caller limits that wait.
+    /// Advances the log start offset to `offset`, or to the high watermark if `offset` is -1
+    /// (KIP-107). Reads see the change at once. The returned future yields the new log start offset
+    /// when it is durable and all live followers have adopted it. The caller limits that wait.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable or not led here, or if `offset` is negative or above the high watermark.
+    /// Fails if the partition is unavailable or not led here, or if `offset` is negative or above
+    /// the high watermark.
     pub fn delete_records(
         self: &Rc<Self>,
         offset: i64,
@@ -260,7 +266,8 @@ impl Partition {
         self.log().advance_log_start(target)?;
         self.request_manifest();
 
-        // Retention or another request may just have advanced the log start further; that must become durable too.
+        // Retention or another request may just have advanced the log start further; that must
+        // become durable too.
         let new_log_start = target.max(log_start);
         let durable = self.log().wait_log_start_durable(new_log_start);
         let partition = Rc::clone(self);
@@ -278,7 +285,8 @@ impl Partition {
         })
     }
 
-    /// Waits until the log start offsets of all unfenced followers have reached `target`, and returns the lowest.
+    /// Waits until the log start offsets of all unfenced followers have reached `target`, and
+    /// returns the lowest.
     async fn wait_low_watermark(
         &self,
         target: i64,

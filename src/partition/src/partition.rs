@@ -26,15 +26,17 @@ use crate::tail_snapshot::TailPublisher;
 use crate::watchers::Watchers;
 use crate::{PartitionError, RemoteStats, ReplicationStats, TailSnapshotCell};
 
-/// The most batches above the high watermark whose sizes are tracked separately. Further ones are merged into the last.
+/// The most batches above the high watermark whose sizes are tracked separately. Further ones are
+/// merged into the last.
 const UNCOMMITTED_BATCHES_MAX: usize = 1 << 14;
 
-/// The offset below which records are visible to consumers. Only truncation lowers it. Without `write.caching`, records
-/// below it survive a power loss.
+/// The offset below which records are visible to consumers. Only truncation lowers it. Without
+/// `write.caching`, records below it survive a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HighWatermark(pub i64);
 
-/// The offset below which every transaction has a visible marker. Equals the high watermark if no transaction is open.
+/// The offset below which every transaction has a visible marker. Equals the high watermark if no
+/// transaction is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LastStableOffset(pub i64);
 
@@ -77,7 +79,8 @@ struct UncommittedBatch {
     bytes: usize,
 }
 
-/// A partition replica on the shard that owns it. See the [crate documentation](crate) for its operations.
+/// A partition replica on the shard that owns it. See the [crate documentation](crate) for its
+/// operations.
 pub struct Partition {
     tp: TopicPartition,
     log: Log,
@@ -98,7 +101,8 @@ pub struct Partition {
     /// The batches above the high watermark, in offset order.
     uncommitted: RefCell<VecDeque<UncommittedBatch>>,
     producers: RefCell<ProducerStates>,
-    /// The monotonic time from which verification guards are valid: just after the last marker that was copied.
+    /// The monotonic time from which verification guards are valid: just after the last marker that
+    /// was copied.
     pub(crate) guards_valid_from_ns: Cell<u64>,
     /// The end offset of the last transactional batch or marker. A follower acknowledges
     /// transactional batches and markers only once they are durable, even with `write.caching`.
@@ -120,7 +124,8 @@ pub struct Partition {
 
 /// Lifecycle.
 impl Partition {
-    /// Creates the partition for a newly opened log and recovers its producer state. `now_ms` is in Unix ms.
+    /// Creates the partition for a newly opened log and recovers its producer state. `now_ms` is in
+    /// Unix ms.
     ///
     /// # Errors
     /// Fails if the stored producer state cannot be decoded.
@@ -195,8 +200,8 @@ impl Partition {
     /// Applies changed topic metadata, which may promote a mirror. `config` is the topic's
     /// [`log_config`](crate::log_config).
     ///
-    /// [Applies](Self::apply_state) `state` in the same step. Otherwise the high watermark could advance under a
-    /// combination of ISR and `min.insync.replicas` that the controller never had.
+    /// [Applies](Self::apply_state) `state` in the same step. Otherwise the high watermark could
+    /// advance under a combination of ISR and `min.insync.replicas` that the controller never had.
     pub fn configure(&self, topic: Arc<Topic>, config: Rc<LogConfig>, state: &PartitionState) {
         self.set_topic(topic, config);
         if self.replica().is_none() {
@@ -228,7 +233,8 @@ impl Partition {
         self.advance();
     }
 
-    /// Closes the replica of a partition that continues to exist, and wakes everything that waits for it.
+    /// Closes the replica of a partition that continues to exist, and wakes everything that waits
+    /// for it.
     pub fn remove(&self) {
         self.close(Lifecycle::Removed);
     }
@@ -301,7 +307,8 @@ impl Partition {
         }
     }
 
-    /// Begins a deferred leadership, if there is one, and makes fetches look at the partition again.
+    /// Begins a deferred leadership, if there is one, and makes fetches look at the partition
+    /// again.
     pub(crate) fn resume_serving(&self) {
         if self.begin_leading()
             && let Some(replica) = self.replica()
@@ -312,7 +319,8 @@ impl Partition {
         self.watchers.borrow().wake_all();
     }
 
-    /// Adopts the source's leader epoch from the metadata, so that clients of a mirror topic see it.
+    /// Adopts the source's leader epoch from the metadata, so that clients of a mirror topic see
+    /// it.
     fn observe_source_epoch(&self) {
         if self.replica().is_none()
             && let Some(origin) = self.topic().followed()
@@ -331,8 +339,8 @@ impl Partition {
         self.tp
     }
 
-    /// Returns the topic's metadata as of its last configuration change, so its partition count and states may be
-    /// stale. Do not hold the reference across an await.
+    /// Returns the topic's metadata as of its last configuration change, so its partition count and
+    /// states may be stale. Do not hold the reference across an await.
     pub fn topic(&self) -> Ref<'_, Arc<Topic>> {
         self.topic.borrow()
     }
@@ -348,7 +356,8 @@ impl Partition {
         self.write_caching.get()
     }
 
-    /// Returns whether this replica leads the partition. A removed replica does not, although it never gets a new role.
+    /// Returns whether this replica leads the partition. A removed replica does not, although it
+    /// never gets a new role.
     #[inline]
     pub fn is_leader(&self) -> bool {
         self.role.borrow().is_leader()
@@ -453,7 +462,8 @@ impl Partition {
         health.map_err(|corrupt| PartitionError::Storage(corrupt.to_string()))
     }
 
-    /// Checks the client's leader epoch against the partition's (KIP-320). A negative epoch skips the check.
+    /// Checks the client's leader epoch against the partition's (KIP-320). A negative epoch skips
+    /// the check.
     pub(crate) fn check_epoch(&self, got: i32) -> Result<(), PartitionError> {
         let current = self.leader_epoch();
         if got < 0 || got == current {
@@ -470,7 +480,8 @@ impl Partition {
         &self.log
     }
 
-    /// Returns the state that only a replica in a cluster has. Drop it before calling a method that reads the role.
+    /// Returns the state that only a replica in a cluster has. Drop it before calling a method that
+    /// reads the role.
     #[inline]
     pub(crate) fn replica(&self) -> Option<RefMut<'_, Replica>> {
         let role = RefMut::filter_map(self.role.borrow_mut(), |role| match role {
@@ -527,13 +538,15 @@ impl Partition {
 
 /// The high watermark, and the fetches and produce requests that wait for it.
 impl Partition {
-    /// Signals `marker` when records become visible or the partition changes otherwise. `set` identifies the fetch. A
-    /// fetch session (`in_session`) watches a partition only once, so its previous watcher is replaced.
+    /// Signals `marker` when records become visible or the partition changes otherwise. `set`
+    /// identifies the fetch. A fetch session (`in_session`) watches a partition only once, so its
+    /// previous watcher is replaced.
     pub fn watch(&self, set: u64, marker: ReadyMarker, in_session: bool) {
         self.watchers.borrow_mut().add(set, marker, in_session);
     }
 
-    /// Like [`Self::watch`], for a follower's fetch session: signals `marker` when records become readable.
+    /// Like [`Self::watch`], for a follower's fetch session: signals `marker` when records become
+    /// readable.
     pub fn watch_as_follower(&self, set: u64, marker: ReadyMarker, wakes_on_high_watermark: bool) {
         let mut watchers = self.watchers.borrow_mut();
         let offsets = self.replicated_offsets();
@@ -545,8 +558,8 @@ impl Partition {
         self.watchers.borrow_mut().remove(set);
     }
 
-    /// Returns the cell from which another shard can read the partition's offsets and newest batches. Its contents are
-    /// first published at the partition's next change.
+    /// Returns the cell from which another shard can read the partition's offsets and newest
+    /// batches. Its contents are first published at the partition's next change.
     pub fn tail_snapshot(&self) -> Arc<TailSnapshotCell> {
         self.tail.subscribe()
     }
@@ -555,7 +568,8 @@ impl Partition {
         self.tail.invalidate();
     }
 
-    /// Records a newly appended batch. Its bytes count as visible once the high watermark reaches `end_offset`.
+    /// Records a newly appended batch. Its bytes count as visible once the high watermark reaches
+    /// `end_offset`.
     #[inline]
     pub(crate) fn record_append(&self, end_offset: i64, bytes: usize) {
         self.appended_bytes.update(|total| total + bytes as u64);
@@ -572,7 +586,8 @@ impl Partition {
         });
     }
 
-    /// Returns a number that changes whenever a leader epoch ends, or `None` for a follower, which commits nothing.
+    /// Returns a number that changes whenever a leader epoch ends, or `None` for a follower, which
+    /// commits nothing.
     #[inline]
     pub(crate) fn leadership(&self) -> Option<u32> {
         let commits = !self.is_follower() || mutant::is(Mutant::WaitOutlivesLeaderEpoch);
@@ -663,7 +678,8 @@ impl Partition {
         self.watchers.borrow().wake_consumers();
     }
 
-    /// Makes all fetches and commit waits look at the partition again, after its role or availability has changed.
+    /// Makes all fetches and commit waits look at the partition again, after its role or
+    /// availability has changed.
     pub(crate) fn wake_all(&self) {
         self.tail.invalidate();
         self.watchers.borrow().wake_all();
@@ -680,7 +696,8 @@ fn is_write_cached(topic: &Topic) -> bool {
     topic.config.write_caching && !topic.is_internal() && topic.mirror().is_none()
 }
 
-/// The log's callbacks into its partition. The reference is weak, because the log may outlive the partition.
+/// The log's callbacks into its partition. The reference is weak, because the log may outlive the
+/// partition.
 struct Observer(Weak<Partition>);
 
 impl LogObserver for Observer {

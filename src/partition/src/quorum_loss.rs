@@ -18,7 +18,8 @@ impl Partition {
     /// Like [`Self::validate_fetch`], on a [survivor](Self::is_survivor).
     ///
     /// # Errors
-    /// `WrongRole`, which makes the consumer look for a leader, unless this replica has committed records at its position.
+    /// `WrongRole`, which makes the consumer look for a leader, unless this replica has committed
+    /// records at its position.
     #[cold]
     pub fn validate_fetch_on_survivor(
         &self,
@@ -31,8 +32,8 @@ impl Partition {
         }
     }
 
-    /// Returns the end of `leader_epoch` if that is committed. Otherwise the epoch counts as open, so that no consumer
-    /// rewinds.
+    /// Returns the end of `leader_epoch` if that is committed. Otherwise the epoch counts as open,
+    /// so that no consumer rewinds.
     pub(crate) fn epoch_end_on_survivor(&self, leader_epoch: i32) -> EpochEnd {
         let end = self.log().epoch_end(leader_epoch, self.log_end());
         let committed = end.filter(|(_, end)| *end < self.high_watermark().0);

@@ -28,7 +28,8 @@ pub struct FetchPosition {
     pub offset: i64,
     /// The leader epoch that the caller knows, or -1 for none (KIP-320).
     pub current_leader_epoch: i32,
-    /// The epoch of the caller's last fetched record, which enables the divergence check, or -1 for none (KIP-595).
+    /// The epoch of the caller's last fetched record, which enables the divergence check, or -1 for
+    /// none (KIP-595).
     pub last_fetched_epoch: i32,
 }
 
@@ -66,7 +67,8 @@ impl ReadRange {
 pub struct Records {
     /// Whole batches. It is empty if not even one fit.
     pub read: Read,
-    /// The aborted transactions in those batches; empty unless the isolation level is `read_committed`.
+    /// The aborted transactions in those batches; empty unless the isolation level is
+    /// `read_committed`.
     pub aborted: Vec<AbortedTransaction>,
     /// Whether the range has more records.
     pub has_more: bool,
@@ -97,7 +99,8 @@ impl Partition {
     /// Checks a fetch's epochs and offset, and determines what it may read.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable or isolated, the leader epoch differs, or the offset is outside the log.
+    /// Fails if the partition is unavailable or isolated, the leader epoch differs, or the offset
+    /// is outside the log.
     pub fn validate_fetch(
         &self,
         position: FetchPosition,
@@ -176,11 +179,12 @@ impl Partition {
         Some(self.finish_read(range, read.map(|read| (read, aborted))))
     }
 
-    /// Reads whole batches from the start of `range`, at most `bytes_max` bytes. The first batch may exceed that
-    /// (KIP-74), up to `first_batch_bytes_max` bytes.
+    /// Reads whole batches from the start of `range`, at most `bytes_max` bytes. The first batch
+    /// may exceed that (KIP-74), up to `first_batch_bytes_max` bytes.
     ///
     /// # Errors
-    /// Fails if the records were deleted or truncated since the range was validated, or if they are corrupt.
+    /// Fails if the records were deleted or truncated since the range was validated, or if they are
+    /// corrupt.
     pub async fn read(
         &self,
         range: &ReadRange,
@@ -208,7 +212,8 @@ impl Partition {
         self.log().needs_prefetch(range.from, bytes_max)
     }
 
-    /// Starts to load the first `bytes_max` bytes of `range` into the read cache, as far as it has room.
+    /// Starts to load the first `bytes_max` bytes of `range` into the read cache, as far as it has
+    /// room.
     pub async fn prefetch(&self, range: &ReadRange, bytes_max: usize) -> Prefetch {
         self.log().prefetch(range.from, bytes_max).await
     }
@@ -247,8 +252,9 @@ impl Partition {
         }
     }
 
-    /// Reads the batches from `from` up to `upto` for a coordinator's replay: about `bytes_max` bytes, but at least one
-    /// batch. The caller must have [waited](Self::wait_committed) for `upto`.
+    /// Reads the batches from `from` up to `upto` for a coordinator's replay: about `bytes_max`
+    /// bytes, but at least one batch. The caller must have [waited](Self::wait_committed) for
+    /// `upto`.
     ///
     /// # Errors
     /// Fails if the records were deleted or are corrupt.
@@ -266,8 +272,8 @@ impl Partition {
         self.log().open_snapshot().await
     }
 
-    /// Starts a new coordinator snapshot. Records of open transactions are not part of a snapshot, so a load replays
-    /// the log from the first of them.
+    /// Starts a new coordinator snapshot. Records of open transactions are not part of a snapshot,
+    /// so a load replays the log from the first of them.
     ///
     /// # Errors
     /// Fails if the disk is full, on an I/O error, or during shutdown.

@@ -18,12 +18,13 @@ use crate::{
     BatchTime, Isolation, OffsetFound, OffsetSpec, Partition, PartitionError, ReadRange, Records,
 };
 
-/// A partition's [`RemoteLog`], opened by the first remote read, with the timeline that it is valid for.
+/// A partition's [`RemoteLog`], opened by the first remote read, with the timeline that it is valid
+/// for.
 pub(crate) type RemoteLogSlot = RefCell<Option<(Timeline, Rc<RemoteLog>)>>;
 
 impl Partition {
-    /// Sets whether a read-only broker serves this partition. A new one starts unreadable, because consumers would reset
-    /// their offsets if it appeared empty until its manifest is loaded.
+    /// Sets whether a read-only broker serves this partition. A new one starts unreadable, because
+    /// consumers would reset their offsets if it appeared empty until its manifest is loaded.
     pub fn set_readable(&self, is_readable: bool) {
         if self.is_readable.replace(is_readable) != is_readable {
             self.wake_all();
@@ -61,8 +62,9 @@ impl Partition {
         offset < self.log().local_log_start() && offset >= self.log_start()
     }
 
-    /// Like [`Self::try_read`], for a range that starts at a [remote](Self::is_remote) offset. Returns `None` if the
-    /// records must be downloaded first. The partition's watchers are woken when the download ends.
+    /// Like [`Self::try_read`], for a range that starts at a [remote](Self::is_remote) offset.
+    /// Returns `None` if the records must be downloaded first. The partition's watchers are woken
+    /// when the download ends.
     pub fn try_read_remote(
         self: &Rc<Self>,
         reader: &Rc<RemoteReader>,
@@ -102,8 +104,8 @@ impl Partition {
         self.is_remote(self.log_start()) && self.remote_max_timestamp() >= timestamp
     }
 
-    /// Completes a lookup that [needs the bucket](Self::needs_remote_lookup). `local` looks up `spec` in the local log.
-    /// The caller limits the time that this takes.
+    /// Completes a lookup that [needs the bucket](Self::needs_remote_lookup). `local` looks up
+    /// `spec` in the local log. The caller limits the time that this takes.
     ///
     /// # Errors
     /// Fails if `local` or a download does, or if the log is truncated meanwhile.
@@ -130,7 +132,8 @@ impl Partition {
             // Search the local log first.
             let mut local = local().await;
             if spec == OffsetSpec::MaxTimestamp && matches!(&local, Ok(found) if found.offset < 0) {
-                // An open transaction may hide the local record with the largest timestamp, which still competes.
+                // An open transaction may hide the local record with the largest timestamp, which
+                // still competes.
                 let hidden = self.log().max_timestamp(self.high_watermark().0).await;
                 local = hidden.map(OffsetFound::from).map_err(PartitionError::from);
             }
@@ -164,7 +167,8 @@ impl Partition {
         }
     }
 
-    /// Returns the record in `offsets` that takes precedence over the local result, whose timestamp is given.
+    /// Returns the record in `offsets` that takes precedence over the local result, whose timestamp
+    /// is given.
     async fn search_remote(
         self: &Rc<Self>,
         reader: &RemoteReader,

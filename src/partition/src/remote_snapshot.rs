@@ -30,11 +30,12 @@ const BYTES_PER_SEGMENT: u64 = 1 << 20;
 pub struct RemoteSnapshot {
     partition: Rc<Partition>,
     writer: ManifestWriter,
-    /// The log end offset when the writer was opened. Records below it may have been copied from another leader that had
-    /// compacted them.
+    /// The log end offset when the writer was opened. Records below it may have been copied from
+    /// another leader that had compacted them.
     inherited_end: i64,
     next_sweep: Instant,
-    /// The time until which the snapshot is not replaced, because it is the only copy of a lost log.
+    /// The time until which the snapshot is not replaced, because it is the only copy of a lost
+    /// log.
     kept_until: Option<Instant>,
     /// Whether the snapshot has records that the log has discarded. After a fork, the snapshot's
     /// leader epochs alone do not show this.
@@ -54,7 +55,8 @@ impl RemoteSnapshot {
 
         // Check again that this broker should write a snapshot, because the request took time.
         partition.check_serves_as_leader()?;
-        // The fence empties a tiered manifest, and the topic may have become tiered during the request.
+        // The fence empties a tiered manifest, and the topic may have become tiered during the
+        // request.
         if !partition.topic().config.compact || partition.remote_summary().is_some() {
             return Err(PartitionError::WrongRole.into());
         }
@@ -104,8 +106,9 @@ impl RemoteSnapshot {
             .check_epoch(self.writer.manifest().leader_epoch)
     }
 
-    /// Brings the snapshot up to the last stable offset. Sends no request if it is current, except for periodic sweeps.
-    /// The snapshot of a lost log is first kept for one sweep interval, so that an operator can recover its records.
+    /// Brings the snapshot up to the last stable offset. Sends no request if it is current, except
+    /// for periodic sweeps. The snapshot of a lost log is first kept for one sweep interval, so
+    /// that an operator can recover its records.
     ///
     /// # Errors
     /// Fails if a bucket request or a local read fails, or the leader epoch ends.
@@ -224,8 +227,8 @@ fn is_prefix(manifest: &Manifest, log: &Log, end: i64) -> bool {
         && (old_end == log_start || log.epoch_at(old_end - 1) == last_epoch)
 }
 
-/// Returns whether the log began again after the snapshot was taken: its first leader epoch is later than all of the
-/// snapshot's, but reuses their offsets.
+/// Returns whether the log began again after the snapshot was taken: its first leader epoch is
+/// later than all of the snapshot's, but reuses their offsets.
 fn is_of_lost_log(manifest: &Manifest, log: &Log) -> bool {
     let Some(&(first_epoch, start)) = log.epochs().first() else {
         return false;

@@ -37,7 +37,8 @@ const TRANSFER_TIME_PER_MIB: Duration = Duration::from_millis(20);
 /// connect and authenticate again.
 const STALL_ROUND_TRIPS: u32 = 8;
 
-/// Partitions that wait for one task. Each is listed once, so the number of partitions bounds the queue.
+/// Partitions that wait for one task. Each is listed once, so the number of partitions bounds the
+/// queue.
 #[derive(Default)]
 pub struct PartitionQueue {
     partitions: RefCell<BTreeSet<TopicPartition>>,
@@ -58,7 +59,8 @@ impl PartitionQueue {
         }
     }
 
-    /// Waits until the queue is not empty, and removes at most `count_max` partitions. Cancellation safe.
+    /// Waits until the queue is not empty, and removes at most `count_max` partitions. Cancellation
+    /// safe.
     pub async fn take(&self, count_max: usize) -> Vec<TopicPartition> {
         self.wait().await;
         let mut partitions = self.partitions.borrow_mut();
@@ -85,15 +87,18 @@ pub struct PeerStatus {
     pub is_quorum_down: bool,
 }
 
-/// What the replicas on one shard know about the cluster, and the work that they leave to the broker.
+/// What the replicas on one shard know about the cluster, and the work that they leave to the
+/// broker.
 pub struct ReplicaContext {
     /// The leaders that have a new [ISR proposal](crate::Partition::isr_proposal).
     pub isr_proposals: PartitionQueue,
     /// The replicas that corruption has taken offline.
     pub offline: PartitionQueue,
-    /// The replicas that became the leader later than their state was applied, because a truncation was running.
+    /// The replicas that became the leader later than their state was applied, because a truncation
+    /// was running.
     pub deferred_leaders: PartitionQueue,
-    /// The elected replicas that wait for [`check_bucket_and_lead`](crate::Partition::check_bucket_and_lead).
+    /// The elected replicas that wait for
+    /// [`check_bucket_and_lead`](crate::Partition::check_bucket_and_lead).
     pub unchecked_leaders: PartitionQueue,
     /// Notified when the low watermark of any partition may have changed.
     pub(crate) low_watermark_changed: Notify,
@@ -103,7 +108,8 @@ pub struct ReplicaContext {
     reachable_peers: RefCell<Option<BrokerIds>>,
     peer_status: RefCell<PeerStatus>,
     is_handing_over: Cell<bool>,
-    /// The next ISR check of each leader that needs one, by [`Self::clock`]. Idle partitions have none.
+    /// The next ISR check of each leader that needs one, by [`Self::clock`]. Idle partitions have
+    /// none.
     isr_checks: RefCell<BTreeSet<(Duration, TopicPartition)>>,
     /// Wakes the ISR timer when a check is scheduled before all others.
     earlier_check: Notify,
@@ -144,8 +150,9 @@ impl ReplicaContext {
         self.low_watermark_changed.notify_all();
     }
 
-    /// Sets the brokers that are in contact while the controller is not, or `None` if the controller is. Returns whether
-    /// that is a change, after which the caller [refreshes](crate::Partition::refresh) the replicas.
+    /// Sets the brokers that are in contact while the controller is not, or `None` if the
+    /// controller is. Returns whether that is a change, after which the caller
+    /// [refreshes](crate::Partition::refresh) the replicas.
     pub fn set_reachable_peers(&self, peers: Option<BrokerIds>) -> bool {
         let before = self.reachable_peers.replace(peers);
         before != *self.reachable_peers.borrow()
@@ -161,8 +168,8 @@ impl ReplicaContext {
         self.peer_status.replace(status);
     }
 
-    /// Returns whether this broker serves reads in place of a partition's leader: it has a replica, the leader cannot
-    /// serve, and there is no quorum to elect another.
+    /// Returns whether this broker serves reads in place of a partition's leader: it has a replica,
+    /// the leader cannot serve, and there is no quorum to elect another.
     #[inline]
     pub fn is_survivor(&self, state: &PartitionState) -> bool {
         let peers = self.peer_status();
@@ -179,13 +186,15 @@ impl ReplicaContext {
         lacks_leader && state.replicas.contains(&id) && !state.lost_replicas.contains(&id)
     }
 
-    /// Makes the leaders that have a successor reject produce requests from now on, for a controlled shutdown.
+    /// Makes the leaders that have a successor reject produce requests from now on, for a
+    /// controlled shutdown.
     pub fn begin_handover(&self) {
         self.is_handing_over.set(true);
     }
 
-    /// Waits until some partitions are due for [`Partition::check_isr`](crate::Partition::check_isr), and returns them.
-    /// One task must call this in a loop. The time by which it wakes late does not count as lag of the followers.
+    /// Waits until some partitions are due for
+    /// [`Partition::check_isr`](crate::Partition::check_isr), and returns them. One task must call
+    /// this in a loop. The time by which it wakes late does not count as lag of the followers.
     pub async fn due_isr_checks(&self) -> Vec<TopicPartition> {
         loop {
             let next = self.isr_checks.borrow().first().map(|(at, _)| *at);
@@ -272,8 +281,9 @@ impl ReplicaContext {
         condition(broker).then_some(broker.epoch)
     }
 
-    /// Records that a leader has appended a batch of at least [`LARGE_BATCH_BYTES`]. Followers may receive it one after
-    /// the other, and it delays all partitions that share their fetches, so the extra time applies to the whole shard.
+    /// Records that a leader has appended a batch of at least [`LARGE_BATCH_BYTES`]. Followers may
+    /// receive it one after the other, and it delays all partitions that share their fetches, so
+    /// the extra time applies to the whole shard.
     pub(crate) fn record_large_batch(&self, bytes: usize) {
         let time = TRANSFER_TIME_PER_MIB * u32::try_from(bytes >> 20).unwrap_or(u32::MAX);
         self.transfer_times
@@ -303,8 +313,8 @@ impl ReplicaContext {
         self.reachable_peers.borrow().is_none()
     }
 
-    /// Returns whether `isr` has other members, but neither they nor the controller are in contact. One of them has
-    /// then probably been elected.
+    /// Returns whether `isr` has other members, but neither they nor the controller are in contact.
+    /// One of them has then probably been elected.
     pub fn is_isolated_from(&self, isr: &[i32]) -> bool {
         let peers = self.reachable_peers.borrow();
         let reaches_none = |peers: &BrokerIds| !isr.iter().any(|id| peers.contains(id));

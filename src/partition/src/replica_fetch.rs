@@ -1,5 +1,5 @@
-//! Fetches that involve followers: a leader's checks of a follower's fetch, the position that a follower fetches from,
-//! and consumers that read from a follower (KIP-392).
+//! Fetches that involve followers: a leader's checks of a follower's fetch, the position that a
+//! follower fetches from, and consumers that read from a follower (KIP-392).
 
 use tailwater_shards::mutant::{self, Mutant};
 
@@ -11,12 +11,14 @@ use crate::{
 
 /// The leader's side.
 impl Partition {
-    /// Checks a follower's fetch, and determines what it may read: records above the high watermark too.
-    /// `acknowledgement` is recorded only if the follower's log is a prefix of this one. Records below `sent_end` are skipped.
+    /// Checks a follower's fetch, and determines what it may read: records above the high watermark
+    /// too. `acknowledgement` is recorded only if the follower's log is a prefix of this one.
+    /// Records below `sent_end` are skipped.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable or not led here, if the fetch does not name the current leader epoch, if
-    /// its offset is outside the local log, or if the acknowledgement is rejected.
+    /// Fails if the partition is unavailable or not led here, if the fetch does not name the
+    /// current leader epoch, if its offset is outside the local log, or if the acknowledgement is
+    /// rejected.
     pub fn validate_replica_fetch(
         &self,
         follower_id: i32,
@@ -90,8 +92,8 @@ impl Partition {
         }
     }
 
-    /// Returns where a follower's log diverges from this one, or `None` if it is a prefix. `is_trusted` is the result
-    /// of [`Self::trusts_empty_log`].
+    /// Returns where a follower's log diverges from this one, or `None` if it is a prefix.
+    /// `is_trusted` is the result of [`Self::trusts_empty_log`].
     fn follower_divergence(
         &self,
         position: FetchPosition,
@@ -141,7 +143,8 @@ impl Partition {
         }
     }
 
-    /// Returns the in-sync follower among `candidates` that has `offset` and the most records, if any.
+    /// Returns the in-sync follower among `candidates` that has `offset` and the most records, if
+    /// any.
     pub fn preferred_read_replica(&self, candidates: &[i32], offset: i64) -> Option<i32> {
         let followers = self.followers().into_iter().filter(|follower| {
             follower.is_in_sync
@@ -155,8 +158,9 @@ impl Partition {
 
 /// The follower's side.
 impl Partition {
-    /// Returns the offset below which this replica may acknowledge records to its leader: its durable end, or its
-    /// written end with `write.caching` unless a transactional batch is unsynced.
+    /// Returns the offset below which this replica may acknowledge records to its leader: its
+    /// durable end, or its written end with `write.caching` unless a transactional batch is
+    /// unsynced.
     pub fn stored_end(&self) -> i64 {
         if mutant::is(Mutant::FollowerAcksBeforeSync) {
             self.log_end()
@@ -172,8 +176,9 @@ impl Partition {
         DurabilityLevel::of_acks_all(self.write_caching() && !must_sync)
     }
 
-    /// Waits until [`Self::stored_end`] has reached the current log end offset, and the current log start offset is
-    /// durable. The call, not the first poll, requests the fsync, so that many partitions can share one.
+    /// Waits until [`Self::stored_end`] has reached the current log end offset, and the current log
+    /// start offset is durable. The call, not the first poll, requests the fsync, so that many
+    /// partitions can share one.
     ///
     /// # Errors
     /// The wait fails if the shard shuts down.
@@ -201,9 +206,9 @@ impl Partition {
         Ok(self.log().wait_durable(self.log_end()).await?)
     }
 
-    /// Returns the epoch with which the leader checks this log for divergence, or -1 if there is none. An epoch in
-    /// which this replica led without appending is left out if possible, because no other replica knows it, and
-    /// removing it would cost a truncation.
+    /// Returns the epoch with which the leader checks this log for divergence, or -1 if there is
+    /// none. An epoch in which this replica led without appending is left out if possible, because
+    /// no other replica knows it, and removing it would cost a truncation.
     pub fn last_fetched_epoch(&self) -> i32 {
         let of_last_record = self.log().epoch_at(self.log_end() - 1);
         of_last_record.or(self.last_epoch()).unwrap_or(-1)
@@ -212,9 +217,10 @@ impl Partition {
     /// Like [`Self::validate_fetch`], for a consumer that reads from a follower.
     ///
     /// # Errors
-    /// `OffsetNotAvailable` if the offset is in the log but above the high watermark. `WrongRole`, which sends the
-    /// consumer to the leader, if this replica is not in sync or does not have the consumer's position: a follower may
-    /// lag, so only the leader can tell a consumer to reset its offset.
+    /// `OffsetNotAvailable` if the offset is in the log but above the high watermark. `WrongRole`,
+    /// which sends the consumer to the leader, if this replica is not in sync or does not have the
+    /// consumer's position: a follower may lag, so only the leader can tell a consumer to reset its
+    /// offset.
     pub fn validate_fetch_on_follower(
         &self,
         position: FetchPosition,

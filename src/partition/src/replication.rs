@@ -47,11 +47,13 @@ pub struct FollowedLeader {
 }
 
 impl Partition {
-    /// Records a follower's fetch, which may advance the high watermark or propose an ISR expansion. The caller has
-    /// checked that the fetch names the current leader epoch and that the follower's log does not diverge.
+    /// Records a follower's fetch, which may advance the high watermark or propose an ISR
+    /// expansion. The caller has checked that the fetch names the current leader epoch and that the
+    /// follower's log does not diverge.
     ///
     /// # Errors
-    /// Fails if this replica is not the leader, the sender is not a replica, or its broker epoch is stale.
+    /// Fails if this replica is not the leader, the sender is not a replica, or its broker epoch is
+    /// stale.
     pub fn record_follower_fetch(&self, fetch: FollowerFetch) -> Result<(), PartitionError> {
         self.check_available()?;
         let mut replica = self.replica().ok_or(PartitionError::WrongRole)?;
@@ -97,8 +99,8 @@ impl Partition {
         Ok(())
     }
 
-    /// Returns the state that this replica last applied, which may be newer than the broker's metadata. `None` on a
-    /// standalone broker.
+    /// Returns the state that this replica last applied, which may be newer than the broker's
+    /// metadata. `None` on a standalone broker.
     pub fn state(&self) -> Option<PartitionState> {
         Some(self.replica()?.state.clone())
     }
@@ -122,10 +124,11 @@ impl Partition {
         })
     }
 
-    /// Returns whether this is an incomplete copy of a compacted log that must be discarded before `next` is applied.
+    /// Returns whether this is an incomplete copy of a compacted log that must be discarded before
+    /// `next` is applied.
     ///
-    /// Tombstones are kept only while a replica is out of sync. The new leader may have removed one before this copy
-    /// began, while the previous leader still had the record that it deletes.
+    /// Tombstones are kept only while a replica is out of sync. The new leader may have removed one
+    /// before this copy began, while the previous leader still had the record that it deletes.
     pub fn must_copy_again(&self, next: &PartitionState) -> bool {
         let Some(replica) = self.replica() else {
             return false;
@@ -137,7 +140,8 @@ impl Partition {
             || next.adding_replicas.contains(&id))
             && !next.isr.contains(&id)
             && !next.elr.contains(&id);
-        // Within a leader epoch, the leader could still add this replica to the ISR because of an earlier fetch.
+        // Within a leader epoch, the leader could still add this replica to the ISR because of an
+        // earlier fetch.
         let has_new_source = next.leader_epoch > state.leader_epoch
             && ![NO_LEADER, id].contains(&next.leader)
             && (next.leader != state.leader || next.reset != state.reset);
@@ -156,8 +160,9 @@ impl Partition {
         replica.isr.iter().flat_map(Isr::followers).collect()
     }
 
-    /// Returns the leader to fetch from, or `None` if this replica leads or is offline, or the partition has no leader.
-    /// A response of that leader may be applied only while its epoch is still the one returned here.
+    /// Returns the leader to fetch from, or `None` if this replica leads or is offline, or the
+    /// partition has no leader. A response of that leader may be applied only while its epoch is
+    /// still the one returned here.
     pub fn followed_leader(&self) -> Option<FollowedLeader> {
         let replica = self.replica()?;
         let state = &replica.state;
@@ -170,15 +175,15 @@ impl Partition {
         })
     }
 
-    /// Returns whether this is a replica in a cluster that does not lead, even if no other replica does, or is
-    /// [recovering](Self::is_recovering).
+    /// Returns whether this is a replica in a cluster that does not lead, even if no other replica
+    /// does, or is [recovering](Self::is_recovering).
     #[inline]
     pub fn is_follower(&self) -> bool {
         self.replica().is_some_and(|replica| replica.isr.is_none()) || self.is_recovering()
     }
 
-    /// Raises a follower's high watermark to the leader's, but not beyond the records that it has stored. The caller
-    /// has checked that the logs do not diverge.
+    /// Raises a follower's high watermark to the leader's, but not beyond the records that it has
+    /// stored. The caller has checked that the logs do not diverge.
     pub fn follow_high_watermark(&self, leader_high_watermark: i64) {
         if let Some(mut replica) = self.replica() {
             replica.leader_high_watermark =

@@ -15,11 +15,13 @@ use crate::{FollowerAck, Partition, ReplicaContext};
 pub enum Role {
     /// Leads a partition of a standalone broker. The local log alone decides what is committed.
     SoleLeader,
-    /// A copy of a partition in a bucket, on a read-only broker or during a restore. Its records are already committed,
-    /// so the local log alone decides what is visible. It accepts no produce requests.
+    /// A copy of a partition in a bucket, on a read-only broker or during a restore. Its records
+    /// are already committed, so the local log alone decides what is visible. It accepts no produce
+    /// requests.
     Mirror,
-    /// A replica in a cluster, even if it is the only one, because a reassignment can add others at any time. It leads
-    /// or follows as [`Partition::apply_state`] directs, and does neither before.
+    /// A replica in a cluster, even if it is the only one, because a reassignment can add others at
+    /// any time. It leads or follows as [`Partition::apply_state`] directs, and does neither
+    /// before.
     Replica(Rc<ReplicaContext>),
 }
 
@@ -64,18 +66,21 @@ impl RoleState {
 /// The state of a replica in a cluster.
 pub(crate) struct Replica {
     pub(crate) context: Rc<ReplicaContext>,
-    /// The newest known state. It may be newer than the image, if it came with an AlterPartition response.
+    /// The newest known state. It may be newer than the image, if it came with an AlterPartition
+    /// response.
     pub(crate) state: PartitionState,
     /// Present while this replica leads.
     pub(crate) isr: Option<Isr>,
     /// On a follower, the highest high watermark that the current leader has reported.
     pub(crate) leader_high_watermark: i64,
-    /// The fetch or ISR removal that last advanced the high watermark, or `None` if the local log did.
+    /// The fetch or ISR removal that last advanced the high watermark, or `None` if the local log
+    /// did.
     pub(crate) last_ack: Option<FollowerAck>,
-    /// The last leader epoch in which this replica has compared its log with the bucket before leading. The bucket
-    /// has no records before epoch 0.
+    /// The last leader epoch in which this replica has compared its log with the bucket before
+    /// leading. The bucket has no records before epoch 0.
     pub(crate) bucket_checked_epoch: i32,
-    /// Whether this replica has led or has shared the ISR with another, since it was opened and since the last reset.
+    /// Whether this replica has led or has shared the ISR with another, since it was opened and
+    /// since the last reset.
     pub(crate) has_been_in_sync: bool,
     /// The time of the scheduled ISR check.
     check_at: Option<Duration>,
@@ -155,7 +160,8 @@ impl Replica {
         self.context.move_isr_check(partition.tp(), before, at);
     }
 
-    /// Records that a fetch of broker `broker_id`, or its removal from the ISR, has just advanced the high watermark.
+    /// Records that a fetch of broker `broker_id`, or its removal from the ISR, has just advanced
+    /// the high watermark.
     pub(crate) fn record_ack(&mut self, broker_id: i32) {
         let at = poll_began();
         self.last_ack = Some(FollowerAck { broker_id, at });

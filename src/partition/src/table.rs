@@ -6,7 +6,8 @@ use rustc_hash::FxBuildHasher;
 use std::rc::Rc;
 use tailwater_storage::TopicPartition;
 
-/// The partitions of one shard, by ID. The broker generates the IDs, so a fast non-cryptographic hasher is safe.
+/// The partitions of one shard, by ID. The broker generates the IDs, so a fast non-cryptographic
+/// hasher is safe.
 pub struct PartitionTable {
     partitions: HashMap<TopicPartition, Rc<Partition>, FxBuildHasher>,
     /// Present on a cluster node.
@@ -25,7 +26,8 @@ impl PartitionTable {
     /// Returns the partition if it is open on this shard.
     ///
     /// # Errors
-    /// Returns [`PartitionError::WrongRole`] if other brokers may have it, and otherwise [`PartitionError::NotFound`].
+    /// Returns [`PartitionError::WrongRole`] if other brokers may have it, and otherwise
+    /// [`PartitionError::NotFound`].
     #[inline]
     pub fn find(&self, tp: TopicPartition) -> Result<Rc<Partition>, PartitionError> {
         let partition = self.partitions.get(&tp).cloned();

@@ -19,12 +19,12 @@ use std::cell::OnceCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The most record bytes in a tail snapshot. The limit is small because the bytes are copied for each partition that
-/// another shard watches.
+/// The most record bytes in a tail snapshot. The limit is small because the bytes are copied for
+/// each partition that another shard watches.
 const RECORD_BYTES_MAX: usize = 2048;
 
-/// The shared slot in which a partition's owning shard publishes the latest tail snapshot: the partition's offsets and
-/// newest batches.
+/// The shared slot in which a partition's owning shard publishes the latest tail snapshot: the
+/// partition's offsets and newest batches.
 #[derive(Debug, Default)]
 pub struct TailSnapshotCell {
     snapshot: ArcSwapOption<TailSnapshot>,
@@ -47,12 +47,14 @@ struct TailSnapshot {
 pub struct TailRead {
     /// The partition's offsets.
     pub offsets: PartitionOffsets,
-    /// All batches from the fetch offset up to the high watermark, or `None` if the fetch is caught up.
+    /// All batches from the fetch offset up to the high watermark, or `None` if the fetch is caught
+    /// up.
     pub records: Option<Bytes>,
 }
 
 impl TailSnapshotCell {
-    /// Serves a read of at most `bytes_max` bytes. Returns `None` if the read must go to the owning shard.
+    /// Serves a read of at most `bytes_max` bytes. Returns `None` if the read must go to the owning
+    /// shard.
     #[inline]
     pub fn read(
         &self,
@@ -94,8 +96,8 @@ impl TailSnapshotCell {
     }
 }
 
-/// The owning shard's side of a [`TailSnapshotCell`]. The cell is created when another shard first asks for it, and is
-/// updated only while a fetch holds a reference.
+/// The owning shard's side of a [`TailSnapshotCell`]. The cell is created when another shard first
+/// asks for it, and is updated only while a fetch holds a reference.
 #[derive(Default)]
 pub(crate) struct TailPublisher(OnceCell<Arc<TailSnapshotCell>>);
 
@@ -118,7 +120,8 @@ impl TailPublisher {
         }
     }
 
-    /// Publishes the partition's current offsets, after `bytes` bytes from offset `from` have become visible.
+    /// Publishes the partition's current offsets, after `bytes` bytes from offset `from` have
+    /// become visible.
     pub(crate) fn publish(&self, partition: &Partition, from: i64, bytes: u64) {
         let Some(cell) = self.0.get().filter(|cell| Arc::strong_count(cell) > 1) else {
             return self.invalidate();

@@ -9,7 +9,8 @@ use tailwater_shards::ReadyMarker;
 /// The minimum watcher count at which the watchers of finished fetches are removed.
 const SWEEP_MIN: usize = 8;
 
-/// A fetch that waits for the high watermark or log start offset to advance, or for the partition to close.
+/// A fetch that waits for the high watermark or log start offset to advance, or for the partition
+/// to close.
 struct Watcher {
     /// The watch set ID, which identifies the fetch.
     set: u64,
@@ -30,7 +31,8 @@ struct FollowerWatchers {
     watchers: Vec<Watcher>,
     /// The offsets that were last signalled.
     notified: ReplicatedOffsets,
-    /// Whether a new high watermark alone completes a follower's fetch, because consumers read from followers.
+    /// Whether a new high watermark alone completes a follower's fetch, because consumers read from
+    /// followers.
     wakes_on_high_watermark: bool,
 }
 
@@ -45,7 +47,8 @@ pub(crate) struct Watchers {
 }
 
 impl Watchers {
-    /// Adds a watcher. A fetch session watches a partition only once, so its previous watcher is replaced.
+    /// Adds a watcher. A fetch session watches a partition only once, so its previous watcher is
+    /// replaced.
     pub(crate) fn add(&mut self, set: u64, marker: ReadyMarker, in_session: bool) {
         if in_session {
             self.remove(set);
@@ -56,7 +59,8 @@ impl Watchers {
         self.watchers.push(Watcher { set, marker });
     }
 
-    /// Adds the watcher of a follower's fetch session, replacing its previous one. `offsets` are the current ones.
+    /// Adds the watcher of a follower's fetch session, replacing its previous one. `offsets` are
+    /// the current ones.
     pub(crate) fn add_follower(
         &mut self,
         set: u64,
@@ -86,8 +90,9 @@ impl Watchers {
         }
     }
 
-    /// Tells the followers' fetches which offsets have changed. A new high watermark usually does not wake them: it is
-    /// sent with the next response, so that a produce request costs each follower one fetch instead of two.
+    /// Tells the followers' fetches which offsets have changed. A new high watermark usually does
+    /// not wake them: it is sent with the next response, so that a produce request costs each
+    /// follower one fetch instead of two.
     #[inline]
     pub(crate) fn notify_followers(&mut self, offsets: impl FnOnce() -> ReplicatedOffsets) {
         let Some(followers) = &mut self.followers else {

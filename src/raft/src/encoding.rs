@@ -1,5 +1,5 @@
-//! The encoding of the values that appear both in files and in messages. Decoding rejects values that no member
-//! produces.
+//! The encoding of the values that appear both in files and in messages. Decoding rejects values
+//! that no member produces.
 
 use std::collections::{BTreeMap, BTreeSet};
 

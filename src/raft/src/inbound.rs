@@ -34,7 +34,8 @@ use crate::storage::LogStore;
 use crate::types::{Entry, LogId, Raft, Snapshot, SnapshotMeta, Types, Vote, can_precede, term_of};
 use crate::{MemberId, RaftError};
 
-/// How long one write may take before all requests are rejected, so that the leader stops counting on this member.
+/// How long one write may take before all requests are rejected, so that the leader stops counting
+/// on this member.
 const WRITE_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// The size of the log above which entries are rejected until a snapshot has shortened it.
@@ -72,14 +73,15 @@ pub(crate) struct Inbound {
     raft: Raft,
     log: LogStore,
     machine: Machine,
-    /// Held from the check of a request against the log until openraft has the request, so that no other request changes
-    /// the log in between.
+    /// Held from the check of a request against the log until openraft has the request, so that no
+    /// other request changes the log in between.
     log_lock: Semaphore,
     transfer: RefCell<Option<Transfer>>,
     last_leader_contact: Cell<Option<(MemberId, Instant)>>,
     /// The number of entries that this member has acknowledged, according to the last heartbeat.
     acknowledged: Cell<u64>,
-    /// The latest leader with a request that openraft has been given, but may not have processed yet.
+    /// The latest leader with a request that openraft has been given, but may not have processed
+    /// yet.
     admitted_leader: Cell<Option<Vote>>,
 }
 
@@ -243,7 +245,8 @@ impl Inbound {
             .await?;
         let mut response = pin!(self.raft.append_entries(request));
 
-        // Release the lock as soon as the first poll has queued the request, so that heartbeats do not wait for the disk.
+        // Release the lock as soon as the first poll has queued the request, so that heartbeats do
+        // not wait for the disk.
         let first_poll = poll!(&mut response);
         drop(lock);
         let response = match first_poll {
@@ -272,8 +275,8 @@ impl Inbound {
         previous: Option<LogId>,
         committed: u64,
     ) -> Result<Response, Rejection> {
-        // If another request holds the lock, drop the position. The heartbeat then only defers the election, and cannot
-        // affect the log.
+        // If another request holds the lock, drop the position. The heartbeat then only defers the
+        // election, and cannot affect the log.
         let lock = self.log_lock.try_acquire(1);
         let position = if lock.is_some() { previous } else { None };
         let request = self
@@ -323,8 +326,8 @@ impl Inbound {
             return Ok(Response::Accepted);
         };
 
-        // Install in a separate task, because the installation must finish even if the connection closes. The lock limits
-        // these tasks to one.
+        // Install in a separate task, because the installation must finish even if the connection
+        // closes. The lock limits these tasks to one.
         let this = self.clone();
         let lock = self.log_lock.acquire(1).await;
         let install = ShardRuntime::spawn(async move {
@@ -334,7 +337,8 @@ impl Inbound {
         install.await.map_err(stopped)?
     }
 
-    /// Returns the snapshot if `chunk` completes it. A first chunk replaces any transfer in progress.
+    /// Returns the snapshot if `chunk` completes it. A first chunk replaces any transfer in
+    /// progress.
     fn add_chunk(&self, vote: Vote, chunk: SnapshotChunk) -> Result<Option<Snapshot>, Rejection> {
         let mut current = self.transfer.borrow_mut();
         if chunk.offset == 0 {
@@ -386,7 +390,8 @@ impl Inbound {
         // installation fails.
         self.machine.restore(&snapshot).await.map_err(invalid)?;
 
-        // Check the leader again, because heartbeats and elections may have changed the vote meanwhile.
+        // Check the leader again, because heartbeats and elections may have changed the vote
+        // meanwhile.
         self.check(move |state| check_leader(state, &vote)).await?;
         self.admit(vote)?;
         let response = self.raft.install_full_snapshot(vote, snapshot).await;
@@ -429,8 +434,8 @@ fn check_leader(state: &RaftState<Types>, leader: &Vote) -> Result<(), Rejection
 
 /// Checks that the current leader's log can hold the entry `id`.
 fn check_position(state: &RaftState<Types>, leader: &Vote, id: &LogId) -> Result<(), Rejection> {
-    // Find the last entry that both logs are known to share. The leader has every committed entry, and it has all of
-    // this member's entries if it wrote the last one itself.
+    // Find the last entry that both logs are known to share. The leader has every committed entry,
+    // and it has all of this member's entries if it wrote the last one itself.
     let last = state.log_ids.last();
     let from_leader = last.filter(|last| term_of(last) == leader.leader_id.term);
     let Some(shared) = from_leader.or(state.local_committed()) else {

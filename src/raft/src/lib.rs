@@ -57,8 +57,8 @@ pub const REQUEST_BYTES_MAX: usize = 20 << 20;
 /// The size limit of a snapshot.
 pub const SNAPSHOT_BYTES_MAX: usize = 1 << 30;
 
-/// The identity of one copy of the log (KIP-853). A node that loses its copy gets a new directory ID, so it never votes
-/// under its old identity.
+/// The identity of one copy of the log (KIP-853). A node that loses its copy gets a new directory
+/// ID, so it never votes under its old identity.
 #[derive(
     Clone,
     Copy,
@@ -94,8 +94,8 @@ pub struct Member {
     pub address: String,
 }
 
-/// The state that the committed entries build. It is not persistent: at startup it is restored from the last snapshot,
-/// and later entries are applied once they are known to be committed.
+/// The state that the committed entries build. It is not persistent: at startup it is restored from
+/// the last snapshot, and later entries are applied once they are known to be committed.
 pub trait StateMachine {
     /// Applies a committed entry.
     fn apply(&self, entry: Bytes);
@@ -132,7 +132,8 @@ pub trait Link {
 /// The reason why an operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RaftError {
-    /// This member is not the leader, or lost the leadership. A proposed entry may still be committed.
+    /// This member is not the leader, or lost the leadership. A proposed entry may still be
+    /// committed.
     #[error("this node is not the leader of the metadata quorum")]
     NotLeader,
     /// Another membership change is in progress, or the requested change is invalid; the message
@@ -171,14 +172,16 @@ pub struct QuorumStatus {
     pub term: u64,
     /// The leader of that term, if known.
     pub leader: Option<MemberId>,
-    /// Whether this member leads, and has applied every entry of earlier terms and the first of its own. A leader
-    /// that loses contact with a majority is not ready until it regains that contact and has applied its whole log.
+    /// Whether this member leads, and has applied every entry of earlier terms and the first of its
+    /// own. A leader that loses contact with a majority is not ready until it regains that contact
+    /// and has applied its whole log.
     pub is_ready_leader: bool,
     /// The last other leader that this member heard from, and when.
     pub last_leader_contact: Option<(MemberId, Instant)>,
     /// The number of entries applied, including Raft's own.
     pub applied: u64,
-    /// The latest membership. Empty until this member has been initialized or has heard from a leader.
+    /// The latest membership. Empty until this member has been initialized or has heard from a
+    /// leader.
     pub members: Vec<MemberStatus>,
 }
 

@@ -1,5 +1,5 @@
-//! The requests and responses between members. Decoding rejects every request that is impossible whatever the receiver's
-//! state; [`crate::inbound`] checks the rest.
+//! The requests and responses between members. Decoding rejects every request that is impossible
+//! whatever the receiver's state; [`crate::inbound`] checks the rest.
 
 use bytes::Bytes;
 use openraft::LogIdOptionExt;
@@ -55,7 +55,8 @@ pub(crate) enum Body {
         committed: u64,
         entries: Vec<Entry>,
     },
-    /// An `Append` without entries, whose response says nothing about the log and so does not wait for the disk.
+    /// An `Append` without entries, whose response says nothing about the log and so does not wait
+    /// for the disk.
     Heartbeat {
         previous: Option<LogId>,
         committed: u64,

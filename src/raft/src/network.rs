@@ -33,8 +33,8 @@ use crate::storage::LogStore;
 use crate::types::{LogId, Metrics, Snapshot, Types, Vote};
 use crate::{Link, Member, MemberId, RaftConfig, Transport};
 
-/// The timeout of a small request. A member keeps the entries of a request that timed out, so a slower disk only causes
-/// retries.
+/// The timeout of a small request. A member keeps the entries of a request that timed out, so a
+/// slower disk only causes retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The lowest transfer rate at which a large request still completes within its timeout.
@@ -71,7 +71,8 @@ struct Shared {
     config: RaftConfig,
     log: LogStore,
     metrics: OnceCell<WatchReceiverOf<Types, Metrics>>,
-    /// At most one idle connection per member for elections, for which openraft creates a new [`Peer`] each time.
+    /// At most one idle connection per member for elections, for which openraft creates a new
+    /// [`Peer`] each time.
     idle: RefCell<BTreeMap<MemberId, Connection>>,
 }
 
@@ -178,7 +179,8 @@ impl Peer {
                 self.start_heartbeat(request.clone());
             }
 
-            // The call stays in `self` while it is awaited, so that it survives if openraft drops this future.
+            // The call stays in `self` while it is awaited, so that it survives if openraft drops
+            // this future.
             let heartbeat = self.heartbeat.as_mut().expect("a heartbeat is in flight");
             let (connection, response) = heartbeat.call.as_mut().await;
             let lease = Clock::scaled(2 * self.network.config.election_timeout);
@@ -186,8 +188,9 @@ impl Peer {
             self.connection = Some(connection);
             self.heartbeat = None;
 
-            // Discard the response to a previous heartbeat that is older than the leader's lease, and send a new heartbeat.
-            // Such a response does not show that the member is still alive.
+            // Discard the response to a previous heartbeat that is older than the leader's lease,
+            // and send a new heartbeat. Such a response does not show that the member is still
+            // alive.
             if is_recent || !is_previous {
                 return response;
             }
@@ -196,8 +199,8 @@ impl Peer {
 
     /// Stores a new heartbeat call, which owns the connection until it completes.
     fn start_heartbeat(&mut self, request: Bytes) {
-        // Reuse the election's connection. A new leader's first heartbeat must arrive within an election timeout, and
-        // connecting can take longer.
+        // Reuse the election's connection. A new leader's first heartbeat must arrive within an
+        // election timeout, and connecting can take longer.
         if self.connection.is_none() {
             self.connection = self.network.idle.borrow_mut().remove(&self.member.id);
         }
@@ -213,7 +216,8 @@ impl Peer {
         });
     }
 
-    /// Sends a request of an election in a task of its own, on the shared idle connection if there is one.
+    /// Sends a request of an election in a task of its own, on the shared idle connection if there
+    /// is one.
     async fn call_detached(&mut self, request: Bytes) -> Result<Response, Failure> {
         let network = self.network.clone();
         let id = self.member.id;
@@ -354,7 +358,8 @@ impl RaftNetworkV2<Types> for Peer {
             is_transfer: request.leadership_transfer,
         };
         let term = request.vote.leader_id.term;
-        // The response waits for the voter's disk. openraft would discard it after one election timeout.
+        // The response waits for the voter's disk. openraft would discard it after one election
+        // timeout.
         without_timeout(self.call_election(request.vote, term, body)).await
     }
 
@@ -400,7 +405,8 @@ impl RaftNetworkV2<Types> for Peer {
             last: request.last_log_id().copied(),
         };
         let request = self.request(*request.from_leader(), body);
-        // openraft only logs the outcome: after a failed transfer, the voters elect a leader as usual.
+        // openraft only logs the outcome: after a failed transfer, the voters elect a leader as
+        // usual.
         self.call_detached(request).await?;
         Ok(Ok(()))
     }

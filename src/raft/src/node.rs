@@ -72,16 +72,18 @@ struct Shared {
     changed: Notify,
 }
 
-/// This node's member of the quorum. Clones are handles to the same member, which runs until [`Self::shutdown`].
+/// This node's member of the quorum. Clones are handles to the same member, which runs until
+/// [`Self::shutdown`].
 #[derive(Clone)]
 pub struct RaftNode(Rc<Shared>);
 
 impl RaftNode {
-    /// Opens or creates the log in `dir`, restores the last snapshot and starts the member. The directory must hold
-    /// nothing else.
+    /// Opens or creates the log in `dir`, restores the last snapshot and starts the member. The
+    /// directory must hold nothing else.
     ///
     /// # Errors
-    /// [`RaftError::Corrupt`] if a file is damaged or missing, and [`RaftError::Storage`] for other failures.
+    /// [`RaftError::Corrupt`] if a file is damaged or missing, and [`RaftError::Storage`] for other
+    /// failures.
     ///
     /// # Panics
     /// If the election timeout is not longer than the heartbeat interval.
@@ -120,7 +122,8 @@ impl RaftNode {
                 }
             };
 
-            // Wait for openraft's task to run once, because until then its metrics do not describe the log.
+            // Wait for openraft's task to run once, because until then its metrics do not describe
+            // the log.
             let running = raft.with_raft_state(|_| ()).await;
             running.map_err(|fatal| stop_reason(&fatal))?;
             network.set_metrics(raft.metrics());
@@ -147,8 +150,8 @@ impl RaftNode {
         })
     }
 
-    /// Sets the corrupt log in `dir` aside, so that the next [`Self::open`] creates a new member. The directory gets the
-    /// suffix `.corrupt`, and replaces an earlier one of that name.
+    /// Sets the corrupt log in `dir` aside, so that the next [`Self::open`] creates a new member.
+    /// The directory gets the suffix `.corrupt`, and replaces an earlier one of that name.
     ///
     /// # Errors
     /// [`RaftError::Storage`] if the directory cannot be renamed.
@@ -157,7 +160,8 @@ impl RaftNode {
         discarded.map_err(|error| storage::to_raft_error(dir, &error))
     }
 
-    /// Lengthens the timeouts, within a limit, so that an election timeout spans two of the longest round trips to a voter.
+    /// Lengthens the timeouts, within a limit, so that an election timeout spans two of the longest
+    /// round trips to a voter.
     pub fn set_round_trip(&self, round_trip: Duration) {
         let configured = self.0.config.election_timeout;
         let scale = (1..TIMEOUT_SCALE_MAX).find(|scale| configured * *scale >= round_trip * 2);
@@ -203,16 +207,18 @@ impl RaftNode {
     /// Handles a request from another member's [`Link`](crate::Link), and returns the response.
     ///
     /// # Errors
-    /// [`RaftError::InvalidRequest`] if the request is malformed, impossible or meant for another member, and
-    /// [`RaftError::Storage`] while the disk is stalled.
+    /// [`RaftError::InvalidRequest`] if the request is malformed, impossible or meant for another
+    /// member, and [`RaftError::Storage`] while the disk is stalled.
     pub fn handle(&self, request: Bytes) -> LocalBoxFuture<'_, Result<Bytes, RaftError>> {
         Box::pin(self.0.inbound.handle(request))
     }
 
-    /// Appends an entry of any size up to [`ENTRY_BYTES_MAX`], and returns once it is committed and applied here.
+    /// Appends an entry of any size up to [`ENTRY_BYTES_MAX`], and returns once it is committed and
+    /// applied here.
     ///
     /// # Errors
-    /// [`RaftError::NotLeader`] if this member is not a ready leader, or as soon as it ceases to be one.
+    /// [`RaftError::NotLeader`] if this member is not a ready leader, or as soon as it ceases to be
+    /// one.
     pub fn propose(&self, entry: Bytes) -> LocalBoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             if entry.len() > ENTRY_BYTES_MAX {
@@ -272,14 +278,15 @@ impl RaftNode {
         last.map_or(0, |index| index + 1) < self.0.inbound.acknowledged()
     }
 
-    /// Returns the term if this member [is a ready leader](QuorumStatus::is_ready_leader). Does not allocate.
+    /// Returns the term if this member [is a ready leader](QuorumStatus::is_ready_leader). Does not
+    /// allocate.
     pub fn ready_leader_term(&self) -> Option<u64> {
         let leadership = self.0.leadership.get();
         leadership.is_ready.then_some(leadership.term)
     }
 
-    /// Waits until the term, the leader, its readiness or the membership changes. It misses no change after a call of
-    /// [`Self::status`] if the caller awaits nothing else in between.
+    /// Waits until the term, the leader, its readiness or the membership changes. It misses no
+    /// change after a call of [`Self::status`] if the caller awaits nothing else in between.
     pub async fn changed(&self) {
         self.0.changed.notified().await;
     }
@@ -295,7 +302,8 @@ impl RaftNode {
         }
     }
 
-    /// Adds a learner, or changes the address of an existing member. Does not wait for it to catch up.
+    /// Adds a learner, or changes the address of an existing member. Does not wait for it to catch
+    /// up.
     ///
     /// # Errors
     /// As [`Self::set_voters`].
@@ -307,12 +315,12 @@ impl RaftNode {
         self.change_membership(change).await
     }
 
-    /// Replaces the set of voters, all of which must be members. Former voters become learners, and a leader among them
-    /// resigns soon after.
+    /// Replaces the set of voters, all of which must be members. Former voters become learners, and
+    /// a leader among them resigns soon after.
     ///
     /// # Errors
-    /// [`RaftError::Membership`] if the change is invalid or another is in progress. After [`RaftError::NotLeader`], the
-    /// next leader either completes the change or has no trace of it.
+    /// [`RaftError::Membership`] if the change is invalid or another is in progress. After
+    /// [`RaftError::NotLeader`], the next leader either completes the change or has no trace of it.
     pub async fn set_voters(&self, voters: Vec<MemberId>) -> Result<(), RaftError> {
         let change = ChangeMembers::ReplaceAllVoters(voters.into_iter().collect());
         self.change_membership(change).await
@@ -327,8 +335,8 @@ impl RaftNode {
             .await
     }
 
-    /// If this member leads, asks the most up-to-date responsive voter to take over. Waits for the new leader for at most
-    /// the longest election timeout.
+    /// If this member leads, asks the most up-to-date responsive voter to take over. Waits for the
+    /// new leader for at most the longest election timeout.
     pub fn resign(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async move {
             let status = self.status();
@@ -514,8 +522,9 @@ impl RaftNode {
         let has_lease =
             is_only_voter || acknowledged_at.is_some_and(|at| at.elapsed() < self.lease());
 
-        // To become ready, it must also have applied its whole log. The log may hold entries whose proposals failed when the
-        // lease expired, and new decisions must take those into account. A leader that is ready already stays so.
+        // To become ready, it must also have applied its whole log. The log may hold entries whose
+        // proposals failed when the lease expired, and new decisions must take those into account.
+        // A leader that is ready already stays so.
         let has_applied_log = metrics
             .last_applied
             .is_some_and(|id| term_of(&id) == term && Some(id.index) == metrics.last_log_index);
@@ -525,8 +534,8 @@ impl RaftNode {
         has_lease && is_up_to_date && !has_resigned
     }
 
-    /// Limits the log's size, and finishes changes of voters, until the member stops. Failures are retried in the next
-    /// round.
+    /// Limits the log's size, and finishes changes of voters, until the member stops. Failures are
+    /// retried in the next round.
     async fn maintain(self) {
         while !self.is_stopped() {
             self.0.inbound.expire_transfer();
@@ -540,7 +549,8 @@ impl RaftNode {
         }
     }
 
-    /// Takes the next step towards a shorter log: purges the entries that the snapshot covers, or else takes a new snapshot.
+    /// Takes the next step towards a shorter log: purges the entries that the snapshot covers, or
+    /// else takes a new snapshot.
     async fn shorten_log(&self) -> Result<(), Fatal<Types>> {
         let applied = self.0.metrics.borrow_watched().last_applied;
         let snapshot = self.0.metrics.borrow_watched().snapshot;
@@ -610,7 +620,8 @@ fn openraft_config(config: RaftConfig) -> Config {
         election_timeout_min: election_timeout,
         election_timeout_max: 2 * election_timeout,
         enable_pre_vote: Some(true),
-        // A leader without a majority pauses its heartbeats, so that followers that only hear it can elect another.
+        // A leader without a majority pauses its heartbeats, so that followers that only hear it
+        // can elect another.
         quorum_loss_probe_interval: Some(4 * election_timeout),
         // The state is not persistent, so a restarted leader must not resume its term.
         enable_leader_restore: Some(false),

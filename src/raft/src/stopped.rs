@@ -60,7 +60,8 @@ impl StoppedMember {
         Ok(())
     }
 
-    /// Atomically replaces the log by `snapshot`, with this member, at `address`, as the only voter.
+    /// Atomically replaces the log by `snapshot`, with this member, at `address`, as the only
+    /// voter.
     ///
     /// # Errors
     /// [`RaftError::Storage`] if the files cannot be written.
@@ -74,7 +75,8 @@ impl StoppedMember {
         let write = async {
             let id = log.id();
 
-            // Place the snapshot after the end of the log, in a term far above any that the lost quorum may have reached.
+            // Place the snapshot after the end of the log, in a term far above any that the lost
+            // quorum may have reached.
             let last_term = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
             let term = last_term + TERM_GAP;
             let index = log.get_log_state().await?.last_log_id.next_index();

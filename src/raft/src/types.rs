@@ -11,7 +11,8 @@ use crate::machine::Machine;
 use crate::runtime::ShardRuntime;
 
 openraft::declare_raft_types!(
-    /// openraft's type parameters. A term has at most one leader, as in the Raft paper, and a node is its address.
+    /// openraft's type parameters. A term has at most one leader, as in the Raft paper, and a node
+    /// is its address.
     pub(crate) Types:
         D = Data,
         R = (),

@@ -14,9 +14,11 @@ pub struct BatchRange {
     pub range: Range<usize>,
 }
 
-/// Iterates over the batches in `bytes`. Parses only headers, does not verify checksums and does not allocate.
+/// Iterates over the batches in `bytes`. Parses only headers, does not verify checksums and does
+/// not allocate.
 ///
-/// Iteration ends after the last byte or after the first error: an invalid header or an incomplete batch (`Truncated`).
+/// Iteration ends after the last byte or after the first error: an invalid header or an incomplete
+/// batch (`Truncated`).
 pub fn batches(bytes: &[u8]) -> Batches<'_> {
     Batches { bytes, at: 0 }
 }

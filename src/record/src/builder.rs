@@ -27,7 +27,8 @@ pub struct NewRecord<'a> {
 
 /// A builder that collects records into one batch.
 ///
-/// The caller must limit the total size: the builder panics if the batch length does not fit in 31 bits.
+/// The caller must limit the total size: the builder panics if the batch length does not fit in 31
+/// bits.
 #[derive(Debug, Clone)]
 pub struct BatchBuilder {
     header: BatchHeader,
@@ -42,8 +43,8 @@ impl Default for BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// Creates an empty, uncompressed batch with base offset 0, no producer ID and no leader epoch, as a client would
-    /// send it.
+    /// Creates an empty, uncompressed batch with base offset 0, no producer ID and no leader epoch,
+    /// as a client would send it.
     pub fn new() -> BatchBuilder {
         BatchBuilder {
             header: BatchHeader {
@@ -115,7 +116,8 @@ impl BatchBuilder {
         self
     }
 
-    /// Sets the timestamp type. With LogAppendTime, the largest record timestamp becomes the batch's timestamp.
+    /// Sets the timestamp type. With LogAppendTime, the largest record timestamp becomes the
+    /// batch's timestamp.
     #[must_use]
     pub fn timestamp_type(mut self, timestamp_type: TimestampType) -> BatchBuilder {
         self.header.attributes = self.header.attributes.with_timestamp_type(timestamp_type);

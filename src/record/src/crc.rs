@@ -1,5 +1,5 @@
-//! Checksums. The batch checksum is CRC-32C (Castagnoli, as in iSCSI) over the bytes from the attributes to the end of
-//! the batch. Gzip members use CRC-32 (IEEE).
+//! Checksums. The batch checksum is CRC-32C (Castagnoli, as in iSCSI) over the bytes from the
+//! attributes to the end of the batch. Gzip members use CRC-32 (IEEE).
 
 use crc_fast::{CrcAlgorithm, Digest};
 
@@ -13,7 +13,8 @@ pub fn crc32c(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }
 
-/// Extends `crc`, the CRC-32C of some data, by the `bytes` that follow that data. The checksum of no data is 0.
+/// Extends `crc`, the CRC-32C of some data, by the `bytes` that follow that data. The checksum of
+/// no data is 0.
 pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     // The checksum is the inverted state.
     let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, u64::from(!crc));
@@ -28,8 +29,8 @@ pub(crate) fn crc32_ieee_append(crc: u32, bytes: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Computes the checksum of `batch`, which must be exactly one batch. Returns `None` if the batch is too short to have
-/// a checksum.
+/// Computes the checksum of `batch`, which must be exactly one batch. Returns `None` if the batch
+/// is too short to have a checksum.
 pub fn computed_crc(batch: &[u8]) -> Option<u32> {
     batch.get(AT_ATTRIBUTES..).map(crc32c)
 }
@@ -41,7 +42,8 @@ pub fn crc_is_valid(batch: &[u8]) -> bool {
     })
 }
 
-/// Like [`crc_is_valid`], but awaits `pause` between steps of 1 MiB, so that a very large batch does not block other tasks.
+/// Like [`crc_is_valid`], but awaits `pause` between steps of 1 MiB, so that a very large batch
+/// does not block other tasks.
 pub async fn crc_is_valid_in_steps<F: Future<Output = ()>>(
     batch: &[u8],
     pause: impl Fn() -> F,

@@ -205,7 +205,8 @@ impl RecordError {
         }
     }
 
-    /// Returns the per-record errors, if any, for the `record_errors` field of the Produce response.
+    /// Returns the per-record errors, if any, for the `record_errors` field of the Produce
+    /// response.
     pub fn problems(&self) -> Option<&RecordProblems> {
         match self {
             RecordError::Records(problems) => Some(problems),
@@ -242,7 +243,8 @@ pub enum ProblemKind {
 }
 
 impl RecordProblem {
-    /// Returns Kafka's text for `batch_index_error_message`. `partition` is in Kafka's format, such as `orders-3`.
+    /// Returns Kafka's text for `batch_index_error_message`. `partition` is in Kafka's format, such
+    /// as `orders-3`.
     pub fn message(&self, partition: &str) -> String {
         match self.kind {
             ProblemKind::KeyMissing => {
@@ -268,7 +270,8 @@ impl RecordProblem {
     }
 }
 
-/// The per-record errors of a batch. All are counted, and the first [`RECORD_PROBLEMS_MAX`] are kept.
+/// The per-record errors of a batch. All are counted, and the first [`RECORD_PROBLEMS_MAX`] are
+/// kept.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecordProblems {
     described: Vec<RecordProblem>,
@@ -303,7 +306,8 @@ impl RecordProblems {
         self.count == 0
     }
 
-    /// Returns the error category for the batch. As in Kafka, any invalid timestamp makes it INVALID_TIMESTAMP.
+    /// Returns the error category for the batch. As in Kafka, any invalid timestamp makes it
+    /// INVALID_TIMESTAMP.
     pub fn kind(&self) -> ErrorKind {
         if self.has_timestamp_problem {
             ErrorKind::InvalidTimestamp

@@ -1,4 +1,5 @@
-//! Golden tests against batches written by real clients and rewritten by a real Kafka broker. See `testdata/README.md`.
+//! Golden tests against batches written by real clients and rewritten by a real Kafka broker. See
+//! `testdata/README.md`.
 
 use bytes::Bytes;
 
@@ -41,7 +42,8 @@ fn log_append_time_header(codec: Codec) -> &'static [u8; HEADER_BYTES] {
     }
 }
 
-/// Returns the filler bytes used by the program that generated the golden files: 90% compressible, 10% random.
+/// Returns the filler bytes used by the program that generated the golden files: 90% compressible,
+/// 10% random.
 fn filler(seed: i32, len: usize) -> Vec<u8> {
     let step = |x: i32| x.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
     let mut x = step(seed);

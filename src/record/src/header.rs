@@ -36,12 +36,14 @@ pub const NO_LEADER_EPOCH: i32 = -1;
 
 /// The batch length of a batch without records.
 const LENGTH_MIN: i32 = (HEADER_BYTES - LENGTH_PREFIX_BYTES) as i32;
-/// The length of the shortest legacy message. Kafka treats shorter lengths as corrupt regardless of the magic byte.
+/// The length of the shortest legacy message. Kafka treats shorter lengths as corrupt regardless of
+/// the magic byte.
 const LEGACY_LENGTH_MIN: i32 = 14;
 const AT_LEADER_EPOCH: usize = 12;
 const AT_MAGIC: usize = 16;
 const AT_CRC: usize = 17;
-/// The position of the attributes. The checksum covers everything from here to the end of the batch.
+/// The position of the attributes. The checksum covers everything from here to the end of the
+/// batch.
 pub(crate) const AT_ATTRIBUTES: usize = 21;
 const AT_MAX_TIMESTAMP: usize = 35;
 
@@ -103,13 +105,14 @@ impl Attributes {
         self.0 & Self::TRANSACTIONAL != 0
     }
 
-    /// Returns whether the batch contains control records (transaction markers), which applications never see.
+    /// Returns whether the batch contains control records (transaction markers), which applications
+    /// never see.
     pub fn is_control(self) -> bool {
         self.0 & Self::CONTROL != 0
     }
 
-    /// Returns whether `base_timestamp` is the delete horizon, after which tombstones may be removed (KIP-534). Only
-    /// the log cleaner sets this bit.
+    /// Returns whether `base_timestamp` is the delete horizon, after which tombstones may be
+    /// removed (KIP-534). Only the log cleaner sets this bit.
     pub fn has_delete_horizon(self) -> bool {
         self.0 & Self::DELETE_HORIZON != 0
     }
@@ -235,8 +238,8 @@ impl BatchHeader {
             .and_then(BatchHeader::from_bytes)
     }
 
-    /// Returns the codec of the batch at the start of `bytes` without checking anything else, or `None` if the
-    /// attributes are missing or invalid.
+    /// Returns the codec of the batch at the start of `bytes` without checking anything else, or
+    /// `None` if the attributes are missing or invalid.
     #[inline]
     pub fn peek_codec(bytes: &[u8]) -> Option<Codec> {
         let bits = bytes.get(AT_ATTRIBUTES..)?.first_chunk()?;
@@ -295,7 +298,8 @@ impl BatchHeader {
         self.batch_length as usize + LENGTH_PREFIX_BYTES
     }
 
-    /// Returns the last record's offset. Only meaningful once the batch has been validated or appended.
+    /// Returns the last record's offset. Only meaningful once the batch has been validated or
+    /// appended.
     pub fn last_offset(&self) -> i64 {
         self.base_offset
             .saturating_add(i64::from(self.last_offset_delta))
@@ -306,8 +310,8 @@ impl BatchHeader {
         self.last_offset().saturating_add(1)
     }
 
-    /// Returns the last record's sequence number, wrapping to 0 after `i32::MAX`, or [`NO_SEQUENCE`] if the batch has
-    /// none.
+    /// Returns the last record's sequence number, wrapping to 0 after `i32::MAX`, or
+    /// [`NO_SEQUENCE`] if the batch has none.
     pub fn last_sequence(&self) -> i32 {
         if self.base_sequence < 0 {
             return NO_SEQUENCE;
@@ -342,8 +346,8 @@ pub fn set_leader_epoch(batch: &mut [u8], partition_leader_epoch: i32) {
     patch(batch, AT_LEADER_EPOCH, partition_leader_epoch.to_be_bytes());
 }
 
-/// Sets a batch's max timestamp and attributes in place, updates its checksum and returns the new checksum. `batch`
-/// must be exactly one batch.
+/// Sets a batch's max timestamp and attributes in place, updates its checksum and returns the new
+/// checksum. `batch` must be exactly one batch.
 ///
 /// # Panics
 /// If `batch` is shorter than a header.

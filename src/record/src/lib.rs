@@ -1,13 +1,16 @@
-//! The Kafka v2 record batch format, used unchanged in produce requests, segments and fetch responses.
+//! The Kafka v2 record batch format, used unchanged in produce requests, segments and fetch
+//! responses.
 //!
-//! This crate covers the batch header, its CRC-32C, the five compression codecs, record iteration, validation of
-//! produced batches, and the rewriting that a topic's configuration requires. It does no I/O and has no knowledge of
-//! topics, requests or files.
+//! This crate covers the batch header, its CRC-32C, the five compression codecs, record iteration,
+//! validation of produced batches, and the rewriting that a topic's configuration requires. It does
+//! no I/O and has no knowledge of topics, requests or files.
 //!
 //! Invariants:
 //! - Input is untrusted: every length is checked against the remaining bytes before use.
-//! - Memory use is limited by [`Limits`] and a small multiple of the batch size, never by a declared length.
-//! - The CRC covers everything from the attributes on, but not `base_offset` or `partition_leader_epoch`.
+//! - Memory use is limited by [`Limits`] and a small multiple of the batch size, never by a
+//!   declared length.
+//! - The CRC covers everything from the attributes on, but not `base_offset` or
+//!   `partition_leader_epoch`.
 //!
 //! The format is defined by KIP-98 (`DefaultRecordBatch` in Kafka).
 #![deny(clippy::indexing_slicing)]

@@ -1,4 +1,5 @@
-//! Transaction markers (KIP-98): batches with one control record that commits or aborts a transaction in a partition.
+//! Transaction markers (KIP-98): batches with one control record that commits or aborts a
+//! transaction in a partition.
 
 use bytes::Bytes;
 
@@ -26,8 +27,9 @@ pub struct TxnMarker {
     pub coordinator_epoch: i32,
     /// The client's `transaction.version` (KIP-1228), or 0 if unknown. It is not stored in the log.
     pub transaction_version: i8,
-    /// The offset after the decision in the coordinator's log, which orders the markers of one coordinator epoch; 0 for
-    /// a marker from an administrator or another cluster. It is not stored in the log.
+    /// The offset after the decision in the coordinator's log, which orders the markers of one
+    /// coordinator epoch; 0 for a marker from an administrator or another cluster. It is not stored
+    /// in the log.
     pub decision_end: i64,
 }
 
@@ -64,7 +66,8 @@ pub struct EndTxnMarker {
 }
 
 impl EndTxnMarker {
-    /// Builds the control batch that ends the given producer's transaction. `timestamp` is in Unix ms.
+    /// Builds the control batch that ends the given producer's transaction. `timestamp` is in Unix
+    /// ms.
     pub fn batch(self, producer_id: i64, producer_epoch: i16, timestamp: i64) -> Bytes {
         // The key and the value each start with a 16-bit version, which is 0.
         let kind = if self.commits { COMMIT } else { ABORT };
@@ -84,8 +87,8 @@ impl EndTxnMarker {
         batch.record(record).build()
     }
 
-    /// Parses the marker in `batch`, whose header is `header`. Returns `None` for a data batch, another type of control
-    /// batch, or a marker that compaction has emptied.
+    /// Parses the marker in `batch`, whose header is `header`. Returns `None` for a data batch,
+    /// another type of control batch, or a marker that compaction has emptied.
     pub fn of_batch(header: &BatchHeader, batch: &[u8]) -> Option<Self> {
         if !header.attributes.is_control() || header.record_count != 1 {
             return None;

@@ -166,7 +166,8 @@ proptest! {
         let mut workspace = Workspace::new();
         let valid = validate(&batch, &rules, 0, &mut workspace);
         let read = read(&batch, &limits, &mut workspace);
-        // A batch that passes validation must also be readable. Validation is the stricter of the two.
+        // A batch that passes validation must also be readable. Validation is the stricter of the
+        // two.
         if valid.is_ok() {
             let is_consistent = matches!(read, Ok(_) | Err(RecordError::RecordTooLarge { .. }));
             prop_assert!(is_consistent);

@@ -26,7 +26,8 @@ pub struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    /// Parses a record from `body`, the bytes after its length prefix. The error describes the defect.
+    /// Parses a record from `body`, the bytes after its length prefix. The error describes the
+    /// defect.
     pub(crate) fn parse(body: &'a [u8]) -> Result<Record<'a>, &'static str> {
         let mut input = body;
         let parts = parse(&mut input).map_err(|error| match error {
@@ -181,7 +182,8 @@ pub(crate) fn parse<B: Body>(body: &mut B) -> Result<Parts<B::Bytes>, ParseError
     })
 }
 
-/// Reads a length-prefixed byte field. A length of -1 means null; other negative lengths are invalid.
+/// Reads a length-prefixed byte field. A length of -1 means null; other negative lengths are
+/// invalid.
 #[inline]
 fn nullable<B: Body>(body: &mut B) -> Result<Option<B::Bytes>, ParseError> {
     let len = body.varint()?;
@@ -193,7 +195,8 @@ fn nullable<B: Body>(body: &mut B) -> Result<Option<B::Bytes>, ParseError> {
     }
 }
 
-/// An iterator over uncompressed records. Use [`crate::RecordStream`] for batches that may be compressed.
+/// An iterator over uncompressed records. Use [`crate::RecordStream`] for batches that may be
+/// compressed.
 ///
 /// Iteration ends after the last record or the first error.
 #[derive(Debug, Clone)]
@@ -204,8 +207,8 @@ pub struct RecordIter<'a> {
 }
 
 impl<'a> RecordIter<'a> {
-    /// Creates an iterator over `payload`, the bytes after the header of an uncompressed batch that declares
-    /// `record_count` records. A negative count is treated as 0.
+    /// Creates an iterator over `payload`, the bytes after the header of an uncompressed batch that
+    /// declares `record_count` records. A negative count is treated as 0.
     pub fn new(payload: &'a [u8], record_count: i32) -> RecordIter<'a> {
         RecordIter {
             rest: payload,

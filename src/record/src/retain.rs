@@ -1,9 +1,11 @@
-//! Removes records from a batch for log compaction, preserving the fields that the protocol depends on.
+//! Removes records from a batch for log compaction, preserving the fields that the protocol depends
+//! on.
 //!
-//! The base offset, last offset delta, producer ID and epoch, base sequence, leader epoch and record offsets are
-//! unchanged, so consumers see gaps but no reordering. The max timestamp becomes that of the retained records. If a
-//! delete horizon is set (KIP-534), it replaces the base timestamp, attribute bit 6 is set, and timestamp deltas are
-//! recomputed relative to it. Otherwise retained records are copied byte for byte.
+//! The base offset, last offset delta, producer ID and epoch, base sequence, leader epoch and
+//! record offsets are unchanged, so consumers see gaps but no reordering. The max timestamp becomes
+//! that of the retained records. If a delete horizon is set (KIP-534), it replaces the base
+//! timestamp, attribute bit 6 is set, and timestamp deltas are recomputed relative to it. Otherwise
+//! retained records are copied byte for byte.
 
 use bytes::Bytes;
 
@@ -15,9 +17,9 @@ use crate::stream::RecordStream;
 use crate::varint::{put_varlong, take_varlong};
 use crate::workspace::Workspace;
 
-/// An incremental filter that recompresses the retained records of a batch. For each record in order, call
-/// [`BatchFilter::next`], then call [`BatchFilter::compress_pending`] until it returns `false`. This keeps each call short, apart from
-/// decompressing one record.
+/// An incremental filter that recompresses the retained records of a batch. For each record in
+/// order, call [`BatchFilter::next`], then call [`BatchFilter::compress_pending`] until it returns
+/// `false`. This keeps each call short, apart from decompressing one record.
 pub struct BatchFilter<'a> {
     header: BatchHeader,
     records: RecordStream<'a>,
@@ -41,8 +43,9 @@ impl std::fmt::Debug for BatchFilter<'_> {
 }
 
 impl<'a> BatchFilter<'a> {
-    /// Creates a filter for `batch`, one whole batch whose header is `header`. Retained records are written to `out`
-    /// after space reserved for the header. `horizon` is the delete horizon to set, in Unix ms.
+    /// Creates a filter for `batch`, one whole batch whose header is `header`. Retained records are
+    /// written to `out` after space reserved for the header. `horizon` is the delete horizon to
+    /// set, in Unix ms.
     ///
     /// # Errors
     /// `Truncated` if the batch is shorter than its declared length; `Decompress`.
@@ -129,7 +132,8 @@ impl<'a> BatchFilter<'a> {
         Ok(body.len())
     }
 
-    /// Compresses at most `bytes` bytes of the current record. Returns whether any of the record remains.
+    /// Compresses at most `bytes` bytes of the current record. Returns whether any of the record
+    /// remains.
     pub fn compress_pending(&mut self, bytes: usize) -> bool {
         let end = self.staged.len().min(self.compressed.saturating_add(bytes));
         if let Some(part) = self.staged.get(self.compressed..end)
@@ -181,8 +185,8 @@ fn put_length(out: &mut Vec<u8>, len: usize) {
     put_varlong(out, i64::try_from(len).expect("a record fits its batch"));
 }
 
-/// Returns a copy of the batch without records, as Kafka keeps for a producer's last batch. Offsets, sequence, epoch
-/// and max timestamp are unchanged.
+/// Returns a copy of the batch without records, as Kafka keeps for a producer's last batch.
+/// Offsets, sequence, epoch and max timestamp are unchanged.
 #[must_use]
 pub fn emptied(header: &BatchHeader) -> (Bytes, BatchHeader) {
     let mut header = *header;

@@ -1,7 +1,7 @@
 //! Applies a topic's configuration to a batch: LogAppendTime timestamps and recompression.
 //!
-//! Neither changes the bytes of the records. Recompression therefore streams from one codec into the other, and with
-//! LogAppendTime the base timestamp remains the producer's, as in Kafka.
+//! Neither changes the bytes of the records. Recompression therefore streams from one codec into
+//! the other, and with LogAppendTime the base timestamp remains the producer's, as in Kafka.
 
 use std::future::ready;
 use std::pin::pin;
@@ -28,11 +28,12 @@ pub struct Rewritten {
 
 /// Applies `validated.rewrite` to `batch`. `rules` must be the rules that it was validated with.
 ///
-/// The batch is copied if it changes. The copy uses at most `rules.batch_bytes_max` plus one codec block of memory.
+/// The batch is copied if it changes. The copy uses at most `rules.batch_bytes_max` plus one codec
+/// block of memory.
 ///
 /// # Errors
-/// `TooLarge` if the topic's codec makes the batch exceed `max.message.bytes`, as in Kafka. After header-only
-/// validation, also `Decompress` and `DecompressedTooLarge`.
+/// `TooLarge` if the topic's codec makes the batch exceed `max.message.bytes`, as in Kafka. After
+/// header-only validation, also `Decompress` and `DecompressedTooLarge`.
 ///
 /// # Panics
 /// If `batch` is not the batch that was validated.
@@ -98,7 +99,8 @@ pub async fn rewrite_in_steps<F: Future<Output = ()>>(
     })
 }
 
-/// Returns a buffer with space for the header, followed by the records compressed with the topic's codec.
+/// Returns a buffer with space for the header, followed by the records compressed with the topic's
+/// codec.
 async fn recompress<F: Future<Output = ()>>(
     batch: &[u8],
     header: &mut BatchHeader,
@@ -130,8 +132,8 @@ async fn recompress<F: Future<Output = ()>>(
             break;
         }
 
-        // An uncompressed batch arrives as a single chunk. Compress it in parts so that exceeding the size limit is
-        // detected early.
+        // An uncompressed batch arrives as a single chunk. Compress it in parts so that exceeding
+        // the size limit is detected early.
         let part = chunk.len().min(PART_BYTES);
         compressor.write(chunk.get(..part).expect("the part is within the chunk"));
         decompressor.consume(part);

@@ -14,8 +14,9 @@ use crate::workspace::{Decoding, Workspace};
 
 /// A reader that decompresses a batch incrementally and yields its records in order.
 ///
-/// A record within one decompressed chunk is borrowed from that chunk. A record that spans chunks is assembled in the
-/// workspace, which grows only as bytes arrive and up to [`Limits::record_bytes_max`].
+/// A record within one decompressed chunk is borrowed from that chunk. A record that spans chunks
+/// is assembled in the workspace, which grows only as bytes arrive and up to
+/// [`Limits::record_bytes_max`].
 #[derive(Debug)]
 pub struct RecordStream<'a> {
     bytes: Decompressor<'a>,
@@ -69,10 +70,12 @@ impl<'a> RecordStream<'a> {
         })
     }
 
-    /// Returns the next record, or `None` after the last. The stream must not be used after an error.
+    /// Returns the next record, or `None` after the last. The stream must not be used after an
+    /// error.
     ///
     /// # Errors
-    /// `MalformedRecord`, `BytesAfterRecords`, `RecordTooLarge`, `Decompress`, `DecompressedTooLarge`.
+    /// `MalformedRecord`, `BytesAfterRecords`, `RecordTooLarge`, `Decompress`,
+    /// `DecompressedTooLarge`.
     #[expect(
         clippy::should_implement_trait,
         reason = "an iterator cannot lend from itself"
@@ -109,7 +112,8 @@ impl<'a> RecordStream<'a> {
             return Ok(Some(self.bytes.take(len)));
         }
 
-        // Assemble any other record. The length is untrusted, so the buffer grows only as bytes arrive.
+        // Assemble any other record. The length is untrusted, so the buffer grows only as bytes
+        // arrive.
         self.scratch.clear();
         while self.scratch.len() < len {
             let chunk = self.bytes.fill()?;
@@ -199,8 +203,8 @@ pub(crate) struct RecordSummary {
     pub(crate) has_key: bool,
 }
 
-/// Parses the next record without buffering it. Only the current chunk is in memory, however many chunks the record
-/// spans.
+/// Parses the next record without buffering it. Only the current chunk is in memory, however many
+/// chunks the record spans.
 pub(crate) fn scan_record(
     bytes: &mut Decompressor<'_>,
     index: u32,
@@ -214,7 +218,8 @@ pub(crate) fn scan_record(
     summarize(&mut Streamed { bytes, left: len }).map_err(|failure| record_error(failure, index))
 }
 
-/// Like [`scan_record`], but assembles a record that spans chunks in memory, and awaits `pause` between steps.
+/// Like [`scan_record`], but assembles a record that spans chunks in memory, and awaits `pause`
+/// between steps.
 pub(crate) async fn scan_record_in_steps<F: Future<Output = ()>>(
     bytes: &mut Decompressor<'_>,
     index: u32,

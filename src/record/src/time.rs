@@ -15,8 +15,8 @@ pub struct TimestampedOffset {
     pub timestamp: i64,
 }
 
-/// Returns the first record in the batch with an offset of at least `offset_min` and a timestamp of at least
-/// `timestamp_min`.
+/// Returns the first record in the batch with an offset of at least `offset_min` and a timestamp of
+/// at least `timestamp_min`.
 ///
 /// # Errors
 /// The errors of [`RecordStream`].
@@ -40,7 +40,8 @@ pub fn first_at_or_after(
     Ok(None)
 }
 
-/// Returns the first record that has the batch's max timestamp, or `None` if no record has a timestamp.
+/// Returns the first record that has the batch's max timestamp, or `None` if no record has a
+/// timestamp.
 ///
 /// # Errors
 /// The errors of [`RecordStream`].

@@ -23,8 +23,8 @@ pub enum ValidationMode {
     /// Decompress and validate every record.
     #[default]
     Records,
-    /// Validate only the header and the checksum (`record.validation=header`). Keys are not required, and only the
-    /// header's timestamps are checked.
+    /// Validate only the header and the checksum (`record.validation=header`). Keys are not
+    /// required, and only the header's timestamps are checked.
     HeaderOnly,
 }
 
@@ -82,14 +82,16 @@ pub enum Rewrite {
 /// The result of successfully validating a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validated {
-    /// The header as received. The broker still has to decide whether to accept a transactional batch.
+    /// The header as received. The broker still has to decide whether to accept a transactional
+    /// batch.
     pub header: BatchHeader,
     /// The number of records; at least one.
     pub record_count: u32,
-    /// The max timestamp that the batch will have when appended; the current time with LogAppendTime.
+    /// The max timestamp that the batch will have when appended; the current time with
+    /// LogAppendTime.
     pub max_timestamp: i64,
-    /// The offset delta of the first record with the max timestamp. `None` if no record has a timestamp or only the
-    /// header was validated.
+    /// The offset delta of the first record with the max timestamp. `None` if no record has a
+    /// timestamp or only the header was validated.
     pub offset_delta_of_max_timestamp: Option<u32>,
     /// The change required before appending.
     pub rewrite: Rewrite,
@@ -98,9 +100,11 @@ pub struct Validated {
 /// The most records between two pauses of [`validate_in_steps`].
 pub const STEP_RECORDS_MAX: u32 = 2_048;
 
-/// Validates `bytes`, one partition's records from a produce request. `now_ms` is the current time in Unix ms.
+/// Validates `bytes`, one partition's records from a produce request. `now_ms` is the current time
+/// in Unix ms.
 ///
-/// CPU time is limited by the input size and [`Limits::decompressed_bytes_max`], and memory by the workspace.
+/// CPU time is limited by the input size and [`Limits::decompressed_bytes_max`], and memory by the
+/// workspace.
 ///
 /// # Errors
 /// The first batch-level violation, or `Records` with all record-level violations.
@@ -130,8 +134,9 @@ pub fn validate(
     Ok(conclude(header, record_count, found, rules, now_ms))
 }
 
-/// Like [`validate`], but awaits `pause` between decompressed chunks and after many records, so that a large batch
-/// does not block other tasks. It may copy one record, so `rules.limits` should be moderate.
+/// Like [`validate`], but awaits `pause` between decompressed chunks and after many records, so
+/// that a large batch does not block other tasks. It may copy one record, so `rules.limits` should
+/// be moderate.
 ///
 /// # Errors
 /// As [`validate`].
@@ -203,8 +208,8 @@ fn conclude(
     }
 }
 
-/// Checks that `bytes` is exactly one v2 batch within the size limit and with a valid checksum. The checks run in
-/// Kafka's order, so that a batch with several defects gets the same error.
+/// Checks that `bytes` is exactly one v2 batch within the size limit and with a valid checksum. The
+/// checks run in Kafka's order, so that a batch with several defects gets the same error.
 fn check_frame(bytes: &[u8], rules: &ValidationRules) -> Result<BatchHeader, RecordError> {
     let header = BatchHeader::parse(bytes)?;
     let need = header.total_bytes();
@@ -292,8 +297,8 @@ impl TimestampRange {
         }
     }
 
-    /// Returns the timestamp's error, if any. Like Kafka, checks the range only for CreateTime topics and skips
-    /// `NO_TIMESTAMP`.
+    /// Returns the timestamp's error, if any. Like Kafka, checks the range only for CreateTime
+    /// topics and skips `NO_TIMESTAMP`.
     #[inline]
     fn problem(&self, batch_type: TimestampType, timestamp: i64) -> Option<ProblemKind> {
         if batch_type == TimestampType::LogAppendTime {

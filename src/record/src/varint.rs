@@ -1,14 +1,16 @@
-//! Kafka's variable-length integers: 7 bits per byte, least significant first, with zigzag encoding for signed values.
+//! Kafka's variable-length integers: 7 bits per byte, least significant first, with zigzag encoding
+//! for signed values.
 //!
-//! Padded encodings (`80 00` for 0) are accepted, as in Kafka. Bits beyond the type's width are rejected although Kafka
-//! drops them, because other readers may not.
+//! Padded encodings (`80 00` for 0) are accepted, as in Kafka. Bits beyond the type's width are
+//! rejected although Kafka drops them, because other readers may not.
 
 /// The maximum size of a 32-bit varint.
 pub(crate) const VARINT_BYTES_MAX: usize = 5;
 /// The maximum size of a 64-bit varint.
 pub(crate) const VARLONG_BYTES_MAX: usize = 10;
 
-/// Consumes a signed 32-bit varint from the start of `input`. Returns `None` if it is truncated or overflows.
+/// Consumes a signed 32-bit varint from the start of `input`. Returns `None` if it is truncated or
+/// overflows.
 #[inline]
 pub(crate) fn take_varint(input: &mut &[u8]) -> Option<i32> {
     // Fast path: lengths and deltas almost always take one or two bytes.
@@ -27,7 +29,8 @@ pub(crate) fn take_varint(input: &mut &[u8]) -> Option<i32> {
     u32::try_from(raw).ok().map(unzigzag32)
 }
 
-/// Consumes a signed 64-bit varint from the start of `input`. Returns `None` if it is truncated or overflows.
+/// Consumes a signed 64-bit varint from the start of `input`. Returns `None` if it is truncated or
+/// overflows.
 #[inline]
 pub(crate) fn take_varlong(input: &mut &[u8]) -> Option<i64> {
     if let Some((&byte, rest)) = input.split_first()

@@ -2,10 +2,11 @@
 
 use zstd::zstd_safe::{CCtx, DCtx};
 
-/// Reusable buffers and codec contexts. One per shard is enough, because each user is done with it on return.
+/// Reusable buffers and codec contexts. One per shard is enough, because each user is done with it
+/// on return.
 ///
-/// Nothing is allocated until the first compressed batch. Buffers of up to about 4 MiB are kept for reuse; larger ones
-/// are freed when the next batch starts.
+/// Nothing is allocated until the first compressed batch. Buffers of up to about 4 MiB are kept for
+/// reuse; larger ones are freed when the next batch starts.
 #[derive(Default)]
 pub struct Workspace {
     pub(crate) decoding: Decoding,

@@ -17,7 +17,8 @@ pub enum Account {
     Unknown(Decoy),
 }
 
-/// The public SCRAM parameters that are sent for an unknown name, so that names cannot be enumerated.
+/// The public SCRAM parameters that are sent for an unknown name, so that names cannot be
+/// enumerated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decoy {
     /// The decoy salt, which is the same for every attempt with a given name.
@@ -27,7 +28,8 @@ pub struct Decoy {
 }
 
 impl Decoy {
-    /// Derives a decoy from the name and the cluster's secret. `shape` gives its iteration count and salt format.
+    /// Derives a decoy from the name and the cluster's secret. `shape` gives its iteration count
+    /// and salt format.
     pub fn new(mechanism: Scram, name: &str, secret: &[u8], shape: &Shape) -> Self {
         const LETTERS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 
@@ -55,7 +57,8 @@ impl Decoy {
 }
 
 impl Account {
-    /// Returns the principal if the password is right. Takes a millisecond or more, also for an unknown account.
+    /// Returns the principal if the password is right. Takes a millisecond or more, also for an
+    /// unknown account.
     pub fn verify_password(&self, mechanism: Scram, password: &str) -> Option<Principal> {
         match self {
             Self::Known(principal, credential) => {

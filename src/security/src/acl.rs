@@ -103,8 +103,8 @@ numbered! {
 pub(crate) const ANY_NAME: &str = "*";
 
 impl ResourceType {
-    /// Returns the operations that apply to this resource type. Responses report them to clients as a bit field of
-    /// authorized operations, indexed by wire code.
+    /// Returns the operations that apply to this resource type. Responses report them to clients as
+    /// a bit field of authorized operations, indexed by wire code.
     pub fn operations(self) -> &'static [Operation] {
         use Operation::{
             Alter, AlterConfigs, ClusterAction, Create, CreateTokens, Delete, Describe,
@@ -138,7 +138,8 @@ impl ResourceType {
     }
 }
 
-/// An ACL entry, which allows or denies an operation on the matching resources to a principal connecting from a host.
+/// An ACL entry, which allows or denies an operation on the matching resources to a principal
+/// connecting from a host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Acl {
     /// The resource type.
@@ -193,7 +194,8 @@ impl<T: Numbered + PartialEq> Filter<T> {
 pub enum PatternFilter {
     /// Matches ACLs of any pattern type with exactly the filter's name.
     Any,
-    /// Matches the ACLs that apply to a resource with the filter's name: literal, wildcard (`*`) and prefixed.
+    /// Matches the ACLs that apply to a resource with the filter's name: literal, wildcard (`*`)
+    /// and prefixed.
     Match,
     /// Matches ACLs of this pattern type with exactly the filter's name.
     One(NamePattern),

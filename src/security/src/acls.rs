@@ -75,7 +75,8 @@ impl<T> ByResource<T> {
         &mut self.0[resource][pattern]
     }
 
-    /// Returns the values that apply to the named resource: those of its literal name, of `*`, and of each prefix.
+    /// Returns the values that apply to the named resource: those of its literal name, of `*`, and
+    /// of each prefix.
     fn applying_to<'a>(
         &'a self,
         resource: ResourceType,
@@ -190,8 +191,9 @@ impl Rule {
         &*self.host == ANY_NAME || self.host.parse() == Ok(host)
     }
 
-    /// Returns the rule's permission for `operation`, if the rule applies to it. Allowing READ, WRITE, DELETE or ALTER
-    /// implies DESCRIBE, and allowing ALTER_CONFIGS implies DESCRIBE_CONFIGS.
+    /// Returns the rule's permission for `operation`, if the rule applies to it. Allowing READ,
+    /// WRITE, DELETE or ALTER implies DESCRIBE, and allowing ALTER_CONFIGS implies
+    /// DESCRIBE_CONFIGS.
     fn permission_for(&self, operation: Operation) -> Option<Permission> {
         use Operation::{All, Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
         let implied = match operation {
@@ -340,7 +342,8 @@ impl Acls {
             .filter_map(|name| self.of_principals.get(name))
     }
 
-    /// Returns whether an ACL for a resource other than `*` allows the operation. Ignores the ACLs that deny it.
+    /// Returns whether an ACL for a resource other than `*` allows the operation. Ignores the ACLs
+    /// that deny it.
     pub(crate) fn allows_by_name(
         &self,
         requester: &Requester,
@@ -381,7 +384,8 @@ impl Acls {
             return AclDecision::Allowed;
         }
 
-        // No rule applies to this requester. The result depends on whether any principal has an ACL for the resource.
+        // No rule applies to this requester. The result depends on whether any principal has an ACL
+        // for the resource.
         if self.named.applying_to(resource, name).next().is_none() {
             AclDecision::NoAclFound
         } else {
@@ -389,8 +393,8 @@ impl Acls {
         }
     }
 
-    /// Returns whether the requester may perform the operation on at least one resource of this type, that is, whether
-    /// some ALLOW is not entirely covered by a DENY.
+    /// Returns whether the requester may perform the operation on at least one resource of this
+    /// type, that is, whether some ALLOW is not entirely covered by a DENY.
     pub(crate) fn decide_for_any(
         &self,
         requester: &Requester,
@@ -402,14 +406,16 @@ impl Acls {
             rules.any(|rule| rule.permission_for(operation) == Some(expected))
         };
 
-        // Returns whether a DENY covers every resource that an ALLOW with this pattern type and name matches.
+        // Returns whether a DENY covers every resource that an ALLOW with this pattern type and
+        // name matches.
         let is_denied = |pattern, name: &Arc<str>| {
             self.rules_of(requester).any(|by_resource| match pattern {
                 NamePattern::Literal => {
                     let mut covering = by_resource.applying_to(resource, name);
                     covering.any(|rules| has_permission(rules, Permission::Deny))
                 }
-                // A literal name cannot cover a prefix. Only `*` and the same or a shorter prefix can.
+                // A literal name cannot cover a prefix. Only `*` and the same or a shorter prefix
+                // can.
                 NamePattern::Prefixed => {
                     let wildcard = by_resource.of(resource, NamePattern::Literal).get(ANY_NAME);
                     let map = by_resource.of(resource, NamePattern::Prefixed);

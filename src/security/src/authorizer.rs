@@ -23,8 +23,8 @@ use crate::acls::{AclDecision, Acls, Requester};
 use crate::principal::{Principal, roles_of};
 use crate::site::{is_grantable, site_of_user};
 
-/// The size limit of the decision cache. At the limit the whole cache is cleared, so a client that uses very many
-/// topics occasionally repeats its ACL lookups.
+/// The size limit of the decision cache. At the limit the whole cache is cleared, so a client that
+/// uses very many topics occasionally repeats its ACL lookups.
 const CACHE_BYTES_MAX: usize = 16 * 1024;
 
 /// The name of the cluster resource.
@@ -39,10 +39,12 @@ const SERVICE_TOPICS: [&str; 3] = ["_schemas", "_tailwater_jobs", "_tailwater_mq
 const REGISTRY_TRANSACTIONAL_ID: &str = "tailwater-registry-_schemas";
 /// The prefix of the MQTT gateways' transactional IDs, which are protected likewise.
 const MQTT_TRANSACTIONAL_PREFIX: &str = "tailwater-mqtt.";
-/// The prefix of the topics and transactional IDs of edge sites, with `_` for `.`. Whoever can write them controls the sites.
+/// The prefix of the topics and transactional IDs of edge sites, with `_` for `.`. Whoever can
+/// write them controls the sites.
 const FLEET_PREFIX: &str = "_tailwater_fleet_";
 
-/// Returns whether a resource belongs to the services. That includes the topics whose names collide with theirs.
+/// Returns whether a resource belongs to the services. That includes the topics whose names collide
+/// with theirs.
 pub fn belongs_to_services(resource: ResourceType, name: &str) -> bool {
     // Kafka treats `.` and `_` as colliding in topic names, so compare with `_` for both.
     let unified = || {
@@ -78,9 +80,11 @@ pub struct Rules {
 pub struct CachingAuthorizer {
     principal: Principal,
     requester: Requester,
-    /// The same principal at the address of a service's client. An operation must be allowed for both.
+    /// The same principal at the address of a service's client. An operation must be allowed for
+    /// both.
     forwarded: Option<Requester>,
-    /// The version of the settings and ACLs from which the requester's names and the cached decisions were computed.
+    /// The version of the settings and ACLs from which the requester's names and the cached
+    /// decisions were computed.
     version: Option<u64>,
     is_super: bool,
     decisions: HashTable<Decision>,
@@ -130,7 +134,8 @@ impl CachingAuthorizer {
         self.version = None;
     }
 
-    /// Collects the host addresses in the ACLs that apply to the principal, possibly with repetitions.
+    /// Collects the host addresses in the ACLs that apply to the principal, possibly with
+    /// repetitions.
     pub fn acl_hosts<T: FromIterator<IpAddr>>(
         &mut self,
         version: u64,
@@ -157,8 +162,8 @@ impl CachingAuthorizer {
         &self.principal
     }
 
-    /// Returns whether the principal may perform the operation on the named resource. The caller must pass a different
-    /// `version` whenever `rules` or `acls` change.
+    /// Returns whether the principal may perform the operation on the named resource. The caller
+    /// must pass a different `version` whenever `rules` or `acls` change.
     pub fn is_allowed(
         &mut self,
         version: u64,
@@ -237,7 +242,8 @@ impl CachingAuthorizer {
         }
     }
 
-    /// Returns whether the principal may perform the operation on at least one resource of this type.
+    /// Returns whether the principal may perform the operation on at least one resource of this
+    /// type.
     pub fn is_allowed_on_any(
         &mut self,
         version: u64,
@@ -246,7 +252,8 @@ impl CachingAuthorizer {
         resource: ResourceType,
     ) -> bool {
         self.refresh(version, rules);
-        // As in Kafka, a placeholder resource name tests whether `allow.everyone.if.no.acl.found` grants access.
+        // As in Kafka, a placeholder resource name tests whether `allow.everyone.if.no.acl.found`
+        // grants access.
         self.is_super
             || self
                 .requesters()
@@ -254,9 +261,9 @@ impl CachingAuthorizer {
             || self.is_allowed(version, (rules, acls), operation, resource, "hardcode")
     }
 
-    /// Returns a digest of everything that topic authorization depends on: the requester's principal, its roles, and
-    /// its hosts if a topic ACL names them. Requesters with equal digests get equal decisions. Returns `None` for a
-    /// super user.
+    /// Returns a digest of everything that topic authorization depends on: the requester's
+    /// principal, its roles, and its hosts if a topic ACL names them. Requesters with equal digests
+    /// get equal decisions. Returns `None` for a super user.
     pub fn topic_scope(
         &mut self,
         version: u64,
@@ -277,7 +284,8 @@ impl CachingAuthorizer {
             }
         }));
 
-        // Prefix each part with its length, so that different lists cannot have the same concatenation.
+        // Prefix each part with its length, so that different lists cannot have the same
+        // concatenation.
         let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
         let names = self.requester.names.iter().map(|name| &**name);
         for part in names.chain(hosts.iter().map(String::as_str)) {

@@ -1,5 +1,5 @@
-//! A blocking HTTP client for an identity provider's public keys (JWKS, RFC 7517), a broker's admin API, a schema
-//! registry and an OpenTelemetry collector.
+//! A blocking HTTP client for an identity provider's public keys (JWKS, RFC 7517), a broker's admin
+//! API, a schema registry and an OpenTelemetry collector.
 
 mod connector;
 
@@ -24,8 +24,9 @@ const RESPONSE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// The size limit of the response to a POST request.
 const POST_RESPONSE_BYTES_MAX: u64 = 64 * 1024;
 
-/// Fetches the raw JWKS from a `file://`, `https://` or `http://` URL, blocking for up to ten seconds. HTTPS trusts the
-/// certificates in `trust`, or else the system's CAs, and is never redirected to plain HTTP.
+/// Fetches the raw JWKS from a `file://`, `https://` or `http://` URL, blocking for up to ten
+/// seconds. HTTPS trusts the certificates in `trust`, or else the system's CAs, and is never
+/// redirected to plain HTTP.
 ///
 /// # Errors
 /// A message that says why the keys could not be read or fetched.
@@ -65,8 +66,8 @@ pub fn redact_url(url: &str) -> String {
     format!("{scheme}{without_user}")
 }
 
-/// Sends a GET request to a broker's admin API at `HOST:PORT` or `https://HOST:PORT`. Returns the status code and the
-/// body. Without `tls`, HTTPS trusts the system's CAs.
+/// Sends a GET request to a broker's admin API at `HOST:PORT` or `https://HOST:PORT`. Returns the
+/// status code and the body. Without `tls`, HTTPS trusts the system's CAs.
 ///
 /// # Errors
 /// The request fails, or does not complete within `at_most`.
@@ -94,8 +95,8 @@ pub fn get(
     Ok((response.status().as_u16(), text))
 }
 
-/// A client that posts JSON to paths below one URL, reusing its connection. It follows no redirects, so its headers
-/// reach no other server.
+/// A client that posts JSON to paths below one URL, reusing its connection. It follows no
+/// redirects, so its headers reach no other server.
 #[derive(Clone, Debug)]
 pub struct JsonClient {
     agent: ureq::Agent,
@@ -104,8 +105,9 @@ pub struct JsonClient {
 }
 
 impl JsonClient {
-    /// Creates a client that sends `headers`, each of the form `Name: value`, and waits at most `timeout` for a whole
-    /// request. HTTPS trusts the certificates in `trust`, or else the system's CAs.
+    /// Creates a client that sends `headers`, each of the form `Name: value`, and waits at most
+    /// `timeout` for a whole request. HTTPS trusts the certificates in `trust`, or else the
+    /// system's CAs.
     ///
     /// # Errors
     /// The URL, a header or the truststore is invalid. The message quotes neither URL nor header.
@@ -172,8 +174,9 @@ impl JsonClient {
     }
 }
 
-/// Creates an HTTP agent that uses no proxy and waits `at_most` for a whole request. With `has_to_succeed`, a status of
-/// 400 or above is an error. HTTPS trusts the certificates in `trust`, or else the system's CAs.
+/// Creates an HTTP agent that uses no proxy and waits `at_most` for a whole request. With
+/// `has_to_succeed`, a status of 400 or above is an error. HTTPS trusts the certificates in
+/// `trust`, or else the system's CAs.
 ///
 /// # Errors
 /// The truststore cannot be loaded.

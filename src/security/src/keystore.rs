@@ -22,7 +22,8 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 /// The source of certificates or private keys.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Keystore {
-    /// A PEM, PKCS#12 or JKS file, with its store password. The format is detected from the content.
+    /// A PEM, PKCS#12 or JKS file, with its store password. The format is detected from the
+    /// content.
     File(PathBuf, Option<Secret>),
     /// PEM text, as in `ssl.keystore.key`.
     Text(Secret),
@@ -56,12 +57,13 @@ pub(crate) struct Entries {
 /// A private key entry.
 pub(crate) struct KeyEntry {
     key: StoredKey,
-    /// The certificate chain, starting with the key's own certificate. Empty for PEM, which does not link keys to
-    /// certificates.
+    /// The certificate chain, starting with the key's own certificate. Empty for PEM, which does
+    /// not link keys to certificates.
     pub(crate) chain: Vec<CertificateDer<'static>>,
 }
 
-/// A private key as it is stored. Decryption is deferred, because a truststore is read without a key password.
+/// A private key as it is stored. Decryption is deferred, because a truststore is read without a
+/// key password.
 enum StoredKey {
     Plain(PrivateKeyDer<'static>),
     /// An `EncryptedPrivateKeyInfo` (RFC 5958) from PEM or PKCS#12.
@@ -194,8 +196,8 @@ impl Keystore {
         key.map_err(|error| self.describe(&error))
     }
 
-    /// Returns what Java's `TrustManagerFactory` trusts: every trusted certificate entry, and of a private key
-    /// entry only the key's own certificate, not the CAs in its chain.
+    /// Returns what Java's `TrustManagerFactory` trusts: every trusted certificate entry, and of a
+    /// private key entry only the key's own certificate, not the CAs in its chain.
     pub(crate) fn trusted_certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let Entries {
             keys,

@@ -1,12 +1,12 @@
 //! Authentication and authorization.
 //!
-//! This crate implements SASL exchanges, certificates and principal mapping, delegation tokens, ACLs and quotas. It
-//! must not depend on connections, requests or the way the cluster stores this state: it takes bytes and tables, and
-//! returns decisions. It reads files and contacts identity providers only to load certificates and keys ([`tls`],
-//! [`http`]).
+//! This crate implements SASL exchanges, certificates and principal mapping, delegation tokens,
+//! ACLs and quotas. It must not depend on connections, requests or the way the cluster stores this
+//! state: it takes bytes and tables, and returns decisions. It reads files and contacts identity
+//! providers only to load certificates and keys ([`tls`], [`http`]).
 //!
-//! Invariants: secrets are compared in constant time; no secret appears in `Debug` output or in an error; an unknown
-//! user gets the same response as a wrong password.
+//! Invariants: secrets are compared in constant time; no secret appears in `Debug` output or in an
+//! error; an unknown user gets the same response as a wrong password.
 
 mod account;
 mod acl;

@@ -1,7 +1,8 @@
-//! `ssl.principal.mapping.rules`: from a certificate's distinguished name to a principal name (KIP-371).
+//! `ssl.principal.mapping.rules`: from a certificate's distinguished name to a principal name
+//! (KIP-371).
 //!
-//! A rule gives the same name as Kafka's `SslPrincipalMapper`, or is rejected at startup. `testdata/mapping.jsonl`
-//! has Kafka's results.
+//! A rule gives the same name as Kafka's `SslPrincipalMapper`, or is rejected at startup.
+//! `testdata/mapping.jsonl` has Kafka's results.
 
 mod pattern;
 mod replacement;
@@ -9,7 +10,8 @@ mod replacement;
 use self::pattern::Pattern;
 use self::replacement::Replacement;
 
-/// The length limit of a name that patterns are applied to. The search is quadratic in the worst case.
+/// The length limit of a name that patterns are applied to. The search is quadratic in the worst
+/// case.
 const NAME_BYTES_MAX: usize = 2048;
 /// The characters that Java's `.` and `$` treat specially.
 const LINE_TERMINATORS: [char; 5] = ['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}'];
@@ -41,10 +43,12 @@ enum Case {
 }
 
 impl Mapping {
-    /// Parses a comma-separated list of `RULE:PATTERN/REPLACEMENT/[LU]` and `DEFAULT`. `\/` is a literal slash.
+    /// Parses a comma-separated list of `RULE:PATTERN/REPLACEMENT/[LU]` and `DEFAULT`. `\/` is a
+    /// literal slash.
     ///
     /// # Errors
-    /// A message with the rule that is malformed, or that uses a construct whose result could differ from Java's.
+    /// A message with the rule that is malformed, or that uses a construct whose result could
+    /// differ from Java's.
     pub fn parse(text: &str) -> Result<Self, String> {
         let is_separator = |character: char| character == ',' || character.is_ascii_whitespace();
         let mut rules = Vec::new();
@@ -65,8 +69,9 @@ impl Mapping {
 
     /// Maps a distinguished name to a principal name, which is never empty.
     ///
-    /// `None` is an authentication failure: no rule matches, the result is empty, or a pattern would have to be
-    /// applied to a name that contains a line terminator or is longer than 2048 bytes.
+    /// `None` is an authentication failure: no rule matches, the result is empty, or a pattern
+    /// would have to be applied to a name that contains a line terminator or is longer than 2048
+    /// bytes.
     pub fn name_of(&self, distinguished: &str) -> Option<String> {
         let is_matchable =
             distinguished.len() <= NAME_BYTES_MAX && !distinguished.contains(LINE_TERMINATORS);
@@ -142,7 +147,8 @@ fn split_at_slash(text: &str) -> Option<(&str, &str)> {
 mod tests {
     use super::*;
 
-    /// Each line is `[rules, distinguished name, Kafka's result]`; the result is null if Kafka throws.
+    /// Each line is `[rules, distinguished name, Kafka's result]`; the result is null if Kafka
+    /// throws.
     fn vectors(lines: &str) -> impl Iterator<Item = (String, String, Option<String>)> {
         lines
             .lines()

@@ -12,7 +12,8 @@ pub struct Bearer {
     pub token: String,
 }
 
-/// Parses `n,[a=NAME],^Aauth=Bearer TOKEN^A[KEY=VALUE^A...]^A`. Returns `None` if the message is malformed.
+/// Parses `n,[a=NAME],^Aauth=Bearer TOKEN^A[KEY=VALUE^A...]^A`. Returns `None` if the message is
+/// malformed.
 pub fn parse_bearer(message: &[u8]) -> Option<Bearer> {
     let message = std::str::from_utf8(message).ok()?;
     let (header, pairs) = message.split_once(SEPARATOR)?;

@@ -15,7 +15,8 @@ pub struct Principal {
     full: Arc<str>,
     /// The user's groups according to the identity provider, as `Group:NAME`.
     pub groups: Arc<[Arc<str>]>,
-    /// Whether the user authenticated with a delegation token. Such a user may not obtain another token.
+    /// Whether the user authenticated with a delegation token. Such a user may not obtain another
+    /// token.
     pub by_token: bool,
 }
 
@@ -23,12 +24,14 @@ pub struct Principal {
 const USER: &str = "User:";
 
 impl Principal {
-    /// Creates `User:NAME`. Returns `None` for an empty name and for `*`, which in an ACL means every user.
+    /// Creates `User:NAME`. Returns `None` for an empty name and for `*`, which in an ACL means
+    /// every user.
     pub fn user(name: &str) -> Option<Self> {
         (!name.is_empty() && name != ANY_NAME).then(|| Self::named(name))
     }
 
-    /// Parses `User:NAME`. Returns `None` for other principal types, and for names that [`Principal::user`] rejects.
+    /// Parses `User:NAME`. Returns `None` for other principal types, and for names that
+    /// [`Principal::user`] rejects.
     pub fn parse(full: &str) -> Option<Self> {
         Self::user(full.strip_prefix(USER)?)
     }

@@ -15,10 +15,11 @@ use std::time::Duration;
 
 use crate::quota_table::{Entity, QuotaKey};
 
-/// The bucket count at which unused buckets are evicted, unless they are in debt (have usage not yet paid off at the
-/// quota's rate).
+/// The bucket count at which unused buckets are evicted, unless they are in debt (have usage not
+/// yet paid off at the quota's rate).
 const STALE_MAX: usize = 1024;
-/// The bucket count at which all unused buckets are evicted, even those with usage not yet paid off.
+/// The bucket count at which all unused buckets are evicted, even those with usage not yet paid
+/// off.
 const IN_DEBT_MAX: usize = 100_000;
 
 /// The cap on a cost or debt in nanoseconds: 31 years, far from overflowing the clock.
@@ -27,7 +28,8 @@ const COST_NS_MAX: f64 = 1e18;
 /// A token bucket that tracks one entity's usage of one quota.
 #[derive(Debug, Default)]
 pub struct Bucket {
-    /// The time at which all recorded usage is paid off at the quota's rate, in nanoseconds of the monotonic clock.
+    /// The time at which all recorded usage is paid off at the quota's rate, in nanoseconds of the
+    /// monotonic clock.
     paid_at_ns: AtomicU64,
 }
 
@@ -36,13 +38,14 @@ impl Bucket {
         self.paid_at_ns.load(Ordering::Relaxed) > now_ns
     }
 
-    /// Records `used` units against a quota of `rate` units per second. Returns the throttle time: as in Kafka, the
-    /// usage beyond the window's allowance divided by the rate.
+    /// Records `used` units against a quota of `rate` units per second. Returns the throttle time:
+    /// as in Kafka, the usage beyond the window's allowance divided by the rate.
     pub fn take(&self, used: f64, rate: f64, window: Duration, now_ns: u64) -> Duration {
         let cost_ns = (used / rate * 1e9).clamp(0.0, COST_NS_MAX) as u64;
         let window_ns = u64::try_from(window.as_nanos()).unwrap_or(u64::MAX);
 
-        // Add the cost to the debt. Starting no earlier than now keeps an idle client from saving up credit.
+        // Add the cost to the debt. Starting no earlier than now keeps an idle client from saving
+        // up credit.
         let add_cost = |paid_at_ns: u64| paid_at_ns.max(now_ns).saturating_add(cost_ns);
         let updated =
             self.paid_at_ns
@@ -77,8 +80,8 @@ impl Bucket {
     }
 }
 
-/// The buckets of all active entities. Shared by all shards, and accessed only when a client connects or a quota
-/// changes.
+/// The buckets of all active entities. Shared by all shards, and accessed only when a client
+/// connects or a quota changes.
 #[derive(Debug, Default)]
 pub struct Buckets(Mutex<BTreeMap<(QuotaKey, Entity), BucketEntry>>);
 
@@ -90,9 +93,9 @@ struct BucketEntry {
 }
 
 impl Buckets {
-    /// Returns the entity's shared token bucket. The bucket is kept until its debt (recorded usage) is paid off, so
-    /// reconnecting does not reset a client's throttling. If `rate` has changed since the last call, the debt is
-    /// rescaled to the new rate, as in Kafka.
+    /// Returns the entity's shared token bucket. The bucket is kept until its debt (recorded usage)
+    /// is paid off, so reconnecting does not reset a client's throttling. If `rate` has changed
+    /// since the last call, the debt is rescaled to the new rate, as in Kafka.
     pub fn of(&self, key: QuotaKey, entity: &Entity, rate: f64, now_ns: u64) -> Arc<Bucket> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(kept) = all.get_mut(&(key, entity.clone())) {

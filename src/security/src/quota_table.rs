@@ -1,5 +1,5 @@
-//! The configured quotas of users, client IDs and IP addresses, with defaults and precedence (KIP-55, KIP-599,
-//! KIP-612).
+//! The configured quotas of users, client IDs and IP addresses, with defaults and precedence
+//! (KIP-55, KIP-599, KIP-612).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -112,8 +112,8 @@ impl QuotaTable {
         }
     }
 
-    /// Returns the most specific quota that applies to this user and client ID, and the entity that its usage is
-    /// accounted to. All connections of that entity share the quota.
+    /// Returns the most specific quota that applies to this user and client ID, and the entity that
+    /// its usage is accounted to. All connections of that entity share the quota.
     pub fn of_client(&self, key: QuotaKey, user: &str, client: &str) -> Option<(Entity, f64)> {
         if self.is_empty() {
             return None;

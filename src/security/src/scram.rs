@@ -33,12 +33,13 @@ use crate::random_bytes;
 
 /// The minimum iteration count, as in Kafka.
 pub const ITERATIONS_MIN: i32 = 4096;
-/// The maximum iteration count, as in Kafka. A client computes this many hashes each time it authenticates.
+/// The maximum iteration count, as in Kafka. A client computes this many hashes each time it
+/// authenticates.
 pub const ITERATIONS_MAX: i32 = 16384;
 /// The default iteration count. Lower counts are considered weak.
 pub const ITERATIONS_DEFAULT: i32 = 8192;
-/// The most iterations that a client accepts from a server. Other brokers may allow more than [`ITERATIONS_MAX`], but a
-/// hostile broker could demand hours of work.
+/// The most iterations that a client accepts from a server. Other brokers may allow more than
+/// [`ITERATIONS_MAX`], but a hostile broker could demand hours of work.
 const CLIENT_ITERATIONS_MAX: u32 = 1_000_000;
 
 /// A SCRAM mechanism.
@@ -100,8 +101,8 @@ impl Scram {
         digest::digest(algorithm, data)
     }
 
-    /// Computes the salted password (PBKDF2), which a client sends in place of the password when it sets one. Takes a
-    /// millisecond or more.
+    /// Computes the salted password (PBKDF2), which a client sends in place of the password when it
+    /// sets one. Takes a millisecond or more.
     pub fn salted(self, password: &[u8], salt: &[u8], iterations: u32) -> Vec<u8> {
         let (algorithm, bytes) = match self {
             Self::Sha256 => (pbkdf2::PBKDF2_HMAC_SHA256, 32),
@@ -339,7 +340,8 @@ impl ServerExchange {
         format!("r={},s={},i={iterations}", self.nonce, BASE64.encode(salt))
     }
 
-    /// Verifies the client's proof. Returns the authenticated principal and the server-final message.
+    /// Verifies the client's proof. Returns the authenticated principal and the server-final
+    /// message.
     ///
     /// # Errors
     /// The message is malformed, the proof is wrong, or the account is unknown.
@@ -347,7 +349,8 @@ impl ServerExchange {
         self.finish_as(&self.account, message)
     }
 
-    /// Verifies the proof against `account`, which must have the challenge's salt and iteration count.
+    /// Verifies the proof against `account`, which must have the challenge's salt and iteration
+    /// count.
     ///
     /// # Errors
     /// Fails like [`Self::finish`].
@@ -360,15 +363,17 @@ impl ServerExchange {
         let (without_proof, proof) = message.rsplit_once(",p=").ok_or(ScramError::Malformed)?;
         let mut parts = without_proof.split(',');
 
-        // The message must repeat the GS2 header and the nonce. Kafka's Java client omits the authorization identity from the
-        // header. librdkafka repeats the client's part of the nonce, and Kafka accepts that.
+        // The message must repeat the GS2 header and the nonce. Kafka's Java client omits the
+        // authorization identity from the header. librdkafka repeats the client's part of the
+        // nonce, and Kafka accepts that.
         let header = decoded(attribute(&mut parts, "c")?)?;
         let is_header = *header == *self.first.header.as_bytes() || *header == *b"n,,";
         if !is_header || !attribute(&mut parts, "r")?.ends_with(&self.nonce) {
             return Err(ScramError::InvalidCredentials);
         }
 
-        // Recover the client key from the proof. An unknown account takes the same steps, so that timing does not reveal it.
+        // Recover the client key from the proof. An unknown account takes the same steps, so that
+        // timing does not reveal it.
         let auth_message = format!("{},{},{without_proof}", self.first.bare, self.challenge());
         let expected_key = account.stored_key(self.mechanism);
         let signature = self.mechanism.hmac(expected_key, auth_message.as_bytes());
@@ -378,7 +383,8 @@ impl ServerExchange {
         }
         xor_into(&mut client_key, signature.as_ref());
 
-        // The client key must hash to the stored key. Compare in constant time, before looking at whether the account exists.
+        // The client key must hash to the stored key. Compare in constant time, before looking at
+        // whether the account exists.
         let stored_key = self.mechanism.digest(&client_key);
         let matches = bool::from(stored_key.as_ref().ct_eq(expected_key));
         if !matches {
@@ -409,7 +415,8 @@ fn fresh_nonce() -> String {
     BASE64.encode(random_bytes::<18>())
 }
 
-/// The result of [`Scram::salted`], for a client that knows the server's salt and iteration count in advance.
+/// The result of [`Scram::salted`], for a client that knows the server's salt and iteration count
+/// in advance.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SaltedPassword(pub Arc<[u8]>);
 
@@ -442,7 +449,8 @@ impl fmt::Debug for ClientExchange {
 }
 
 impl ClientExchange {
-    /// Starts an exchange. For a delegation token, `name` is the token ID and `password` is its HMAC.
+    /// Starts an exchange. For a delegation token, `name` is the token ID and `password` is its
+    /// HMAC.
     pub fn new(mechanism: Scram, name: &str, password: &str, by_token: bool) -> Self {
         let nonce = fresh_nonce();
         let extension = if by_token { ",tokenauth=true" } else { "" };
@@ -455,7 +463,8 @@ impl ClientExchange {
         }
     }
 
-    /// Starts an exchange that ignores the server's salt and iteration count, and so takes only microseconds.
+    /// Starts an exchange that ignores the server's salt and iteration count, and so takes only
+    /// microseconds.
     pub fn with_salted_password(mechanism: Scram, name: &str, password: SaltedPassword) -> Self {
         Self {
             password: ClientPassword::Salted(password),
@@ -468,7 +477,8 @@ impl ClientExchange {
         format!("n,,{}", self.bare)
     }
 
-    /// Computes the client-final message, with the proof, from the server-first message. Takes a millisecond or more.
+    /// Computes the client-final message, with the proof, from the server-first message. Takes a
+    /// millisecond or more.
     ///
     /// # Errors
     /// The challenge is malformed, has the wrong nonce, or asks for too many iterations.

@@ -70,7 +70,8 @@ fn java_name(suite: &rustls::SupportedCipherSuite) -> String {
     format!("{:?}", suite.suite()).replacen("TLS13_", "TLS_", 1)
 }
 
-/// Builds the crypto provider, restricted to the cipher suites with these Java names. An empty list allows all suites.
+/// Builds the crypto provider, restricted to the cipher suites with these Java names. An empty list
+/// allows all suites.
 fn ring_provider(ciphers: &[String]) -> Result<Arc<CryptoProvider>, String> {
     #[expect(
         deprecated,
@@ -78,8 +79,8 @@ fn ring_provider(ciphers: &[String]) -> Result<Arc<CryptoProvider>, String> {
     )]
     let mut crypto = provider::default_provider();
 
-    // Every client supports one of these key exchange groups. P-384 is omitted because it would let an unauthenticated
-    // peer consume ten times the CPU time.
+    // Every client supports one of these key exchange groups. P-384 is omitted because it would let
+    // an unauthenticated peer consume ten times the CPU time.
     crypto.kx_groups = vec![provider::kx_group::X25519, provider::kx_group::SECP256R1];
 
     // Prefer AES-128, which is the cheapest per byte.
@@ -101,7 +102,8 @@ fn ring_provider(ciphers: &[String]) -> Result<Arc<CryptoProvider>, String> {
     Ok(Arc::new(crypto))
 }
 
-/// Parses `ssl.enabled.protocols`. Obsolete versions may be listed but stay disabled, as in current JVMs.
+/// Parses `ssl.enabled.protocols`. Obsolete versions may be listed but stay disabled, as in current
+/// JVMs.
 fn versions(names: &[String]) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
     if names.is_empty() {
         return Ok(rustls::ALL_VERSIONS.to_vec());
@@ -208,7 +210,8 @@ pub struct ClientTls {
     pub key_password: Option<Secret>,
     /// Whether any broker certificate is accepted.
     pub skips_verification: bool,
-    /// Whether a trusted certificate is accepted for any host: an empty `ssl.endpoint.identification.algorithm`.
+    /// Whether a trusted certificate is accepted for any host: an empty
+    /// `ssl.endpoint.identification.algorithm`.
     pub skips_hostname_check: bool,
     /// `ssl.enabled.protocols`; empty means `TLSv1.2` and `TLSv1.3`.
     pub versions: Vec<String>,
@@ -275,9 +278,9 @@ impl ClientTls {
         })
     }
 
-    /// Returns the trust anchors in `SSL_CERT_FILE`, or in the system's bundle if that variable is not set. If the file
-    /// is unreadable, returns no anchors instead of falling back, because the variable may have been set to exclude the
-    /// public CAs.
+    /// Returns the trust anchors in `SSL_CERT_FILE`, or in the system's bundle if that variable is
+    /// not set. If the file is unreadable, returns no anchors instead of falling back, because the
+    /// variable may have been set to exclude the public CAs.
     fn system_certificates() -> Vec<CertificateDer<'static>> {
         let paths = match std::env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty()) {
             Some(path) => vec![PathBuf::from(path)],
@@ -290,7 +293,8 @@ impl ClientTls {
     }
 }
 
-/// Runs a handshake in memory, to check that `client` accepts the certificate of `server` for `host`.
+/// Runs a handshake in memory, to check that `client` accepts the certificate of `server` for
+/// `host`.
 ///
 /// # Errors
 /// The reason why the handshake fails.

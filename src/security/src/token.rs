@@ -1,4 +1,5 @@
-//! Delegation tokens (KIP-48), whose holder can authenticate as the token's owner without the owner's password.
+//! Delegation tokens (KIP-48), whose holder can authenticate as the token's owner without the
+//! owner's password.
 
 use std::sync::Arc;
 
@@ -10,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::account::Decoy;
 use crate::scram::{Credential, ITERATIONS_MIN, Scram};
 
-/// A delegation token's stored metadata. Its HMAC, the holder's secret, is derived from the token ID and the cluster's
-/// secret key.
+/// A delegation token's stored metadata. Its HMAC, the holder's secret, is derived from the token
+/// ID and the cluster's secret key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     /// The token ID.
@@ -44,7 +45,8 @@ impl Token {
         Credential::with_salt(mechanism, &password, &salt, iterations)
     }
 
-    /// Returns the salt and iteration count that a token with this id has, whether or not it exists.
+    /// Returns the salt and iteration count that a token with this id has, whether or not it
+    /// exists.
     pub fn decoy(id: &str, secret: &str) -> Decoy {
         let mut salt = Self::hmac(&format!("salt of {id}"), secret);
         salt.truncate(24);

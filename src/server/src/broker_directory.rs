@@ -13,8 +13,8 @@ use crate::config::advertised_brokers::{Node, kafka_uuid};
 use crate::shard::Shard;
 
 impl Shard {
-    /// Returns a broker as it is advertised on this listener, or `None` if it is unknown, is fenced or lacks the
-    /// listener.
+    /// Returns a broker as it is advertised on this listener, or `None` if it is unknown, is fenced
+    /// or lacks the listener.
     pub(crate) fn advertised_node(&self, id: i32) -> Option<Node> {
         let image = self.broker.image();
         match image.cluster() {

@@ -1,5 +1,5 @@
-//! Entry points for fuzz targets: runs the frame reader over an arbitrarily split stream. Not part of the broker
-//! binary.
+//! Entry points for fuzz targets: runs the frame reader over an arbitrarily split stream. Not part
+//! of the broker binary.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -48,8 +48,8 @@ impl ByteSource for Chunks {
     }
 }
 
-/// Reads frames from non-empty `chunks`, and returns them with the error that ended the stream, if any. Asserts that
-/// all memory is released at the end.
+/// Reads frames from non-empty `chunks`, and returns them with the error that ended the stream, if
+/// any. Asserts that all memory is released at the end.
 pub async fn frames(
     chunks: Vec<Bytes>,
     frame_bytes_max: usize,

@@ -1,10 +1,12 @@
 //! The network server: listeners, connections, request routing and one handler per Kafka API.
 //!
-//! Owns the startup sequence, sockets, request ordering on a connection, and the translation between Kafka's messages
-//! (`wire`) and the broker's types. How records are stored and when they are durable is up to `broker` and `storage`.
+//! Owns the startup sequence, sockets, request ordering on a connection, and the translation
+//! between Kafka's messages (`wire`) and the broker's types. How records are stored and when they
+//! are durable is up to `broker` and `storage`.
 //!
-//! Invariants: responses are sent in request order; every buffer is charged to a memory budget before it is filled,
-//! except for a few small ones per connection; input from a socket is validated, never asserted.
+//! Invariants: responses are sent in request order; every buffer is charged to a memory budget
+//! before it is filled, except for a few small ones per connection; input from a socket is
+//! validated, never asserted.
 //!
 //! | module | contents |
 //! |---|---|

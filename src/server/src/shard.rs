@@ -41,7 +41,8 @@ use crate::request::regex_queue::RegexQueue;
 use crate::request::router::Router;
 use crate::security::{Access, Action, Event, ListenerSecurity, SaslAuthenticator, ShardSecurity};
 
-/// The listener-specific state that a shard's server uses: advertised brokers and security settings.
+/// The listener-specific state that a shard's server uses: advertised brokers and security
+/// settings.
 #[derive(Clone)]
 pub(crate) struct ShardListener {
     /// The advertised brokers and cluster ID.
@@ -56,7 +57,8 @@ pub(crate) struct Shard {
     pub(crate) broker: Broker,
     pub(crate) identity: Identity,
     pub(crate) listener_security: Arc<ListenerSecurity>,
-    /// Whether this server is for the cluster listener, on which every authenticated peer is another node.
+    /// Whether this server is for the cluster listener, on which every authenticated peer is
+    /// another node.
     pub(crate) serves_peers: bool,
     pub(crate) security: Rc<ShardSecurity>,
     /// Whether this node encrypts its data at rest.
@@ -72,7 +74,8 @@ pub(crate) struct Shard {
     pub(crate) request_memory: RequestMemory,
     /// Limits the ClusterRpc requests that wait for shard 0.
     pub(crate) forwarded_cluster_rpcs: Rc<Semaphore>,
-    /// The time until which a cluster node auto-creates no topics, because the controller did not respond.
+    /// The time until which a cluster node auto-creates no topics, because the controller did not
+    /// respond.
     pub(crate) auto_create_paused_until: Rc<Cell<Option<Instant>>>,
     /// The socket read buffer that all connections of the shard share.
     scratch: Scratch,
@@ -129,7 +132,8 @@ impl Shard {
         }
     }
 
-    /// Returns a view of this server for the shard's own port, which does not forward requests to other shards.
+    /// Returns a view of this server for the shard's own port, which does not forward requests to
+    /// other shards.
     pub(crate) fn direct(&self) -> Self {
         Self {
             broker: self.broker.direct(),
@@ -137,8 +141,8 @@ impl Shard {
         }
     }
 
-    /// Creates this shard's server for the cluster listener. It has its own connections and memory, so that clients
-    /// cannot delay other nodes, and no idle timeout.
+    /// Creates this shard's server for the cluster listener. It has its own connections and memory,
+    /// so that clients cannot delay other nodes, and no idle timeout.
     pub(crate) fn for_peers(
         &self,
         listener_security: Arc<ListenerSecurity>,
@@ -171,7 +175,8 @@ impl Shard {
         peers
     }
 
-    /// Spawns the background tasks: admin queries, the audit log, and the closing of stalled and idle connections.
+    /// Spawns the background tasks: admin queries, the audit log, and the closing of stalled and
+    /// idle connections.
     pub(crate) fn spawn_background_tasks(&self, shard_queries: ShardQueries) {
         let shard = tailwater_shards::shard().0;
 
@@ -237,8 +242,8 @@ impl Shard {
             .detach();
     }
 
-    /// Spawns a task that serves a connection to the cluster listener, unless the connection limit is reached. The task
-    /// is exempt from the fair scheduling of clients.
+    /// Spawns a task that serves a connection to the cluster listener, unless the connection limit
+    /// is reached. The task is exempt from the fair scheduling of clients.
     pub(crate) fn serve_peer(self: &Rc<Self>, stream: Stream) {
         let peer = stream.peer_addr().ok();
         let shards = usize::from(tailwater_shards::shard_count());
@@ -350,8 +355,8 @@ impl Shard {
         }
     }
 
-    /// Performs the TLS handshake if the listener requires it. Returns the transport and the certificate's principal,
-    /// or the anonymous one.
+    /// Performs the TLS handshake if the listener requires it. Returns the transport and the
+    /// certificate's principal, or the anonymous one.
     async fn open(
         &self,
         stream: Stream,
@@ -381,7 +386,8 @@ impl Shard {
         let certificate = tls.peer_certificate();
         let principal = match certificate.map(|der| self.listener_security.owner_of(&der)) {
             Some(Some(principal)) => principal,
-            // With SASL, the principal does not come from the certificate, so no mapping rule has to match.
+            // With SASL, the principal does not come from the certificate, so no mapping rule has
+            // to match.
             Some(None) if self.listener_security.sasl.is_none() => {
                 return Err(HandshakeError::NoPrincipal);
             }
@@ -396,8 +402,8 @@ fn host_of(peer: Option<SocketAddr>) -> IpAddr {
     peer.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |peer| peer.ip())
 }
 
-/// Returns the key by which a connection is scheduled fairly: its IPv4 address, or its IPv6 /64 prefix, since one user
-/// controls a whole prefix.
+/// Returns the key by which a connection is scheduled fairly: its IPv4 address, or its IPv6 /64
+/// prefix, since one user controls a whole prefix.
 fn scheduling_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(v6) => {

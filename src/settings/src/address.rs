@@ -28,8 +28,8 @@ fn resolve((host, port): (&str, u16)) -> Result<SocketAddr, String> {
         .ok_or_else(|| format!("host `{host}` cannot be resolved"))
 }
 
-/// Parses an advertised address into host (IPv6 without brackets) and port. The host is not resolved, because it may be
-/// resolvable only by clients.
+/// Parses an advertised address into host (IPv6 without brackets) and port. The host is not
+/// resolved, because it may be resolvable only by clients.
 pub fn advertised(text: &str) -> Result<(String, u16), String> {
     check_connectable(host_and_port(text, CLIENT_PORT)?)
 }
@@ -80,7 +80,8 @@ fn brackets_expected(usual_port: u16) -> String {
     format!("expected HOST:PORT, an IPv6 address in brackets, such as `[::1]:{usual_port}`")
 }
 
-/// Validates a host and strips IPv6 brackets. Names may contain the characters that Kafka accepts, including `_`.
+/// Validates a host and strips IPv6 brackets. Names may contain the characters that Kafka accepts,
+/// including `_`.
 fn checked_host(host: &str, usual_port: u16) -> Result<&str, String> {
     let bracketed = host
         .strip_prefix('[')

@@ -1,4 +1,5 @@
-//! The output of `tailwater config --example`, generated from the key tables so that it stays up to date.
+//! The output of `tailwater config --example`, generated from the key tables so that it stays up to
+//! date.
 
 use std::fmt::Write as _;
 

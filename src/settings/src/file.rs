@@ -1,5 +1,6 @@
-//! Reads the configuration file as TOML or, depending on its extension, as Java properties. TOML parses Kafka's dotted
-//! names as nested tables; they are flattened again, so `num.partitions = 3` means the same as in Kafka.
+//! Reads the configuration file as TOML or, depending on its extension, as Java properties. TOML
+//! parses Kafka's dotted names as nested tables; they are flattened again, so `num.partitions = 3`
+//! means the same as in Kafka.
 
 use std::path::Path;
 
@@ -7,10 +8,12 @@ use toml::{Table, Value};
 
 use super::{SettingsError, properties, secrets};
 
-/// Returns the file's keys and values. In a properties file a key may occur twice, and the last value wins.
+/// Returns the file's keys and values. In a properties file a key may occur twice, and the last
+/// value wins.
 ///
-/// A key of a properties file that `is_known` rejects is returned only if it looks like a mistyped key. Otherwise it
-/// may be part of a secret, so the call fails with an error that gives only the line number.
+/// A key of a properties file that `is_known` rejects is returned only if it looks like a mistyped
+/// key. Otherwise it may be part of a secret, so the call fails with an error that gives only the
+/// line number.
 pub(super) fn read(
     path: &Path,
     is_known: impl Fn(&str) -> bool,

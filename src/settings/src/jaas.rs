@@ -1,7 +1,7 @@
 //! Parser for the value of `sasl.jaas.config`: `MODULE FLAG (NAME=VALUE)*;`.
 //!
-//! Tokens follow `java.io.StreamTokenizer` as Kafka configures it. The text contains passwords, so errors are fixed
-//! strings that quote none of it.
+//! Tokens follow `java.io.StreamTokenizer` as Kafka configures it. The text contains passwords, so
+//! errors are fixed strings that quote none of it.
 
 use std::collections::BTreeMap;
 use std::iter::Peekable;
@@ -69,8 +69,8 @@ pub fn quote(value: &str) -> String {
 enum Token {
     /// A word or a quoted string.
     Text(String),
-    /// Any other character. This includes a leading digit: Java reads it as a number, which is never valid in a JAAS
-    /// entry.
+    /// Any other character. This includes a leading digit: Java reads it as a number, which is
+    /// never valid in a JAAS entry.
     Symbol(char),
 }
 

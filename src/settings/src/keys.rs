@@ -1,8 +1,8 @@
 //! The table of Tailwater's own configuration keys.
 //!
-//! Each row defines a flag (`--data-dir`), a configuration file key (`data-dir`) and an environment variable
-//! (`TAILWATER_DATA_DIR`). The command-line parser, the example file and the unknown-key error are all generated from
-//! it. Each service declares further keys in its own crate.
+//! Each row defines a flag (`--data-dir`), a configuration file key (`data-dir`) and an environment
+//! variable (`TAILWATER_DATA_DIR`). The command-line parser, the example file and the unknown-key
+//! error are all generated from it. Each service declares further keys in its own crate.
 
 /// A configuration key.
 #[derive(Debug, Clone, Copy)]
@@ -11,7 +11,8 @@ pub struct Key {
     pub name: &'static str,
     /// The value placeholder shown in the help.
     pub shape: &'static str,
-    /// The default value, or `None` if the key has no fixed default and leaving it unset has a meaning of its own.
+    /// The default value, or `None` if the key has no fixed default and leaving it unset has a
+    /// meaning of its own.
     pub default: Option<&'static str>,
     /// The help text.
     pub doc: &'static str,
@@ -20,8 +21,8 @@ pub struct Key {
 /// The placeholder of boolean keys, whose flags need no value.
 pub const SWITCH: &str = "true|false";
 
-/// Returns Tailwater's own keys, including `service_keys`, in the order of the help. Kafka's broker keys are defined in
-/// the `metadata` crate.
+/// Returns Tailwater's own keys, including `service_keys`, in the order of the help. Kafka's broker
+/// keys are defined in the `metadata` crate.
 pub fn keys(service_keys: &'static [Key]) -> impl Iterator<Item = &'static Key> {
     [LEADING_KEYS, service_keys, TRAILING_KEYS]
         .into_iter()

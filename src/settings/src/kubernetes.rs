@@ -1,8 +1,9 @@
-//! Recognizes the environment variables that Kubernetes injects for each service in the namespace. For a service named
-//! `tailwater` or `tailwater-*`, they have the same prefix as Tailwater's own variables.
+//! Recognizes the environment variables that Kubernetes injects for each service in the namespace.
+//! For a service named `tailwater` or `tailwater-*`, they have the same prefix as Tailwater's own
+//! variables.
 
-/// Returns whether Kubernetes injected this variable. `rest` is its name after `TAILWATER_`. The value is checked too,
-/// so that `TAILWATER_PORT=9092` is still reported as an unknown key.
+/// Returns whether Kubernetes injected this variable. `rest` is its name after `TAILWATER_`. The
+/// value is checked too, so that `TAILWATER_PORT=9092` is still reported as an unknown key.
 pub fn set_by_kubernetes(rest: &str, value: &str) -> bool {
     let words: Vec<&str> = rest.split('_').collect();
     (0..words.len()).any(|at| match words.get(at..).unwrap_or_default() {

@@ -122,8 +122,8 @@ pub enum SettingsError {
     },
     #[error("`{name}` is not set: {reason}")]
     Missing { name: String, reason: String },
-    /// A `--set` argument is not of the form KEY=VALUE. The message does not repeat the argument, because it may
-    /// contain a secret.
+    /// A `--set` argument is not of the form KEY=VALUE. The message does not repeat the argument,
+    /// because it may contain a secret.
     #[error("--set argument number {position} is not of the form KEY=VALUE")]
     NotAPair { position: usize },
 }
@@ -144,7 +144,8 @@ pub struct Settings {
     values: BTreeMap<String, SourcedValue>,
     warnings: RefCell<BTreeSet<Warning>>,
     known: KnownKeys,
-    /// Whether the broker runs in another program's process, whose resource limits it must not change.
+    /// Whether the broker runs in another program's process, whose resource limits it must not
+    /// change.
     pub is_embedded: bool,
 }
 
@@ -171,9 +172,11 @@ pub struct Warning {
     pub reason: String,
 }
 
-/// The lookup of Kafka's broker keys. It is a trait so that this crate does not depend on their definitions.
+/// The lookup of Kafka's broker keys. It is a trait so that this crate does not depend on their
+/// definitions.
 pub trait BrokerKeys {
-    /// Returns whether `name` is a broker key. Some keys contain user-chosen parts, such as a listener name.
+    /// Returns whether `name` is a broker key. Some keys contain user-chosen parts, such as a
+    /// listener name.
     fn has(&self, name: &str) -> bool;
 
     /// Returns whether `name` is a broker key that Kafka 4.0 removed.
@@ -182,7 +185,8 @@ pub trait BrokerKeys {
     /// Returns all key names, for spelling suggestions.
     fn names(&self) -> Vec<&str>;
 
-    /// Returns the name of a broker key without its listener prefix, or `None` if it is not defined.
+    /// Returns the name of a broker key without its listener prefix, or `None` if it is not
+    /// defined.
     fn base_name(&self, name: &str) -> Option<&'static str>;
 
     /// Returns whether the value of `name` is a secret.
@@ -221,7 +225,8 @@ impl Settings {
             settings.put(name, value.clone(), Source::Flag(format!("--{name}")));
         }
         for (position, pair) in (1..).zip(&command_line.pairs) {
-            // In `KEY:SECRET==`, the text before the equals sign contains the secret and must not be echoed as a key.
+            // In `KEY:SECRET==`, the text before the equals sign contains the secret and must not
+            // be echoed as a key.
             let pair = pair
                 .split_once('=')
                 .filter(|(name, _)| !name.contains([':', ' ']));
@@ -233,7 +238,8 @@ impl Settings {
         Ok(settings)
     }
 
-    /// Loads the settings of an embedded broker from `pairs` alone. A later pair overrides an earlier one.
+    /// Loads the settings of an embedded broker from `pairs` alone. A later pair overrides an
+    /// earlier one.
     ///
     /// # Errors
     /// A key is unknown.
@@ -263,15 +269,16 @@ impl Settings {
         }
     }
 
-    /// Sets a key that a user wrote. A key that Kafka 4 has removed is ignored, as Kafka ignores it.
+    /// Sets a key that a user wrote. A key that Kafka 4 has removed is ignored, as Kafka ignores
+    /// it.
     fn put_checked(
         &mut self,
         name: &str,
         value: String,
         source: Source,
     ) -> Result<(), SettingsError> {
-        // `zookeeper.connect` is rejected instead of ignored, because a broker that sets it is meant to join an
-        // existing cluster.
+        // `zookeeper.connect` is rejected instead of ignored, because a broker that sets it is
+        // meant to join an existing cluster.
         if self.known.broker_keys.had(name) && name != "zookeeper.connect" {
             self.warn(name, "ignored: Kafka 4 no longer has this key");
             return Ok(());
@@ -411,8 +418,9 @@ impl Settings {
         Some((value, source))
     }
 
-    /// Moves the value of the Kafka key `kafka_key` to Tailwater's key `own`, unless `own` was set by a source with higher
-    /// precedence. The value is validated either way. Returns whether it was moved.
+    /// Moves the value of the Kafka key `kafka_key` to Tailwater's key `own`, unless `own` was set
+    /// by a source with higher precedence. The value is validated either way. Returns whether it
+    /// was moved.
     ///
     /// # Errors
     /// `convert` fails, or both keys are set by sources of equal precedence.
@@ -455,7 +463,8 @@ impl Settings {
         SettingsError::Missing { name, reason }
     }
 
-    /// Returns the error for an invalid value. A secret value is hidden; `reason` must not contain one.
+    /// Returns the error for an invalid value. A secret value is hidden; `reason` must not contain
+    /// one.
     pub fn bad(&self, name: &str, value: &str, source: &Source, reason: String) -> SettingsError {
         let value = if secrets::is_hidden(name, value) || self.known.broker_keys.is_secret(name) {
             secrets::HIDDEN

@@ -1,8 +1,8 @@
 //! Java properties files, such as Kafka's `server.properties` and `client.properties`, parsed as by
 //! `java.util.Properties`.
 //!
-//! The `java-properties` crate does the parsing. This module chooses the encoding, and corrects the crate where it
-//! rejects or drops input that Java accepts.
+//! The `java-properties` crate does the parsing. This module chooses the encoding, and corrects the
+//! crate where it rejects or drops input that Java accepts.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -23,8 +23,8 @@ pub struct Entry {
 /// Returns the entries in file order. If a key occurs twice, the last value counts.
 ///
 /// # Errors
-/// A `\u` without four hexadecimal digits, which Java rejects too, or an unpaired surrogate. The message quotes no
-/// input.
+/// A `\u` without four hexadecimal digits, which Java rejects too, or an unpaired surrogate. The
+/// message quotes no input.
 pub fn parse(text: &str) -> Result<Vec<Entry>, String> {
     // Without a final line break, the crate drops a last entry that ends in a backslash.
     let text = format!("{}\n", decode_surrogate_pairs(text));
@@ -37,10 +37,12 @@ pub fn parse(text: &str) -> Result<Vec<Entry>, String> {
                     entries.push(Entry { line, key, value });
                 }
             }
-            // Reading from memory cannot fail, so the error is about an escape and has a line number.
+            // Reading from memory cannot fail, so the error is about an escape and has a line
+            // number.
             Err(error) => {
                 let line = error.line_number().unwrap_or(1);
-                // Unlike Java, the crate also decodes the escapes in comments, such as `# C:\users`.
+                // Unlike Java, the crate also decodes the escapes in comments, such as
+                // `# C:\users`.
                 if !is_comment(&text, line) {
                     return Err(format!(
                         "line {line}: `\\u` must be followed by the four hexadecimal digits of a character"
@@ -59,8 +61,8 @@ fn is_comment(text: &str, line: usize) -> bool {
     line.trim_ascii_start().starts_with(['#', '!'])
 }
 
-/// Replaces each escaped surrogate pair, such as `\uD83D\uDE00`, with its character. Java writes characters outside the
-/// Basic Multilingual Plane in this form, but the crate rejects it.
+/// Replaces each escaped surrogate pair, such as `\uD83D\uDE00`, with its character. Java writes
+/// characters outside the Basic Multilingual Plane in this form, but the crate rejects it.
 fn decode_surrogate_pairs(text: &str) -> Cow<'_, str> {
     // The first alternative consumes escaped backslashes, so that they do not start an escape.
     let pair = r"\\\\|\\u([dD][89abAB][[:xdigit:]]{2})\\u([dD][c-fC-F][[:xdigit:]]{2})";

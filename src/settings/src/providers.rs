@@ -1,8 +1,10 @@
-//! Kafka's built-in config providers (KIP-297, KIP-421, KIP-887): `${NAME:PATH:KEY}` placeholders in values.
+//! Kafka's built-in config providers (KIP-297, KIP-421, KIP-887): `${NAME:PATH:KEY}` placeholders
+//! in values.
 //!
-//! Kafka leaves a placeholder that it cannot resolve in the value. Here that is an error, because the placeholder
-//! would otherwise become a guessable secret. Only local configuration is resolved, never a value from a client, so
-//! the providers' `allowed.paths` and `allowlist.pattern` parameters have nothing to protect and are not read.
+//! Kafka leaves a placeholder that it cannot resolve in the value. Here that is an error, because
+//! the placeholder would otherwise become a guessable secret. Only local configuration is resolved,
+//! never a value from a client, so the providers' `allowed.paths` and `allowlist.pattern`
+//! parameters have nothing to protect and are not read.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -149,7 +151,8 @@ impl Provider {
         };
 
         match (self, path) {
-            // Discard the error of `std::env::var`: it would quote a value that is not UTF-8, which may be a secret.
+            // Discard the error of `std::env::var`: it would quote a value that is not UTF-8, which
+            // may be a secret.
             (Self::Environment, "") => std::env::var(key)
                 .map_err(|_| format!("the environment variable {key} is not set, or is not UTF-8")),
             (Self::Environment, _) => Err("expected ${PROVIDER:VARIABLE}".to_owned()),

@@ -1,4 +1,5 @@
-//! Secret values: which keys hold them, how they are resolved, and how they are kept out of messages.
+//! Secret values: which keys hold them, how they are resolved, and how they are kept out of
+//! messages.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,8 @@ const CERTIFICATE_KEYS: [&str; 2] = [
     "ssl.truststore.certificates",
 ];
 
-/// Returns whether messages must not show this value, even if the key is not one of Kafka's secrets.
+/// Returns whether messages must not show this value, even if the key is not one of Kafka's
+/// secrets.
 pub(super) fn is_hidden(name: &str, value: &str) -> bool {
     // These keys take a file path, but a user may pass the secret itself by mistake.
     matches!(name, "admin-token" | "cluster-secret-file" | "first-user" | "otlp-headers")
@@ -27,8 +29,8 @@ pub(super) fn is_hidden(name: &str, value: &str) -> bool {
         || embeds_secret(value)
 }
 
-/// Returns `value`, or a placeholder if it may be a secret. This hides more than error messages do, because it is for
-/// files that are sent to others.
+/// Returns `value`, or a placeholder if it may be a secret. This hides more than error messages do,
+/// because it is for files that are sent to others.
 pub fn redact<'a>(name: &str, value: &'a str) -> &'a str {
     const WORDS: [&str; 6] = ["password", "secret", "jaas", "token", "credential", ".key"];
     let name = name.to_lowercase();
@@ -43,8 +45,8 @@ pub fn redact<'a>(name: &str, value: &'a str) -> &'a str {
     }
 }
 
-/// Returns whether a value contains a private key or another setting's secret. The latter happens when a stray trailing
-/// backslash joins the next line of a properties file to this value.
+/// Returns whether a value contains a private key or another setting's secret. The latter happens
+/// when a stray trailing backslash joins the next line of a properties file to this value.
 fn embeds_secret(value: &str) -> bool {
     let markers = [
         "PRIVATE KEY-----",
@@ -55,8 +57,8 @@ fn embeds_secret(value: &str) -> bool {
     markers.iter().any(|marker| value.contains(marker))
 }
 
-/// Returns whether an unknown entry of a properties file looks like a mistyped key. If not, it may be part of a
-/// multi-line secret whose previous line lacks the continuation backslash.
+/// Returns whether an unknown entry of a properties file looks like a mistyped key. If not, it may
+/// be part of a multi-line secret whose previous line lacks the continuation backslash.
 pub(super) fn is_plausible_key(key: &str, value: &str) -> bool {
     let is_key_char = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     let is_lower_case = !key.chars().any(|c| c.is_ascii_uppercase());
@@ -87,8 +89,8 @@ impl Settings {
     /// Resolves config provider placeholders, and warns of secrets on the command line.
     ///
     /// # Errors
-    /// A provider or a placeholder is invalid, or a secret appears in the value of a key that is not hidden in
-    /// messages.
+    /// A provider or a placeholder is invalid, or a secret appears in the value of a key that is
+    /// not hidden in messages.
     pub(super) fn resolve_secrets(&mut self) -> Result<(), SettingsError> {
         // Read the providers' declarations, and remove them because they are not broker settings.
         let pairs = self
@@ -129,7 +131,8 @@ impl Settings {
     }
 }
 
-/// Reads a secret from its file. Errors omit the path, in case the secret itself was given in its place.
+/// Reads a secret from its file. Errors omit the path, in case the secret itself was given in its
+/// place.
 pub fn first_line(file: &str) -> Result<Secret, String> {
     let text = std::fs::read_to_string(file)
         .map_err(|error| format!("expected the path of a file that holds the secret: {error}"))?;

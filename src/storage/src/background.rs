@@ -13,13 +13,15 @@ use crate::deletion;
 use crate::log::Log;
 use crate::storage::{StorageShard, free_bytes};
 
-/// Interval between free space checks. A check also runs when half of the shard's disk budget is used.
+/// Interval between free space checks. A check also runs when half of the shard's disk budget is
+/// used.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Minimum disk budget at which appends resume after the disk was full.
 const RESUME_BYTES_MIN: u64 = 64 << 10;
 
-/// Free space beyond the reserve below which deletions are not paced, so that they stay ahead of appends.
+/// Free space beyond the reserve below which deletions are not paced, so that they stay ahead of
+/// appends.
 const PACED_DELETION_FREE_BYTES_MIN: u64 = 2 << 30;
 
 /// Sleeps for `duration`. Returns `false` immediately if the shard shuts down.
@@ -53,8 +55,9 @@ pub(crate) async fn retain(shared: Rc<StorageShard>) {
     }
 }
 
-/// Monitors free disk space, rejecting appends before the disk is full and accepting them again once space is
-/// available. Also closes idle segment files, which may hold the space of deleted segments.
+/// Monitors free disk space, rejecting appends before the disk is full and accepting them again
+/// once space is available. Also closes idle segment files, which may hold the space of deleted
+/// segments.
 pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
     let mut was_full = false;
     loop {

@@ -18,8 +18,8 @@ use crate::encryption::remove_topic_directory;
 /// The size up to which a file is deleted at once.
 const SMALL_FILE_BYTES: u64 = 256 << 10;
 
-/// The most unlinked files that a shard keeps open. Further files are freed without pauses while their caller waits, so
-/// deletion keeps up with any rate of appends.
+/// The most unlinked files that a shard keeps open. Further files are freed without pauses while
+/// their caller waits, so deletion keeps up with any rate of appends.
 const UNLINKED_FILES_MAX: usize = 16;
 
 /// A shard's deletions in progress.
@@ -28,7 +28,8 @@ struct Deletions {
     unlinked_files: Cell<usize>,
     /// Whether the disk is so full that blocks are freed without pauses.
     needs_space: Cell<bool>,
-    /// Held while a file of a deleted directory is open, so that thousands of partitions need only one descriptor.
+    /// Held while a file of a deleted directory is open, so that thousands of partitions need only
+    /// one descriptor.
     turn: Semaphore,
 }
 
@@ -86,7 +87,8 @@ async fn empty_if_large(path: &Path) {
     }
 }
 
-/// Unlinks a file, and frees its blocks in the background. If the process ends first, the file system frees them.
+/// Unlinks a file, and frees its blocks in the background. If the process ends first, the file
+/// system frees them.
 pub(crate) async fn remove_large_file(path: &Path) -> io::Result<()> {
     // Open the file before unlinking it, so that the unlink itself frees no blocks.
     let file = open_large(path).await;
@@ -131,8 +133,8 @@ pub(crate) async fn remove_directories(paths: Vec<PathBuf>) {
             _ => {}
         }
 
-        // Remove the topic's directory with its last partition, but only if it is empty: shards that have not seen the
-        // deletion yet may still be writing other partitions.
+        // Remove the topic's directory with its last partition, but only if it is empty: shards
+        // that have not seen the deletion yet may still be writing other partitions.
         if let Some(parent) = path.parent() {
             let is_topic = parent
                 .file_name()

@@ -1,7 +1,8 @@
 //! Queues that use little memory when small and grow without latency spikes.
 //!
-//! A `VecDeque` initially allocates four items, which is wasteful with ten thousand idle logs. It also grows by
-//! copying, which stalls a shard when a thousand logs double their queues in one WAL batch.
+//! A `VecDeque` initially allocates four items, which is wasteful with ten thousand idle logs. It
+//! also grows by copying, which stalls a shard when a thousand logs double their queues in one WAL
+//! batch.
 
 use std::collections::VecDeque;
 use std::ops::{Index, IndexMut, Range};
@@ -150,7 +151,8 @@ impl<T> PagedDeque<T> {
         assert!(lens().skip(1).rev().skip(1).all(|len| len == PAGE_ITEMS));
     }
 
-    /// Moves items between indexes. `spare` is a placeholder item that temporarily fills each vacated position.
+    /// Moves items between indexes. `spare` is a placeholder item that temporarily fills each
+    /// vacated position.
     fn shift(&mut self, moves: impl Iterator<Item = (usize, usize)>, mut spare: T) {
         for (from, to) in moves {
             let moved = std::mem::replace(&mut self[from], spare);

@@ -1,8 +1,8 @@
-//! The data directory's root file, comparable to Kafka's `meta.properties`. It holds the cluster ID, node ID,
-//! generation, mode, WAL directory ID and wrapped encryption key.
+//! The data directory's root file, comparable to Kafka's `meta.properties`. It holds the cluster
+//! ID, node ID, generation, mode, WAL directory ID and wrapped encryption key.
 //!
-//! The file is replaced atomically: written under a temporary name, fsynced and renamed, and then the directory is
-//! fsynced.
+//! The file is replaced atomically: written under a temporary name, fsynced and renamed, and then
+//! the directory is fsynced.
 
 use std::path::{Path, PathBuf};
 
@@ -29,10 +29,12 @@ pub(crate) const UNENCRYPTED_NAMES: [&str; 3] = [NAME, LOCK_NAME, WAL_DIR_NAME];
 /// Name of the default staging buffer directory within the data directory.
 pub const STAGING_DIR_NAME: &str = "staging";
 
-/// Name of the subdirectory in which the broker keeps keys and certificates. Storage ignores its contents.
+/// Name of the subdirectory in which the broker keeps keys and certificates. Storage ignores its
+/// contents.
 pub const SECURE_DIR_NAME: &str = "secure";
 
-/// Name of the subdirectory that holds a cluster node's metadata log and identity. Storage leaves it alone.
+/// Name of the subdirectory that holds a cluster node's metadata log and identity. Storage leaves
+/// it alone.
 pub const CLUSTER_DIR_NAME: &str = "cluster";
 
 /// Bits of the root file's flags.
@@ -66,7 +68,8 @@ impl Mode {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DataDirMeta {
     pub(crate) mode: Mode,
-    /// The feature level that a build needs to open the directory. It determines the file's format version.
+    /// The feature level that a build needs to open the directory. It determines the file's format
+    /// version.
     pub(crate) feature_level: u16,
     pub(crate) cluster_id: Uuid,
     pub(crate) generation: Generation,
@@ -74,13 +77,14 @@ pub(crate) struct DataDirMeta {
     pub(crate) shards: u16,
     /// ID of the separate WAL directory, or nil if the WAL is inside the data directory.
     pub(crate) wal_dir_id: Uuid,
-    /// Whether a WAL file has ever been created. From then on there is always at least one, so an empty WAL directory
-    /// means data loss.
+    /// Whether a WAL file has ever been created. From then on there is always at least one, so an
+    /// empty WAL directory means data loss.
     pub(crate) has_wal: bool,
     /// Whether a restore created the directory. Startup then checks that the restore has finished.
     pub(crate) is_restored: bool,
-    /// Location of the staging buffers (crash-surviving copies of unwritten WAL batches) of this broker run, if any. The
-    /// next startup replays the rings from this location, even if it is configured with a different one.
+    /// Location of the staging buffers (crash-surviving copies of unwritten WAL batches) of this
+    /// broker run, if any. The next startup replays the rings from this location, even if it is
+    /// configured with a different one.
     pub(crate) staging: Option<StagingLocation>,
     /// The directory key, wrapped by the master key. `None` if the directory is not encrypted.
     pub(crate) wrapped_key: Option<Vec<u8>>,
@@ -239,8 +243,8 @@ async fn write_new(path: &Path, block: DmaBuf) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Checks that a data directory without a root file is empty, apart from the entries that the first startup creates
-/// before it writes the root file.
+/// Checks that a data directory without a root file is empty, apart from the entries that the first
+/// startup creates before it writes the root file.
 pub(crate) async fn require_empty(data_dir: &Path) -> Result<(), StorageError> {
     let exists = dir::exists(data_dir).await;
     if !exists.map_err(StorageError::io("cannot check the existence of", data_dir))? {

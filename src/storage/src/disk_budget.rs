@@ -1,8 +1,8 @@
 //! Tracks how much disk space appends may use before they reach the disk reserve.
 //!
-//! Free space is only sampled periodically, and a fast device can write a lot between samples. Each sample therefore
-//! gives the shard a budget that appends consume, and a new sample is requested as soon as half of the budget is used.
-//! This module does no I/O.
+//! Free space is only sampled periodically, and a fast device can write a lot between samples. Each
+//! sample therefore gives the shard a budget that appends consume, and a new sample is requested as
+//! soon as half of the budget is used. This module does no I/O.
 
 use std::cell::Cell;
 
@@ -14,7 +14,8 @@ pub(crate) struct DiskBudget {
     shards: u64,
     /// The bytes that appends may use until the next sample.
     left: Cell<u64>,
-    /// Remaining budget below which a new free space sample is requested; 0 once it has been requested.
+    /// Remaining budget below which a new free space sample is requested; 0 once it has been
+    /// requested.
     refresh_below: Cell<u64>,
     /// Wakes the task that samples free disk space.
     pub(crate) refresh_requested: Notify,
@@ -31,8 +32,8 @@ impl DiskBudget {
         }
     }
 
-    /// Recomputes the budget from `spare`, the free bytes above the reserve. Subtracts the shard's accepted bytes that
-    /// still need space in their segments.
+    /// Recomputes the budget from `spare`, the free bytes above the reserve. Subtracts the shard's
+    /// accepted bytes that still need space in their segments.
     pub(crate) fn refresh(&self, spare: u64, unflushed: u64) {
         let left = (spare / self.shards).saturating_sub(unflushed);
         self.left.set(left);
@@ -57,7 +58,8 @@ impl DiskBudget {
         true
     }
 
-    /// Reserves space for optional work, only if that takes at most an eighth of the remaining budget.
+    /// Reserves space for optional work, only if that takes at most an eighth of the remaining
+    /// budget.
     pub(crate) fn try_take_optional(&self, bytes: u64) -> bool {
         bytes <= self.left.get() / 8 && self.take(bytes)
     }

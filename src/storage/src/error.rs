@@ -102,7 +102,8 @@ pub enum StorageError {
         /// The highest valid offset.
         end: i64,
     },
-    /// A batch or leader epoch starts below the log end offset, or its epoch is older than the log's last epoch.
+    /// A batch or leader epoch starts below the log end offset, or its epoch is older than the
+    /// log's last epoch.
     #[error(
         "cannot append at offset {offset} with leader epoch {epoch}: the log ends at offset {end} in epoch {last_epoch}"
     )]
@@ -139,22 +140,22 @@ impl StorageError {
         }
     }
 
-    /// Wraps a failed fsync. The I/O error kind is erased so that callers never mistake the error for a full disk and
-    /// retry: the data may already be lost.
+    /// Wraps a failed fsync. The I/O error kind is erased so that callers never mistake the error
+    /// for a full disk and retry: the data may already be lost.
     pub(crate) fn unsynced(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let failed = Self::io("cannot sync", path);
         move |source| failed(io::Error::other(source))
     }
 
-    /// Wraps a failure to remove a file that must not coexist with its replacement. The I/O error kind is erased so
-    /// that callers never mistake the error for a full disk and retry.
+    /// Wraps a failure to remove a file that must not coexist with its replacement. The I/O error
+    /// kind is erased so that callers never mistake the error for a full disk and retry.
     pub(crate) fn removal_failed(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let failed = Self::io("cannot remove", path);
         move |source| failed(io::Error::other(source))
     }
 
-    /// Returns whether a write failed for lack of disk space. The data being written still exists elsewhere, so the
-    /// write can be retried once space is available.
+    /// Returns whether a write failed for lack of disk space. The data being written still exists
+    /// elsewhere, so the write can be retried once space is available.
     pub(crate) fn is_no_space(&self) -> bool {
         use io::ErrorKind::{QuotaExceeded, StorageFull};
         matches!(self, Self::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
@@ -217,7 +218,8 @@ pub enum ReadError {
         path: PathBuf,
         /// The operating system's error message.
         what: String,
-        /// Whether the file or the device is at fault, as opposed to a lack of descriptors or memory, or a deletion.
+        /// Whether the file or the device is at fault, as opposed to a lack of descriptors or
+        /// memory, or a deletion.
         is_damage: bool,
     },
 }

@@ -1,8 +1,10 @@
-//! The header block of every storage file except segments. It identifies the file's kind, cluster and generation.
+//! The header block of every storage file except segments. It identifies the file's kind, cluster
+//! and generation.
 //!
-//! The block is 4 KiB: magic, format version, compatible and incompatible feature bits, cluster ID, generation, a
-//! kind-specific body, and a checksum in the last four bytes. Unknown compatible bits are ignored. An unknown
-//! incompatible bit is rejected with an error that gives the bit number. No bit is defined yet.
+//! The block is 4 KiB: magic, format version, compatible and incompatible feature bits, cluster ID,
+//! generation, a kind-specific body, and a checksum in the last four bytes. Unknown compatible bits
+//! are ignored. An unknown incompatible bit is rejected with an error that gives the bit number. No
+//! bit is defined yet.
 //!
 //! The root file is read before any other, so its version decides whether a build may open the
 //! directory at all. That version encodes the highest level of `tailwater.metadata.version` that
@@ -25,7 +27,8 @@ const VERSION: u16 = 1;
 /// Feature level 1 is stored as the next version, so each side rejects the other's directories.
 const PRERELEASE_ROOT_VERSION_MAX: u16 = 7;
 /// The highest feature level whose files this build can decode, which is the level for tests.
-/// Startup also checks [`StorageConfig::feature_level_max`](crate::StorageConfig::feature_level_max).
+/// Startup also checks
+/// [`StorageConfig::feature_level_max`](crate::StorageConfig::feature_level_max).
 const FEATURE_LEVEL_MAX: u16 = 2;
 /// Byte position of the checksum, which covers everything before it.
 const CRC_AT: usize = BLOCK_BYTES - 4;
@@ -93,7 +96,8 @@ pub(crate) struct FileHeader {
 /// Reason why a file header could not be decoded.
 #[derive(Debug)]
 pub(crate) enum HeaderProblem {
-    /// The block is too short or has a wrong magic or checksum: the file is torn, corrupt or not a storage file.
+    /// The block is too short or has a wrong magic or checksum: the file is torn, corrupt or not a
+    /// storage file.
     Invalid(&'static str),
     /// The header is valid, but this version does not support the file.
     Unsupported(StorageError),

@@ -1,5 +1,5 @@
-//! Fuzzing support: fixes the checksums of mutated files so that the fuzzer reaches the code behind the checksum
-//! checks. Not compiled into the broker.
+//! Fuzzing support: fixes the checksums of mutated files so that the fuzzer reaches the code behind
+//! the checksum checks. Not compiled into the broker.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -23,11 +23,13 @@ use crate::wal::format::{ENTRY_HEADER_BYTES, EntryHeader, WAL_BATCH_HEADER_BYTES
 pub struct Forgery {
     /// Cluster ID to write into the file headers.
     pub cluster_id: Uuid,
-    /// Whether to also fix the LSNs and back links of WAL batches and the sequence numbers of checkpoints.
+    /// Whether to also fix the LSNs and back links of WAL batches and the sequence numbers of
+    /// checkpoints.
     pub chain: bool,
 }
 
-/// Rewrites a file's header to match its `name`, which is relative to the data directory, and recomputes all checksums.
+/// Rewrites a file's header to match its `name`, which is relative to the data directory, and
+/// recomputes all checksums.
 pub fn forge(name: &Path, bytes: &mut [u8], forgery: Forgery) {
     let file = name.file_name().and_then(|name| name.to_str());
     let file = file.unwrap_or_default();

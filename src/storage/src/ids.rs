@@ -36,8 +36,8 @@ impl fmt::Display for TopicPartition {
     }
 }
 
-/// Number of broker startups on a data directory, beginning at 1. Each startup makes its new generation durable before
-/// it writes any new data.
+/// Number of broker startups on a data directory, beginning at 1. Each startup makes its new
+/// generation durable before it writes any new data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Generation(pub u64);
 
@@ -47,8 +47,9 @@ impl fmt::Display for Generation {
     }
 }
 
-/// A counter that increases when a log is truncated, or replaced by a new log of the same partition. Offsets are then
-/// reused, but never within one timeline. See docs/decisions/truncation.md.
+/// A counter that increases when a log is truncated, or replaced by a new log of the same
+/// partition. Offsets are then reused, but never within one timeline. See
+/// docs/decisions/truncation.md.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timeline(pub(crate) u32);
 
@@ -61,8 +62,9 @@ impl Timeline {
     }
 }
 
-/// Returns the shard that owns a partition. A topic's partitions are assigned round-robin, starting at a shard derived
-/// from the topic ID. The function is pure, so all shards and all runs with the same shard count agree.
+/// Returns the shard that owns a partition. A topic's partitions are assigned round-robin, starting
+/// at a shard derived from the topic ID. The function is pure, so all shards and all runs with the
+/// same shard count agree.
 #[must_use]
 pub fn owner(tp: TopicPartition, shards: u16) -> ShardId {
     assert!(shards > 0, "a broker has at least one shard");

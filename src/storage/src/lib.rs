@@ -1,27 +1,32 @@
 //! Storage engine: per-shard write-ahead log (WAL), segments, checkpoints and recovery.
 //!
-//! This crate owns every file in the data directory. It does not know about topic names, clients or other replicas,
-//! and its append and read paths use only record batch headers.
+//! This crate owns every file in the data directory. It does not know about topic names, clients or
+//! other replicas, and its append and read paths use only record batch headers.
 //!
-//! Startup has two phases. [`recover`] runs on shard 0, reads the data directory and makes the new generation durable.
-//! [`Storage::start`] then runs on each shard with that shard's recovered state. An append assigns offsets
-//! synchronously. The caller waits separately, by offset, until the data is [written](Log::wait_written) or
-//! [durable](Log::wait_durable).
+//! Startup has two phases. [`recover`] runs on shard 0, reads the data directory and makes the new
+//! generation durable. [`Storage::start`] then runs on each shard with that shard's recovered
+//! state. An append assigns offsets synchronously. The caller waits separately, by offset, until
+//! the data is [written](Log::wait_written) or [durable](Log::wait_durable).
 //!
 //! # Terms
 //!
 //! - **WAL batch**: one WAL write that holds many appends (group commit).
 //! - **LSN**: a byte position in a shard's WAL stream.
 //! - **Extent**: consecutive record batches of one log within one WAL batch.
-//! - **Bypass**: writing a large append directly to its segment. Its extent is *external*: the WAL only describes it.
+//! - **Bypass**: writing a large append directly to its segment. Its extent is *external*: the WAL
+//!   only describes it.
 //! - **Written**: survives a process crash. **Durable**: fsynced, so it also survives power loss.
-//! - **Segment flush**: copying durable data from the WAL to segment files. Until then the data is *unflushed*.
-//! - **Relocation**: copying a small unflushed extent to the head of the WAL so that an old WAL file can be freed.
-//! - **Generation**: one run of the broker. A **seal** fixes the end LSN of a previous generation's WAL.
+//! - **Segment flush**: copying durable data from the WAL to segment files. Until then the data is
+//!   *unflushed*.
+//! - **Relocation**: copying a small unflushed extent to the head of the WAL so that an old WAL
+//!   file can be freed.
+//! - **Generation**: one run of the broker. A **seal** fixes the end LSN of a previous generation's
+//!   WAL.
 //!
 //! # Invariants
 //!
-//! - Data acknowledged as durable is never overwritten in place. It is only copied elsewhere and then freed.
+//! - Data acknowledged as durable is never overwritten in place. It is only copied elsewhere and
+//!   then freed.
 //! - No request is served before the WALs of previous generations are sealed.
 
 mod background;

@@ -1,5 +1,5 @@
-//! The end offsets of a log: appended, written and durable. They are distinct types without conversions, so that they
-//! cannot be confused.
+//! The end offsets of a log: appended, written and durable. They are distinct types without
+//! conversions, so that they cannot be confused.
 
 use std::fmt;
 
@@ -18,7 +18,8 @@ macro_rules! end {
 }
 
 end! {
-    /// The log end offset: the next offset to be assigned. The order of all records below it is fixed.
+    /// The log end offset: the next offset to be assigned. The order of all records below it is
+    /// fixed.
     LogEndOffset
 }
 end! {
@@ -26,6 +27,7 @@ end! {
     WrittenOffset
 }
 end! {
-    /// The offset below which all data is fsynced and survives power loss. Never exceeds [`WrittenOffset`].
+    /// The offset below which all data is fsynced and survives power loss. Never exceeds
+    /// [`WrittenOffset`].
     DurableOffset
 }

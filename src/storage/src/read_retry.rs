@@ -1,7 +1,7 @@
 //! Retries failed reads during recovery.
 //!
-//! Recovery treats an unreadable block as corruption or as a torn tail, and loses the block's data either way. A
-//! transient error must not cause such a loss.
+//! Recovery treats an unreadable block as corruption or as a torn tail, and loses the block's data
+//! either way. A transient error must not cause such a loss.
 #![deny(clippy::indexing_slicing)]
 
 use std::io;
@@ -20,8 +20,8 @@ const PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(5
 /// The number of retries that all reads of one file share.
 const RETRIES_PER_FILE: u32 = 32;
 
-/// Remaining retry budget for one file. Once it is used up, failed reads are not retried, so a file full of bad blocks
-/// delays startup by only about a second.
+/// Remaining retry budget for one file. Once it is used up, failed reads are not retried, so a file
+/// full of bad blocks delays startup by only about a second.
 pub(crate) struct ReadRetry {
     retries_left: u32,
 }

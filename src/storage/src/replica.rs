@@ -18,7 +18,8 @@ use crate::encryption::{Keyring, StoredKeys};
 use crate::recovery::lock_directory;
 use crate::{Storage, StorageConfig, StorageError, TopicPartition};
 
-/// Returns whether the data directory belongs to a standalone broker, as opposed to being new or a cluster node's.
+/// Returns whether the data directory belongs to a standalone broker, as opposed to being new or a
+/// cluster node's.
 ///
 /// # Errors
 /// Fails if the root file is corrupt or cannot be read.
@@ -48,8 +49,9 @@ impl RootFile {
 }
 
 impl Storage {
-    /// Durably turns a standalone data directory into that of a cluster node, which cannot be undone. Must be called on
-    /// shard 0, before any log is opened. The standalone metadata is discarded.
+    /// Durably turns a standalone data directory into that of a cluster node, which cannot be
+    /// undone. Must be called on shard 0, before any log is opened. The standalone metadata is
+    /// discarded.
     ///
     /// # Errors
     /// Fails on an I/O error or if the shard shuts down.
@@ -79,15 +81,17 @@ impl Storage {
         })
     }
 
-    /// Returns whether the data directory is durably marked as possibly lacking acknowledged records. Recovery sets the
-    /// mark before it discards or loses anything. Must be called on shard 0.
+    /// Returns whether the data directory is durably marked as possibly lacking acknowledged
+    /// records. Recovery sets the mark before it discards or loses anything. Must be called on
+    /// shard 0.
     #[must_use]
     pub fn has_loss_mark(&self) -> bool {
         self.root().contents.borrow().mode.has_loss_mark()
     }
 
-    /// Durably sets or clears the [loss mark](Self::has_loss_mark) of a cluster node. Must be called on shard 0, and may
-    /// be called after [`Self::shutdown`]. Concurrent calls take effect in order.
+    /// Durably sets or clears the [loss mark](Self::has_loss_mark) of a cluster node. Must be
+    /// called on shard 0, and may be called after [`Self::shutdown`]. Concurrent calls take effect
+    /// in order.
     ///
     /// # Errors
     /// Fails on an I/O error. The mark on disk may then have either value.
@@ -102,8 +106,9 @@ impl Storage {
         .await
     }
 
-    /// Durably makes builds without `level` of `tailwater.metadata.version` reject the data directory, which cannot be
-    /// undone. Must be called on shard 0, before the broker uses the level.
+    /// Durably makes builds without `level` of `tailwater.metadata.version` reject the data
+    /// directory, which cannot be undone. Must be called on shard 0, before the broker uses the
+    /// level.
     ///
     /// # Errors
     /// Fails on an I/O error, or if this build lacks the level.
@@ -125,8 +130,8 @@ impl Storage {
         self.update_root(move |root| root.mode = mode).await
     }
 
-    /// Replaces the root file in a task of its own, so that a cancelled caller cannot leave a rename in flight that
-    /// overwrites the next replacement.
+    /// Replaces the root file in a task of its own, so that a cancelled caller cannot leave a
+    /// rename in flight that overwrites the next replacement.
     async fn update_root(&self, change: impl FnOnce(&mut DataDirMeta)) -> Result<(), StorageError> {
         let permit = self.root().lock.acquire(1).await;
         let mut new = self.root().contents.borrow().clone();
@@ -170,8 +175,8 @@ impl Storage {
     }
 }
 
-/// Locks a stopped node's data directory, and lets the current shard read and write its encrypted files. Returns the
-/// node ID and the lock file.
+/// Locks a stopped node's data directory, and lets the current shard read and write its encrypted
+/// files. Returns the node ID and the lock file.
 ///
 /// # Errors
 /// Fails like [`check_keys`](crate::check_keys), or if the directory is in use.

@@ -30,7 +30,8 @@ use crate::error::StorageError;
 use crate::ids::{Timeline, TopicPartition};
 use crate::storage::StorageShard;
 
-/// Suffix of a partition's directory that was moved to the top of the data directory and awaits deletion.
+/// Suffix of a partition's directory that was moved to the top of the data directory and awaits
+/// deletion.
 pub(crate) const DELETED_SUFFIX: &str = ".deleted";
 
 /// Suffix of a moved directory that is quarantined. In the name, it follows the Unix time in ms at
@@ -41,8 +42,8 @@ const QUARANTINE_MS: i64 = 24 * 3600 * 1000;
 
 /// A shard's drops in progress.
 pub(crate) struct ReplicaDrops {
-    /// Partitions whose log is closed, but whose tombstone or directory move is not durable yet. A task processes them
-    /// while the set is not empty.
+    /// Partitions whose log is closed, but whose tombstone or directory move is not durable yet. A
+    /// task processes them while the set is not empty.
     pending: RefCell<BTreeSet<TopicPartition>>,
     /// The partitions whose next drop keeps their files.
     pub(crate) to_quarantine: RefCell<BTreeSet<TopicPartition>>,
@@ -114,7 +115,8 @@ fn quarantine_end_ms(path: &Path) -> Option<i64> {
     stem.rsplit_once('.')?.1.parse().ok()
 }
 
-/// Drops a log, if there is one, and waits until the partition can be opened again or the shard shuts down.
+/// Drops a log, if there is one, and waits until the partition can be opened again or the shard
+/// shuts down.
 pub(crate) async fn drop_replica(shared: &Rc<StorageShard>, tp: TopicPartition) {
     let drops = &shared.drops;
     let log = shared.logs.borrow_mut().remove(&tp);
@@ -147,7 +149,8 @@ pub(crate) async fn drop_replica(shared: &Rc<StorageShard>, tp: TopicPartition) 
     }
 }
 
-/// Completes the pending drops in rounds. All drops of a round share one checkpoint and the directory fsyncs.
+/// Completes the pending drops in rounds. All drops of a round share one checkpoint and the
+/// directory fsyncs.
 async fn run(shared: Rc<StorageShard>) {
     let drops = &shared.drops;
     while !drops.pending.borrow().is_empty() {

@@ -115,7 +115,8 @@ pub(crate) async fn check_not_restoring(data_dir: &Path) -> Result<(), StorageEr
     }
 }
 
-/// Checks that a restore may use the directory: it is missing, is empty, or holds an interrupted restore.
+/// Checks that a restore may use the directory: it is missing, is empty, or holds an interrupted
+/// restore.
 ///
 /// # Errors
 /// Returns [`StorageError::Foreign`] if it holds anything else, and fails on an I/O error.
@@ -132,7 +133,8 @@ pub async fn check_restore_target(data_dir: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Durably marks the locked directory as being restored, and removes the files of an interrupted restore.
+/// Durably marks the locked directory as being restored, and removes the files of an interrupted
+/// restore.
 pub(crate) async fn begin_restore(config: &StorageConfig) -> Result<(), StorageError> {
     check_restore_target(&config.data_dir).await?;
     mark(&config.data_dir).await?;
@@ -170,11 +172,12 @@ async fn clear(directory: &Path) -> Result<(), StorageError> {
 }
 
 impl Storage {
-    /// Makes all restored state durable, shuts down, and then allows a broker to start on the directory. Requires
-    /// [`StorageConfig::restore`] and a single shard.
+    /// Makes all restored state durable, shuts down, and then allows a broker to start on the
+    /// directory. Requires [`StorageConfig::restore`] and a single shard.
     ///
     /// # Errors
-    /// Fails on an I/O error. The restore can then be repeated, after emptying a WAL directory that has lost its marker.
+    /// Fails on an I/O error. The restore can then be repeated, after emptying a WAL directory that
+    /// has lost its marker.
     pub async fn finish_restore(&self) -> Result<(), StorageError> {
         self.sync().await?;
         crate::checkpoint::checkpointer::checkpoint_with_retry(self.shared()).await?;
@@ -202,8 +205,8 @@ impl Storage {
         Ok(entries.iter().filter_map(number).max())
     }
 
-    /// Durably records the number of the newest metadata backup that this directory may have written. Calls must not
-    /// overlap.
+    /// Durably records the number of the newest metadata backup that this directory may have
+    /// written. Calls must not overlap.
     ///
     /// # Errors
     /// Fails on an I/O error. The stored number is then the old or the new one.

@@ -58,21 +58,22 @@ use crate::wal::format::ENTRY_HEADER_BYTES;
 use crate::wal::ring::{FREE_FROM_PERCENT, RESERVE_DIVISOR, URGENT_FROM_PERCENT};
 use crate::wal::write_queue::{LogSpan, Relocation, RelocationGroup};
 
-/// Maximum size of an extent that is formed by merging adjacent ones during relocation (copying to the head of the
-/// WAL).
+/// Maximum size of an extent that is formed by merging adjacent ones during relocation (copying to
+/// the head of the WAL).
 const RELOCATION_BYTES_MAX: u64 = 64 << 10;
-/// Bytes that may be queued for copying to the head of the WAL before the task waits for the copies to be durable. This
-/// bounds their memory.
+/// Bytes that may be queued for copying to the head of the WAL before the task waits for the copies
+/// to be durable. This bounds their memory.
 const RELOCATION_ROUND_BYTES: u64 = 4 << 20;
 
-/// Number of logs flushed concurrently, so that one can wait for its fsync while others copy and write.
+/// Number of logs flushed concurrently, so that one can wait for its fsync while others copy and
+/// write.
 pub(crate) const WRITERS: usize = 4;
 
 /// Delay before retrying after the disk was full.
 pub(crate) const NO_SPACE_PAUSE: Duration = Duration::from_millis(500);
 
-/// Runs the segment flush task until shutdown. On a full disk it waits for space: the data stays in the WAL, no WAL
-/// file is freed, and appends are rejected.
+/// Runs the segment flush task until shutdown. On a full disk it waits for space: the data stays in
+/// the WAL, no WAL file is freed, and appends are rejected.
 pub(crate) async fn run_flush_task(shared: Rc<StorageShard>) {
     loop {
         match flush_until_shutdown(&shared).await {
@@ -151,8 +152,9 @@ async fn write_log(shared: &Rc<StorageShard>, log: &Log) -> Result<u64, StorageE
     ignore_offline(flush_segments(shared, log).await)
 }
 
-/// Flushes the logs that have a large amount of unflushed data. Handles at most as many logs as are queued on entry, so
-/// that other work is not starved, and skips logs that were flushed after being queued.
+/// Flushes the logs that have a large amount of unflushed data. Handles at most as many logs as are
+/// queued on entry, so that other work is not starved, and skips logs that were flushed after being
+/// queued.
 async fn write_large(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
     let mut logs_left = shared.needs_segment_flush.borrow().len();
     let next = |busy: &BTreeSet<TopicPartition>| {
@@ -176,9 +178,9 @@ async fn write_large(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
     write_logs(shared, next, failed).await
 }
 
-/// Flushes the logs that `next` returns, up to [`WRITERS`] at a time. `next` receives the logs being flushed and must
-/// not return one of them. `failed` is called for each log whose flush failed. Returns the first error after all
-/// started flushes have finished.
+/// Flushes the logs that `next` returns, up to [`WRITERS`] at a time. `next` receives the logs
+/// being flushed and must not return one of them. `failed` is called for each log whose flush
+/// failed. Returns the first error after all started flushes have finished.
 async fn write_logs(
     shared: &Rc<StorageShard>,
     mut next: impl FnMut(&BTreeSet<TopicPartition>) -> Option<TopicPartition>,
@@ -224,8 +226,8 @@ async fn trim(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Frees the oldest WAL file by moving its live data and taking a checkpoint. Returns `false` if the file cannot be
-/// freed yet.
+/// Frees the oldest WAL file by moving its live data and taking a checkpoint. Returns `false` if
+/// the file cannot be freed yet.
 async fn free_oldest_file(
     shared: &Rc<StorageShard>,
     oldest: &Rc<WalFile>,
@@ -272,10 +274,10 @@ fn depends_on(log: &Log, is_old: impl Fn(&WalFile) -> bool) -> bool {
 
 /// Moves out the record batches that exist only in the WAL files matching `is_old`.
 ///
-/// Large ranges are flushed to their segments. Small ranges are relocated (copied to the head of the WAL), up to the
-/// WAL space reserved for relocation. Beyond that limit, each remaining log has its active segment closed and flushed.
-/// With `stop_at_limit`, the remaining logs are instead left for a later call, provided that something was relocated.
-/// Every call therefore makes progress.
+/// Large ranges are flushed to their segments. Small ranges are relocated (copied to the head of
+/// the WAL), up to the WAL space reserved for relocation. Beyond that limit, each remaining log has
+/// its active segment closed and flushed. With `stop_at_limit`, the remaining logs are instead left
+/// for a later call, provided that something was relocated. Every call therefore makes progress.
 async fn clear(
     shared: &Rc<StorageShard>,
     logs: &[Log],
@@ -322,8 +324,8 @@ async fn clear(
 
         // At the limit, close the active segment, so that it can be flushed completely.
         if relocated_bytes >= relocate_bytes_max {
-            // Stop only after some progress. With a relocation limit of zero, the log would otherwise be skipped
-            // forever.
+            // Stop only after some progress. With a relocation limit of zero, the log would
+            // otherwise be skipped forever.
             if stop_at_limit && relocated_bytes > 0 {
                 break;
             }
@@ -356,8 +358,8 @@ async fn clear(
     Ok(())
 }
 
-/// Closes the active segments of the logs that depend on the WAL files matching `is_old`, and flushes them in groups.
-/// There can be thousands, and appends may be waiting for those files.
+/// Closes the active segments of the logs that depend on the WAL files matching `is_old`, and
+/// flushes them in groups. There can be thousands, and appends may be waiting for those files.
 async fn close_together(
     shared: &StorageShard,
     logs: &[Log],
@@ -401,9 +403,9 @@ fn logs_to_flush_together<'a>(
     logs
 }
 
-/// Relocations (copies of small ranges to the head of the WAL) that are collected and then queued together. If each
-/// were queued as soon as it was read, it would take its own WAL batch and block, using many times the space reserved
-/// for relocation.
+/// Relocations (copies of small ranges to the head of the WAL) that are collected and then queued
+/// together. If each were queued as soon as it was read, it would take its own WAL batch and block,
+/// using many times the space reserved for relocation.
 #[derive(Default)]
 struct RelocationRound {
     group: Rc<RelocationGroup>,

@@ -1,18 +1,19 @@
-//! Snapshots of the state derived from a log, so that loading only replays the records after the snapshot.
+//! Snapshots of the state derived from a log, so that loading only replays the records after the
+//! snapshot.
 //!
-//! This module manages and validates one file in the partition's directory. Its contents are an ordered sequence of
-//! opaque pieces defined by the log's owner. A snapshot is only an optimization: the log remains the source of truth,
-//! whatever happens to the file.
+//! This module manages and validates one file in the partition's directory. Its contents are an
+//! ordered sequence of opaque pieces defined by the log's owner. A snapshot is only an
+//! optimization: the log remains the source of truth, whatever happens to the file.
 //!
-//! The owner may keep appending while it writes a snapshot, so a snapshot has two offsets. Replay starts at `from`, the
-//! log end offset when the snapshot began. The snapshot may include the effects of records below `upto`, the log end
-//! offset when its last piece was written.
+//! The owner may keep appending while it writes a snapshot, so a snapshot has two offsets. Replay
+//! starts at `from`, the log end offset when the snapshot began. The snapshot may include the
+//! effects of records below `upto`, the log end offset when its last piece was written.
 //!
 //! Invariants:
 //!
 //! - The file gets its final name only after both it and the log up to `upto` are durable.
-//! - A snapshot is used only if all checksums match, the log covers `from..upto` with the same leader epochs, and none
-//!   of those records has been compacted since.
+//! - A snapshot is used only if all checksums match, the log covers `from..upto` with the same
+//!   leader epochs, and none of those records has been compacted since.
 //!
 //! See docs/decisions/group-snapshots.md.
 #![deny(clippy::indexing_slicing)]
@@ -94,8 +95,9 @@ pub struct SnapshotReader {
     expected: u32,
 }
 
-/// Verifies all checksums of a partition's snapshot, and returns whether a snapshot exists. Does not check that the log
-/// still covers the snapshot's range: loading checks that, and replays the log without the snapshot if necessary.
+/// Verifies all checksums of a partition's snapshot, and returns whether a snapshot exists. Does
+/// not check that the log still covers the snapshot's range: loading checks that, and replays the
+/// log without the snapshot if necessary.
 pub(crate) async fn verify(data_dir: &Path, tp: TopicPartition) -> Result<bool, StorageError> {
     let path = tp.directory(data_dir).join(NAME);
     if !dir::exists(&path).await.unwrap_or(false) {
@@ -145,11 +147,12 @@ impl Log {
         before.and_then(|at| self.epoch_at(at)).unwrap_or(-1)
     }
 
-    /// Starts a snapshot of the state derived from the records below `from`. The snapshot may or may not include
-    /// records appended while it is written.
+    /// Starts a snapshot of the state derived from the records below `from`. The snapshot may or
+    /// may not include records appended while it is written.
     ///
     /// # Errors
-    /// Fails on an I/O error, a full disk, a dropped log or shutdown. No snapshot is created, and the log is unaffected.
+    /// Fails on an I/O error, a full disk, a dropped log or shutdown. No snapshot is created, and
+    /// the log is unaffected.
     pub fn begin_snapshot(
         &self,
         from: i64,
@@ -321,8 +324,8 @@ impl SnapshotWriter {
     /// Appends a piece, which must be non-empty and at most 64 MiB.
     ///
     /// # Errors
-    /// Fails on an I/O error or a dropped log, and with [`StorageError::DiskFull`] if the piece would take more than an
-    /// eighth of the space that is left for appends.
+    /// Fails on an I/O error or a dropped log, and with [`StorageError::DiskFull`] if the piece
+    /// would take more than an eighth of the space that is left for appends.
     pub async fn push(&mut self, piece: &[u8]) -> Result<(), StorageError> {
         assert!(
             !piece.is_empty() && piece.len() <= PIECE_BYTES_MAX,
@@ -364,10 +367,12 @@ impl SnapshotWriter {
         directory(&self.shared, self.log.topic_partition()).join(name)
     }
 
-    /// Completes the snapshot at the current log end offset and makes it the current one. Returns its size in bytes.
+    /// Completes the snapshot at the current log end offset and makes it the current one. Returns
+    /// its size in bytes.
     ///
     /// # Errors
-    /// Fails on an I/O error, a dropped log or shutdown, in which case the previous snapshot remains in use.
+    /// Fails on an I/O error, a dropped log or shutdown, in which case the previous snapshot
+    /// remains in use.
     pub fn finish(mut self) -> LocalBoxFuture<'static, Result<u64, StorageError>> {
         Box::pin(async move {
             // The snapshot may reflect any record appended so far, so those must be durable first.
@@ -424,7 +429,8 @@ impl SnapshotWriter {
                 if self.log.is_dropped() && !dir::exists(&path).await.unwrap_or(true) {
                     return Err(StorageError::Dropped);
                 }
-                // Fatal, because the failed fsync may also have lost the directory entries of segments.
+                // Fatal, because the failed fsync may also have lost the directory entries of
+                // segments.
                 tailwater_shards::fatal(&format!("directory fsync failed: {error}"));
             }
             Ok(self.end)

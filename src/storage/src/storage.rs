@@ -67,7 +67,8 @@ pub(crate) struct StorageShard {
     pub(crate) disk_budget: DiskBudget,
     /// Logs with enough unflushed data to need a segment flush.
     pub(crate) needs_segment_flush: RefCell<BTreeSet<TopicPartition>>,
-    /// Logs whose log start offset has durably advanced, so that the segments below it can be deleted.
+    /// Logs whose log start offset has durably advanced, so that the segments below it can be
+    /// deleted.
     pub(crate) trim_wanted: RefCell<BTreeSet<TopicPartition>>,
     pub(crate) checkpoints: Checkpointer,
     pub(crate) previous: PreviousGenerations,
@@ -86,8 +87,8 @@ pub(crate) struct StorageShard {
 }
 
 impl StorageShard {
-    /// Installs the recovered logs. `old` are the WAL files of previous broker runs, which hold the logs' unflushed
-    /// records.
+    /// Installs the recovered logs. `old` are the WAL files of previous broker runs, which hold the
+    /// logs' unflushed records.
     fn take_logs(self: &Rc<Self>, logs: Vec<(TopicPartition, RecoveredLog)>, old: &[Rc<WalFile>]) {
         // Nothing may expire until a log is opened with its topic's configuration.
         let config = Rc::new(LogConfig {
@@ -129,8 +130,8 @@ impl StorageShard {
         }
     }
 
-    /// Returns the demand of a segment flush with a backlog of `backlog_bytes`. Accounts for other logs that need a
-    /// flush, and is urgent if a task is waiting for the flush permits.
+    /// Returns the demand of a segment flush with a backlog of `backlog_bytes`. Accounts for other
+    /// logs that need a flush, and is urgent if a task is waiting for the flush permits.
     pub(crate) fn flush_demand(&self, backlog_bytes: u64) -> WriteDemand {
         let other_logs_bytes =
             self.needs_segment_flush.borrow().len() as u64 * self.config.segment_flush_bytes;
@@ -177,8 +178,9 @@ impl StorageShard {
         }
     }
 
-    /// Sets whether appends are rejected for lack of disk space. When the disk becomes full, tasks waiting to append
-    /// are woken, and accepted appends stop waiting for a WAL file that may never be created.
+    /// Sets whether appends are rejected for lack of disk space. When the disk becomes full, tasks
+    /// waiting to append are woken, and accepted appends stop waiting for a WAL file that may never
+    /// be created.
     pub(crate) fn set_full(&self, full: bool) {
         self.full.set(full);
         if full {
@@ -192,7 +194,8 @@ impl StorageShard {
 pub enum WalPressure {
     /// The WAL has enough free space.
     Low,
-    /// At least 75% of the space available to appends is used, or appends are already waiting for a file.
+    /// At least 75% of the space available to appends is used, or appends are already waiting for a
+    /// file.
     High,
     /// The shard is shutting down, and remaining data should be written promptly.
     Stopping,
@@ -206,8 +209,8 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Starts a shard's storage from its recovered state and opens its WAL. This is the second phase of startup, and
-    /// runs on every shard.
+    /// Starts a shard's storage from its recovered state and opens its WAL. This is the second
+    /// phase of startup, and runs on every shard.
     ///
     /// # Errors
     /// Fails on an I/O error.
@@ -251,7 +254,8 @@ impl Storage {
         );
         let wal = wal.await?;
 
-        // Record that a WAL exists before serving anything. From now on, an empty WAL directory means data loss.
+        // Record that a WAL exists before serving anything. From now on, an empty WAL directory
+        // means data loss.
         let mut root = recovered.root;
         if let Some(dir_meta) = root.as_mut().filter(|dir_meta| !dir_meta.has_wal) {
             dir_meta.has_wal = true;
@@ -324,12 +328,12 @@ impl Storage {
         self.shared.drops.dispose(remove);
     }
 
-    /// Opens a partition's log, recovered or new. A new log has no files until its first segment flush. A
-    /// `leader_epoch` above the log's begins at the log end offset; a replica passes -1.
+    /// Opens a partition's log, recovered or new. A new log has no files until its first segment
+    /// flush. A `leader_epoch` above the log's begins at the log end offset; a replica passes -1.
     ///
     /// # Errors
-    /// Returns [`StorageError::ShuttingDown`] during shutdown, and [`StorageError::Dropped`] while a cluster node is
-    /// still [dropping](Self::drop_log) the partition's previous log.
+    /// Returns [`StorageError::ShuttingDown`] during shutdown, and [`StorageError::Dropped`] while
+    /// a cluster node is still [dropping](Self::drop_log) the partition's previous log.
     pub fn open_log(
         &self,
         tp: TopicPartition,
@@ -354,7 +358,8 @@ impl Storage {
         Ok(log)
     }
 
-    /// Returns the partitions that have a log on this shard, which after startup are the recovered ones.
+    /// Returns the partitions that have a log on this shard, which after startup are the recovered
+    /// ones.
     #[must_use]
     pub fn recovered_logs(&self) -> Vec<TopicPartition> {
         self.shared.logs.borrow().keys().copied().collect()
@@ -366,12 +371,14 @@ impl Storage {
         self.shared.logs.borrow().contains_key(&tp)
     }
 
-    /// Closes a log and deletes its files in the background. Call this once the deletion is durable in the metadata.
-    /// Later appends and reads fail, and no write to the log's files is in flight on return.
+    /// Closes a log and deletes its files in the background. Call this once the deletion is durable
+    /// in the metadata. Later appends and reads fail, and no write to the log's files is in flight
+    /// on return.
     ///
-    /// On a cluster node, the drop is durable on return unless the shard is shutting down, and [`Self::open_log`] then
-    /// creates a new, empty log. Once polled, the drop continues even if the future is cancelled, and another call waits
-    /// for it. Concurrent drops share their checkpoint and fsyncs.
+    /// On a cluster node, the drop is durable on return unless the shard is shutting down, and
+    /// [`Self::open_log`] then creates a new, empty log. Once polled, the drop continues even if
+    /// the future is cancelled, and another call waits for it. Concurrent drops share their
+    /// checkpoint and fsyncs.
     pub async fn drop_log(&self, tp: TopicPartition) {
         if self.shared.is_cluster_node() {
             return drop_replica(&self.shared, tp).await;
@@ -406,8 +413,8 @@ impl Storage {
         .detach();
     }
 
-    /// Makes the next [drop](Self::drop_log) of a cluster node's log keep its segment files for a day, in a directory
-    /// whose name ends in `.quarantined`.
+    /// Makes the next [drop](Self::drop_log) of a cluster node's log keep its segment files for a
+    /// day, in a directory whose name ends in `.quarantined`.
     pub fn quarantine_on_drop(&self, tp: TopicPartition) {
         self.shared.drops.to_quarantine.borrow_mut().insert(tp);
     }
@@ -421,7 +428,8 @@ impl Storage {
         self.shared.wal.push_metadata(entry);
     }
 
-    /// Waits until the metadata entries appended so far are durable. A full disk does not block this wait.
+    /// Waits until the metadata entries appended so far are durable. A full disk does not block
+    /// this wait.
     ///
     /// # Errors
     /// The wait fails only if the shard shuts down.
@@ -430,15 +438,16 @@ impl Storage {
         wal.durable(wal.wal_seq_of_metadata().unwrap_or(WalSeq::NONE))
     }
 
-    /// Sets the callback that checkpoints use to snapshot the metadata, including all appended entries. Until it is
-    /// set, WAL files that contain metadata are not freed.
+    /// Sets the callback that checkpoints use to snapshot the metadata, including all appended
+    /// entries. Until it is set, WAL files that contain metadata are not freed.
     pub fn set_metadata_snapshot(&self, snapshot: Rc<dyn Fn() -> Bytes>) {
         self.shared.checkpoints.metadata.borrow_mut().snapshot = Some(snapshot);
         self.shared.wal.signals.needs_segment_flush.notify_one();
     }
 
-    /// Waits until the queue of appends not yet in a WAL batch is below its limit. Await this before appending; it
-    /// blocks only when the WAL is full or slow. It does not wait on a full disk, because appends are rejected then.
+    /// Waits until the queue of appends not yet in a WAL batch is below its limit. Await this
+    /// before appending; it blocks only when the WAL is full or slow. It does not wait on a full
+    /// disk, because appends are rejected then.
     pub async fn wait_for_capacity(&self) {
         self.shared
             .wal
@@ -467,8 +476,9 @@ impl Storage {
             && !partitions.any(|tp| logs.get(&tp).is_some_and(Log::is_bypassing_wal))
     }
 
-    /// Keeps the following appends in one WAL batch, so that they share one write and one fsync. That batch may grow to
-    /// four times [`StorageConfig::wal_batch_bytes_max`]. The appends are not atomic.
+    /// Keeps the following appends in one WAL batch, so that they share one write and one fsync.
+    /// That batch may grow to four times [`StorageConfig::wal_batch_bytes_max`]. The appends are
+    /// not atomic.
     pub fn group_appends(&self) -> AppendGroup {
         self.shared.wal.group_appends()
     }
@@ -479,14 +489,15 @@ impl Storage {
         self.shared.wal.backpressure_waits()
     }
 
-    /// Returns how long the oldest write or fsync that an acknowledgement needs has been running; zero if there is none.
+    /// Returns how long the oldest write or fsync that an acknowledgement needs has been running;
+    /// zero if there is none.
     #[must_use]
     pub fn wal_stall(&self) -> Duration {
         self.shared.wal.stall().max(self.shared.bypass.stall())
     }
 
-    /// Returns whether free disk space is below the reserve. Appends are then rejected, but reads and deletions
-    /// continue.
+    /// Returns whether free disk space is below the reserve. Appends are then rejected, but reads
+    /// and deletions continue.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.shared.is_full()
@@ -501,8 +512,8 @@ impl Storage {
         self.shared.wal.drain().await
     }
 
-    /// Takes a checkpoint now. Returns `false` without one if appends are waiting for a WAL file to be freed, which has
-    /// priority.
+    /// Takes a checkpoint now. Returns `false` without one if appends are waiting for a WAL file to
+    /// be freed, which has priority.
     ///
     /// # Errors
     /// Fails on an I/O error or if the shard shuts down.
@@ -510,8 +521,9 @@ impl Storage {
         crate::checkpoint::checkpointer::checkpoint(&self.shared, None, false).await
     }
 
-    /// Makes all data durable, flushes segments as far as time allows, takes a checkpoint and closes the WAL. Each step
-    /// has a timeout, so this takes about a second at worst. Appends fail once shutdown has begun.
+    /// Makes all data durable, flushes segments as far as time allows, takes a checkpoint and
+    /// closes the WAL. Each step has a timeout, so this takes about a second at worst. Appends fail
+    /// once shutdown has begun.
     pub fn shutdown(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(self.end())
     }
@@ -567,8 +579,8 @@ impl Storage {
         }
     }
 
-    /// Reduces the budget of the tail cache (recently appended records) by `bytes`, so that the memory can be used
-    /// elsewhere. The reduction is capped at half of the budget.
+    /// Reduces the budget of the tail cache (recently appended records) by `bytes`, so that the
+    /// memory can be used elsewhere. The reduction is capped at half of the budget.
     pub fn lend(&self, bytes: usize) {
         self.shared.wal.lend_tail_cache(bytes);
     }
@@ -581,8 +593,8 @@ impl Storage {
             + self.shared.cleaner.bytes.get()
     }
 
-    /// Returns the upper bound of [`Self::cached_bytes`]: the shard's memory budget plus the WAL batches not yet
-    /// written, and the records of external entries among them.
+    /// Returns the upper bound of [`Self::cached_bytes`]: the shard's memory budget plus the WAL
+    /// batches not yet written, and the records of external entries among them.
     #[must_use]
     pub fn cached_bytes_max(&self) -> usize {
         self.shared.config.memory_bytes
@@ -590,14 +602,15 @@ impl Storage {
             + self.shared.bypass.uncommitted_bytes.get()
     }
 
-    /// Returns the appended bytes that are not yet in a WAL batch, or that bypass the WAL and are not yet durable.
+    /// Returns the appended bytes that are not yet in a WAL batch, or that bypass the WAL and are
+    /// not yet durable.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         self.shared.wal.pending_bytes()
     }
 
-    /// Returns the queue size at which [`Self::wait_for_capacity`] waits. The queue can exceed this size, because each
-    /// caller that has already passed the wait may still append once.
+    /// Returns the queue size at which [`Self::wait_for_capacity`] waits. The queue can exceed this
+    /// size, because each caller that has already passed the wait may still append once.
     #[must_use]
     pub fn pending_bytes_max(&self) -> usize {
         self.shared.wal.limits.pending_bytes_max
@@ -608,8 +621,8 @@ impl Storage {
         self.shared.pressure()
     }
 
-    /// Returns whether the shard has a staging buffer, so that appends that need no fsync are acknowledged without
-    /// waiting for a disk write.
+    /// Returns whether the shard has a staging buffer, so that appends that need no fsync are
+    /// acknowledged without waiting for a disk write.
     #[must_use]
     pub fn is_staged(&self) -> bool {
         self.shared.wal.is_staged()

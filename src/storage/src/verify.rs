@@ -38,7 +38,8 @@ pub struct VerifyReport {
     pub segments: u64,
     /// Record batches in segments whose checksum, offset and position were verified.
     pub batches: u64,
-    /// Index files that match their segment. A missing or invalid index loses no data, because it is rebuilt.
+    /// Index files that match their segment. A missing or invalid index loses no data, because it
+    /// is rebuilt.
     pub indexes: u64,
     /// Valid snapshots. An invalid snapshot loses no data, because the log is replayed without it.
     pub snapshots: u64,
@@ -50,11 +51,11 @@ pub struct VerifyReport {
     pub problems: Vec<Corrupt>,
 }
 
-/// Verifies a data directory without modifying it. No broker may be running on it, or on the calling shard, whose
-/// file keys this replaces.
+/// Verifies a data directory without modifying it. No broker may be running on it, or on the
+/// calling shard, whose file keys this replaces.
 ///
-/// A torn WAL tail or a missing index is not reported. A partition whose topic directory is missing is assumed to be
-/// deleted; callers that can decode the metadata should use [`verify_known`].
+/// A torn WAL tail or a missing index is not reported. A partition whose topic directory is missing
+/// is assumed to be deleted; callers that can decode the metadata should use [`verify_known`].
 pub async fn verify(dir_path: &Path, wal_dir: Option<&Path>) -> VerifyReport {
     verify_directory(&unencrypted(dir_path, wal_dir)).await
 }
@@ -71,8 +72,9 @@ fn unencrypted(dir_path: &Path, wal_dir: Option<&Path>) -> StorageConfig {
     }
 }
 
-/// Verifies like [`verify`], but calls `known_topics` once to get the existing topics. All files of their partitions
-/// must be present, and other topics are ignored. For a cluster node, it is not called and all logs are verified.
+/// Verifies like [`verify`], but calls `known_topics` once to get the existing topics. All files of
+/// their partitions must be present, and other topics are ignored. For a cluster node, it is not
+/// called and all logs are verified.
 pub async fn verify_known(
     dir_path: &Path,
     wal_dir: Option<&Path>,
@@ -81,8 +83,8 @@ pub async fn verify_known(
     verify_with_progress(&unencrypted(dir_path, wal_dir), known_topics, |_, _| {}).await
 }
 
-/// Verifies like [`verify_known`]. Before each segment, calls `on_progress` with the segment bytes that are done and
-/// their total.
+/// Verifies like [`verify_known`]. Before each segment, calls `on_progress` with the segment bytes
+/// that are done and their total.
 pub async fn verify_with_progress(
     config: &StorageConfig,
     known_topics: impl FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, String>,
@@ -242,7 +244,8 @@ struct Window<'a> {
     durable_len: u64,
     /// Index with chunk checksums, if the segment is compacted.
     index: Option<MemIndex>,
-    /// The bytes after `durable_len`, if they complete a batch that bypassed the WAL and has no other copy.
+    /// The bytes after `durable_len`, if they complete a batch that bypassed the WAL and has no
+    /// other copy.
     last_block: Option<&'a [u8]>,
 }
 
@@ -341,7 +344,8 @@ async fn verify_segment(
         cleaned_index(path, segment).await,
     );
 
-    // The data must end with a whole batch if the segment is complete, or if the WAL supplies the rest of its last batch.
+    // The data must end with a whole batch if the segment is complete, or if the WAL supplies the
+    // rest of its last batch.
     let complete = segment.closed && segment.durable_len == segment.len;
     let last_block = log.last_blocks.get(&segment.base);
     let last_block = last_block.filter(|(at, _)| !complete && *at == segment.durable_len);

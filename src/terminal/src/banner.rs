@@ -2,7 +2,8 @@
 
 use crate::{IS_OPTIMIZED, UNOPTIMIZED};
 
-/// Prints startup text. Unlike `print!`, it does not panic if standard output is closed: the broker must keep running.
+/// Prints startup text. Unlike `print!`, it does not panic if standard output is closed: the broker
+/// must keep running.
 pub fn print_banner(text: &str) {
     let _closed = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
 }

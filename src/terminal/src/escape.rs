@@ -2,8 +2,8 @@
 
 pub use tailwater_security::escape::one_line;
 
-/// Prints a message to standard error. Continuation lines are prefixed so that they cannot be mistaken for separate
-/// messages.
+/// Prints a message to standard error. Continuation lines are prefixed so that they cannot be
+/// mistaken for separate messages.
 pub fn print_notice(message: &str) {
     let lines: Vec<String> = message.lines().map(one_line).collect();
     eprintln!("{}", lines.join("\n  | "));

@@ -1,5 +1,5 @@
-//! Output for people: messages, tables and progress bars, with untrusted text escaped. The broker's commands and the
-//! client commands both use it.
+//! Output for people: messages, tables and progress bars, with untrusted text escaped. The broker's
+//! commands and the client commands both use it.
 //!
 //! ```
 //! use tailwater_terminal::{counted, notice};

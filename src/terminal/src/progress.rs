@@ -13,8 +13,8 @@ use crate::escape::one_line;
 const DELAY: Duration = Duration::from_millis(500);
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A progress bar on standard error, if that is a terminal. It keeps moving while the operation is blocked, and
-/// dropping it erases it.
+/// A progress bar on standard error, if that is a terminal. It keeps moving while the operation is
+/// blocked, and dropping it erases it.
 pub struct Progress {
     bar: ProgressBar,
     ticker: Option<Ticker>,
@@ -112,7 +112,8 @@ impl Progress {
         self.bar.set_length(total);
     }
 
-    /// Sets the status of [`Progress::steps`] or [`Progress::waiting`]. It may contain untrusted text.
+    /// Sets the status of [`Progress::steps`] or [`Progress::waiting`]. It may contain untrusted
+    /// text.
     pub fn set_status(&self, status: &str) {
         self.bar.set_message(one_line(status));
     }

@@ -4,8 +4,8 @@ use std::io::{self, IsTerminal as _, Write};
 
 use tailwater_security::escape::push_escaped;
 
-/// A writer that escapes control characters, except line feeds and tabs, if its output is a terminal. Files and
-/// pipes get the exact bytes. JSON stays valid and keeps its value.
+/// A writer that escapes control characters, except line feeds and tabs, if its output is a
+/// terminal. Files and pipes get the exact bytes. JSON stays valid and keeps its value.
 pub struct TerminalSafe<W> {
     out: W,
     is_terminal: bool,
@@ -55,10 +55,11 @@ impl<W: Write> Write for TerminalSafe<W> {
     }
 }
 
-/// Returns whether every shell reads the name as one literal argument, quoted or not, and not as an option.
+/// Returns whether every shell reads the name as one literal argument, quoted or not, and not as an
+/// option.
 ///
-/// Callers omit names that fail this check instead of quoting them, because the right quoting depends on the shell and
-/// on what the user has already typed.
+/// Callers omit names that fail this check instead of quoting them, because the right quoting
+/// depends on the shell and on what the user has already typed.
 pub fn is_shell_word(name: &str) -> bool {
     name.starts_with(|c: char| c.is_alphanumeric() || "._".contains(c))
         && name

@@ -33,8 +33,8 @@ fn display_value(value: &Value) -> String {
     }
 }
 
-/// Formats rows as aligned columns with numbers on the right. If the terminal is too narrow, prints each row as a block
-/// of name-value lines.
+/// Formats rows as aligned columns with numbers on the right. If the terminal is too narrow, prints
+/// each row as a block of name-value lines.
 pub fn table(columns: &[Column], rows: &[Row], terminal_width: Option<usize>) -> String {
     let mut table = Table::new();
     table.set_header(columns.iter().map(|Column(name, _)| name.to_uppercase()));
@@ -67,8 +67,8 @@ pub fn block(columns: &[Column], row: &[Value]) -> String {
     render(table)
 }
 
-/// Renders a table without borders or trailing spaces. Cells are never truncated, and wrap only at 65,535 characters,
-/// the largest column width of `comfy-table`.
+/// Renders a table without borders or trailing spaces. Cells are never truncated, and wrap only at
+/// 65,535 characters, the largest column width of `comfy-table`.
 pub fn render(mut table: Table) -> String {
     table.load_style(presets::NOTHING);
     for column in table.column_iter_mut() {

@@ -4,8 +4,8 @@ use std::sync::LazyLock;
 
 /// Returns the version and, if known, the git commit: `0.1.0 (1a2b3c4d5e6f)`.
 ///
-/// `packaging/build` passes the commit in `BUILD_COMMIT`. Reading it from git instead would relink the binary after
-/// every commit during development.
+/// `packaging/build` passes the commit in `BUILD_COMMIT`. Reading it from git instead would relink
+/// the binary after every commit during development.
 pub fn version() -> &'static str {
     static VERSION: LazyLock<String> = LazyLock::new(|| {
         let version = env!("CARGO_PKG_VERSION");

@@ -36,15 +36,17 @@ pub(crate) const OBJECT_BYTES_MAX: u64 = 1 << 30;
 /// The size from which a shard loads only one whole object at a time. An index or a producer state
 /// is this large only if it has very many aborted transactions or producers.
 const LARGE_OBJECT_BYTES: u64 = 2 << 20;
-/// The maximum number of lookups of the latest manifest, which a writer may delete between the listing and the get.
+/// The maximum number of lookups of the latest manifest, which a writer may delete between the
+/// listing and the get.
 const LOAD_ATTEMPTS: usize = 5;
 /// The concurrent gets of a range that spans pieces.
 const CONCURRENT_GETS: usize = 8;
 
 /// One shard's handle to the objects of one cluster. Clones share their state.
 ///
-/// Any operation fails with the [`RemoteError`] of a request, or of an object that cannot be verified. Only topic keys
-/// are cached. Loading an object below 2 MiB takes one round trip, even if its key must be loaded too.
+/// Any operation fails with the [`RemoteError`] of a request, or of an object that cannot be
+/// verified. Only topic keys are cached. Loading an object below 2 MiB takes one round trip, even
+/// if its key must be loaded too.
 #[derive(Clone)]
 pub struct Bucket {
     inner: Rc<Inner>,
@@ -114,7 +116,8 @@ impl Bucket {
         self.client().names.cluster_id
     }
 
-    /// Returns whether, within `period`, a request has failed despite retries or an object was missing or corrupt.
+    /// Returns whether, within `period`, a request has failed despite retries or an object was
+    /// missing or corrupt.
     pub fn has_failed_within(&self, period: Duration) -> bool {
         let failed_at = self.client().status.failed_at.get();
         failed_at.is_some_and(|at| at.elapsed() < period)
@@ -126,7 +129,8 @@ impl Bucket {
         slow_at.is_some_and(|at| at.elapsed() < period)
     }
 
-    /// Checks that the store accepts a put and a get. This changes nothing in a bucket that the cluster has written to.
+    /// Checks that the store accepts a put and a get. This changes nothing in a bucket that the
+    /// cluster has written to.
     pub async fn check_access(&self) -> Result<(), RemoteError> {
         Box::pin(self.client().check_access()).await
     }
@@ -196,7 +200,8 @@ impl Bucket {
     /// at all.
     ///
     /// # Errors
-    /// [`RemoteError::Missing`] if it has other objects. A writer stores a manifest first, so the manifests were lost.
+    /// [`RemoteError::Missing`] if it has other objects. A writer stores a manifest first, so the
+    /// manifests were lost.
     pub async fn load_manifest_unless_empty(
         &self,
         tp: TopicPartition,
@@ -363,8 +368,9 @@ impl Bucket {
     /// Writes an object of up to 1 GiB that belongs to no topic, such as `metadata/7`.
     ///
     /// # Errors
-    /// [`RemoteError::Conflict`] if the put is create-only and the object exists with other stored bytes. With encryption
-    /// these differ for every call. Without it, writers that must exclude each other need different contents.
+    /// [`RemoteError::Conflict`] if the put is create-only and the object exists with other stored
+    /// bytes. With encryption these differ for every call. Without it, writers that must exclude
+    /// each other need different contents.
     pub async fn put_cluster_object(
         &self,
         name: &str,
@@ -401,8 +407,8 @@ impl Bucket {
             .await
     }
 
-    /// Deletes the key and then the objects of a deleted topic, and returns the number of objects. A put that is in
-    /// flight may complete afterwards, so the caller repeats this later.
+    /// Deletes the key and then the objects of a deleted topic, and returns the number of objects.
+    /// A put that is in flight may complete afterwards, so the caller repeats this later.
     pub async fn delete_topic(&self, topic: Uuid) -> Result<u64, RemoteError> {
         if topic.is_nil() {
             return Err(RemoteError::invalid("the nil ID is not a topic"));
@@ -421,8 +427,9 @@ impl Bucket {
         Ok(deleted)
     }
 
-    /// Rewraps every topic key with the current master key, and returns how many needed it. No other object changes. An
-    /// interrupted rotation can be repeated; until it succeeds, both master keys are needed.
+    /// Rewraps every topic key with the current master key, and returns how many needed it. No
+    /// other object changes. An interrupted rotation can be repeated; until it succeeds, both
+    /// master keys are needed.
     pub async fn rotate_keys(&self) -> Result<u64, RemoteError> {
         match &self.config().keys {
             Some(master) => Box::pin(keys::rotate(self.client(), master)).await,
@@ -478,7 +485,8 @@ impl Bucket {
         self.inner.keys.require(self.client(), topic).await
     }
 
-    /// Ensures that the bucket holds `key`, an earlier result of [`Self::write_key`]. Takes one get with encryption.
+    /// Ensures that the bucket holds `key`, an earlier result of [`Self::write_key`]. Takes one get
+    /// with encryption.
     pub(crate) async fn confirm_key(
         &self,
         topic: Uuid,
@@ -487,7 +495,8 @@ impl Bucket {
         Box::pin(self.inner.keys.confirm(self.client(), topic, key)).await
     }
 
-    /// Seals and writes an object. Rejects contents above `max_bytes`, the limit with which they are read.
+    /// Seals and writes an object. Rejects contents above `max_bytes`, the limit with which they
+    /// are read.
     pub(crate) fn put_object<'a>(
         &'a self,
         topic: Uuid,
@@ -508,7 +517,8 @@ impl Bucket {
         })
     }
 
-    /// Gets an object's frames and its topic's key concurrently. Returns `None` if the object does not exist.
+    /// Gets an object's frames and its topic's key concurrently. Returns `None` if the object does
+    /// not exist.
     async fn download(
         &self,
         topic: Uuid,
@@ -522,12 +532,14 @@ impl Bucket {
             return Ok(None);
         };
 
-        // Check the header before the key, because an unencrypted object explains why the key is missing.
+        // Check the header before the key, because an unencrypted object explains why the key is
+        // missing.
         envelope::check_header(name, &stored, client.config.keys.is_some())
             .map_err(|error| client.report(error))?;
         let key = match key? {
             Some(key) => Some(key),
-            // Look again, because both the key and the object may have been created between the two gets.
+            // Look again, because both the key and the object may have been created between the two
+            // gets.
             None => keys.require(client, topic).await?,
         };
         Ok(Some(Download { stored, key }))
@@ -545,7 +557,8 @@ impl Bucket {
             // Most objects are small, and the first get returns all of them.
             let mut found = self.download(topic, name, 0..LARGE_OBJECT_BYTES).await?;
 
-            // A large object is downloaded again, one at a time per shard. Free its first part before waiting.
+            // A large object is downloaded again, one at a time per shard. Free its first part
+            // before waiting.
             let large_part =
                 found.take_if(|download| download.stored.len() as u64 == LARGE_OBJECT_BYTES);
             let is_large = large_part.is_some();
@@ -562,7 +575,8 @@ impl Bucket {
 
             let contents = envelope::open(name, key.as_ref(), &stored).await;
             if contents.is_err() {
-                // Reload the key, so that the caller's retry succeeds if the cached key was outdated.
+                // Reload the key, so that the caller's retry succeeds if the cached key was
+                // outdated.
                 let _ = self.inner.keys.load(self.client(), topic).await;
             }
             contents

@@ -19,7 +19,8 @@ use tailwater_shards::{Counter, Instant, count, count_many, now, sleep, timeout}
 use crate::names::Names;
 use crate::{RemoteConfig, RemoteError, envelope};
 
-/// The pauses before the retries of a request that found the store unavailable. Longer outages are left to callers.
+/// The pauses before the retries of a request that found the store unavailable. Longer outages are
+/// left to callers.
 const RETRY_BACKOFFS: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(250)];
 /// The time without a response after which a request is reported as slow.
 const SLOW_REQUEST: Duration = Duration::from_secs(10);
@@ -164,7 +165,8 @@ impl Client {
         }
     }
 
-    /// Returns a range of an object, which is shorter at the object's end, or `None` if the object does not exist.
+    /// Returns a range of an object, which is shorter at the object's end, or `None` if the object
+    /// does not exist.
     pub(crate) async fn get(
         &self,
         name: &str,
@@ -193,8 +195,8 @@ impl Client {
         }
     }
 
-    /// Writes an object. Returns false if the put is create-only and the object exists, possibly from an earlier attempt
-    /// of this call.
+    /// Writes an object. Returns false if the put is create-only and the object exists, possibly
+    /// from an earlier attempt of this call.
     pub(crate) async fn put(
         &self,
         name: &str,
@@ -229,7 +231,8 @@ impl Client {
         }
     }
 
-    /// Checks that the store rejects a create-only put of an existing object. Some S3 servers ignore the condition.
+    /// Checks that the store rejects a create-only put of an existing object. Some S3 servers
+    /// ignore the condition.
     async fn probe(&self) -> Result<(), RemoteError> {
         let name = self.names.cluster_object(PROBE_OBJECT);
         let frames = envelope::seal(&name, None, &[]).await;
@@ -275,9 +278,10 @@ impl Client {
             return Ok(());
         }
 
-        // A rejected put does not say whose object is there. It may be from an earlier attempt whose response was lost, or
-        // from a concurrent put that later fails, so read it back. Comparing one frame at a time keeps a piece from being in
-        // memory twice, and is enough because the last frame is marked as such.
+        // A rejected put does not say whose object is there. It may be from an earlier attempt
+        // whose response was lost, or from a concurrent put that later fails, so read it back.
+        // Comparing one frame at a time keeps a piece from being in memory twice, and is enough
+        // because the last frame is marked as such.
         let mut position = 0;
         for frame in frames {
             let end = position + frame.len() as u64;

@@ -8,8 +8,8 @@ use tailwater_shards::object_store::ObjectStore;
 /// The highest age at which the active segment of a diskless partition is rolled.
 const DISKLESS_ROLL_MS_MAX: u64 = 600_000;
 
-/// The bucket of a broker, and the sizes and intervals with which it is used. All may change between restarts, except
-/// that a cluster's objects are either all encrypted or all unencrypted.
+/// The bucket of a broker, and the sizes and intervals with which it is used. All may change
+/// between restarts, except that a cluster's objects are either all encrypted or all unencrypted.
 #[derive(Debug, Clone)]
 pub struct RemoteConfig {
     /// The object store.
@@ -29,7 +29,8 @@ pub struct RemoteConfig {
     pub memory_bytes: usize,
     /// The interval at which partitions are checked for uploads and retention.
     pub task_interval_ms: u64,
-    /// The age at which the active segment of a tiered partition is rolled, so that it can be uploaded.
+    /// The age at which the active segment of a tiered partition is rolled, so that it can be
+    /// uploaded.
     pub roll_ms: u64,
     /// The least time between two puts of a shard's journal, unless an object is full.
     pub journal_interval_ms: u64,
@@ -39,7 +40,8 @@ pub struct RemoteConfig {
     pub sweep_interval_ms: u64,
     /// The time after which one attempt of a request is abandoned.
     pub request_timeout_ms: u64,
-    /// The record bytes in one object. Uploads use less if two pieces would not fit in their memory.
+    /// The record bytes in one object. Uploads use less if two pieces would not fit in their
+    /// memory.
     pub piece_bytes: usize,
     /// The record bytes of one ranged get.
     pub read_bytes: usize,
@@ -76,7 +78,8 @@ impl RemoteConfig {
         self.roll_ms.min(DISKLESS_ROLL_MS_MAX)
     }
 
-    /// Returns the most bytes that wait for a shard's journal. They are in addition to [`Self::memory_bytes`].
+    /// Returns the most bytes that wait for a shard's journal. They are in addition to
+    /// [`Self::memory_bytes`].
     pub fn journal_bytes_max(&self) -> usize {
         self.memory_bytes / 2
     }

@@ -1,13 +1,14 @@
-//! The envelope of every object: a sequence of frames, each with one checksummed or encrypted chunk of the contents.
+//! The envelope of every object: a sequence of frames, each with one checksummed or encrypted chunk
+//! of the contents.
 //!
 //! ```text
 //! unencrypted: "TWOB" version 0 !version !0            chunk  CRC-32C
 //! encrypted:   "TWOB" version 1 !version !1  salt[32]  chunk  GCM tag[16]
 //! ```
 //!
-//! Every frame repeats the header and the salt, so a ranged read needs no second request. The complements distinguish
-//! corruption from a newer version or a missing key. The CRC and the tag also cover the object's name, the chunk's
-//! number and whether it is the last.
+//! Every frame repeats the header and the salt, so a ranged read needs no second request. The
+//! complements distinguish corruption from a newer version or a missing key. The CRC and the tag
+//! also cover the object's name, the chunk's number and whether it is the last.
 
 use bytes::{Bytes, BytesMut};
 use tailwater_encryption::{DataKey, ObjectCipher, TAG_BYTES};
@@ -57,7 +58,8 @@ fn checksum(name: &str, number: u64, is_last: bool, chunk: &[u8]) -> [u8; CRC_BY
     crc32c_append(crc, chunk).to_le_bytes()
 }
 
-/// The encoder of one object. It draws its own salt and numbers the chunks itself, so no nonce is used twice.
+/// The encoder of one object. It draws its own salt and numbers the chunks itself, so no nonce is
+/// used twice.
 pub(crate) struct Sealer {
     name: String,
     cipher: Option<(Salt, ObjectCipher)>,
@@ -180,8 +182,8 @@ pub(crate) struct Frames<'a> {
 }
 
 impl Frames<'_> {
-    /// Verifies the frames and appends their contents to `output`, which briefly needs room for one more tag. Yields
-    /// between chunks.
+    /// Verifies the frames and appends their contents to `output`, which briefly needs room for one
+    /// more tag. Yields between chunks.
     pub(crate) async fn open(
         &self,
         key: Option<&DataKey>,
@@ -200,7 +202,8 @@ impl Frames<'_> {
             let body = check_header(name, frame, key.is_some())?;
 
             if let Some(key) = key {
-                // Decrypt in place at the end of `output`. All frames of an object must have the same salt.
+                // Decrypt in place at the end of `output`. All frames of an object must have the
+                // same salt.
                 let (salt, sealed) = body
                     .split_first_chunk()
                     .ok_or_else(|| corrupt("is truncated"))?;

@@ -4,7 +4,8 @@ use tailwater_codec::DecodeError;
 use tailwater_shards::Counter;
 use tailwater_shards::object_store::{ObjectError, ObjectErrorKind};
 
-/// A failed operation on a bucket. Failures of the store or its contents are already counted and logged.
+/// A failed operation on a bucket. Failures of the store or its contents are already counted and
+/// logged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RemoteError {
     /// A timeout, or a network or server error. A put may have taken effect, or may do so later.
@@ -33,7 +34,8 @@ pub enum RemoteError {
         /// The store's message.
         detail: String,
     },
-    /// An object does not exist. If the manifest that references it is not the latest, that may be normal.
+    /// An object does not exist. If the manifest that references it is not the latest, that may be
+    /// normal.
     #[error("object {object} is missing")]
     Missing {
         /// The object's name.

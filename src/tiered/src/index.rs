@@ -10,7 +10,8 @@ use crate::manifest::decode_list;
 
 /// The encoded size of an index entry, and of an aborted transaction.
 const ENTRY_BYTES: usize = 24;
-/// The most entries of an index. At the limit, every other entry is dropped and the interval doubles.
+/// The most entries of an index. At the limit, every other entry is dropped and the interval
+/// doubles.
 const ENTRIES_MAX: usize = 8192;
 /// The aborted transactions that are encoded or decoded between two yields.
 const TRANSACTIONS_PER_STEP: usize = 8192;

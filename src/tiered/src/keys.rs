@@ -43,7 +43,8 @@ impl KeyCache {
         self.load(client, topic).await
     }
 
-    /// Like [`Self::find`], but always reads the bucket. A key that it finds replaces the cached one.
+    /// Like [`Self::find`], but always reads the bucket. A key that it finds replaces the cached
+    /// one.
     pub(crate) async fn load(
         &self,
         client: &Client,
@@ -196,8 +197,8 @@ fn unwrap(
     })
 }
 
-/// Rewraps the keys that a previous master key wrapped, and returns their number. An unreadable key fails the rotation,
-/// but only after the others have been rewrapped.
+/// Rewraps the keys that a previous master key wrapped, and returns their number. An unreadable key
+/// fails the rotation, but only after the others have been rewrapped.
 pub(crate) async fn rotate(client: &Client, master: &MasterKeys) -> Result<u64, RemoteError> {
     let directory = client.names.cluster_object("keys");
     let mut listing = client.list(&directory);
@@ -218,8 +219,9 @@ pub(crate) async fn rotate(client: &Client, master: &MasterKeys) -> Result<u64, 
         }
     }
 
-    // Distrust an empty listing if the cluster's own key exists. Some servers return empty listings while they shut down,
-    // and a successful rotation would let the operator discard the old master key.
+    // Distrust an empty listing if the cluster's own key exists. Some servers return empty listings
+    // while they shut down, and a successful rotation would let the operator discard the old master
+    // key.
     if is_empty
         && load_wrapped(client, &client.names.key(Uuid::nil()))
             .await?

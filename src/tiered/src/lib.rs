@@ -1,8 +1,10 @@
-//! The bucket format of tiered storage (KIP-405): manifests, remote segments, topic keys and their verification.
+//! The bucket format of tiered storage (KIP-405): manifests, remote segments, topic keys and their
+//! verification.
 //!
-//! Each shard has one [`Bucket`]. A partition's latest [`Manifest`] lists its [`RemoteSegment`]s. A [`ManifestWriter`]
-//! fences earlier writers, uploads segments and commits new manifests. This crate does not know about roles, topic
-//! configurations or metadata. docs/decisions/bucket-format.md describes the objects.
+//! Each shard has one [`Bucket`]. A partition's latest [`Manifest`] lists its [`RemoteSegment`]s. A
+//! [`ManifestWriter`] fences earlier writers, uploads segments and commits new manifests. This
+//! crate does not know about roles, topic configurations or metadata.
+//! docs/decisions/bucket-format.md describes the objects.
 //!
 //! | Modules | Purpose |
 //! |---|---|
@@ -14,8 +16,8 @@
 //! | `segments` | Searching and iterating the segments that a manifest lists |
 //! | `segment_reader`, `verify` | Uncached reads of whole segments, for restore and verification |
 //!
-//! `remote` in `tailwater-partition` decides what to upload and delete, and `remote` and `restore` in
-//! `tailwater-broker` run the tasks. `tailwater-cloud` talks to the providers.
+//! `remote` in `tailwater-partition` decides what to upload and delete, and `remote` and `restore`
+//! in `tailwater-broker` run the tasks. `tailwater-cloud` talks to the providers.
 //!
 //! ```
 //! # use std::sync::Arc;
@@ -36,8 +38,8 @@
 //!
 //! # Restoring from the bucket
 //!
-//! The bucket alone describes each partition, so a restore needs no local state. For a partition whose latest manifest is
-//! number 7:
+//! The bucket alone describes each partition, so a restore needs no local state. For a partition
+//! whose latest manifest is number 7:
 //!
 //! ```text
 //!   offset   100              900          1000           1040
@@ -46,10 +48,12 @@
 //! ```
 //!
 //! 1. [`Bucket::load_manifest`] lists the manifests and loads number 7.
-//! 2. [`ManifestWriter::fence`] writes number 8, after which the old leader can no longer commit a manifest.
-//! 3. Offsets 100 to 999 can stay in the bucket. To copy them, [`Bucket::segments`] finds each segment and a
-//!    [`SegmentReader`] downloads it.
-//! 4. For a diskless partition, a [`JournalReader`] fences the old leader's journal and reads offsets 1000 to 1039.
+//! 2. [`ManifestWriter::fence`] writes number 8, after which the old leader can no longer commit a
+//!    manifest.
+//! 3. Offsets 100 to 999 can stay in the bucket. To copy them, [`Bucket::segments`] finds each
+//!    segment and a [`SegmentReader`] downloads it.
+//! 4. For a diskless partition, a [`JournalReader`] fences the old leader's journal and reads
+//!    offsets 1000 to 1039.
 //!
 //! # Invariants
 //!

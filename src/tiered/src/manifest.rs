@@ -30,7 +30,8 @@ const KIND_SNAPSHOT: u8 = 1;
 const HAS_ABORTED: u8 = 0x80;
 /// The bit of the kind byte that says that [`Manifest::journals`] comes last.
 const HAS_JOURNALS: u8 = 0x40;
-/// The most pieces of a segment: 16 TiB at the default size. It bounds the requests that one entry can cause.
+/// The most pieces of a segment: 16 TiB at the default size. It bounds the requests that one entry
+/// can cause.
 const PIECES_MAX: u64 = 1 << 20;
 
 /// The purpose of a partition's remote segments.
@@ -63,8 +64,8 @@ pub struct RemoteSegment {
     pub piece_bytes: u64,
 }
 
-/// A reference to consecutive segments in an immutable page object, with their totals. Dropping some of a page's
-/// segments only narrows the reference.
+/// A reference to consecutive segments in an immutable page object, with their totals. Dropping
+/// some of a page's segments only narrows the reference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PageRef {
     /// The identifier in the page's name.
@@ -83,8 +84,8 @@ pub struct PageRef {
     pub newest_ms: i64,
 }
 
-/// One version of a partition's remote state. Its segments are contiguous, and the first page or segment contains the
-/// log start offset.
+/// One version of a partition's remote state. Its segments are contiguous, and the first page or
+/// segment contains the log start offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Manifest {
     /// The version, from 1.
@@ -109,7 +110,8 @@ pub struct Manifest {
     /// Transactions that were aborted after their upload, because their markers were lost. Readers
     /// add them to the aborted transactions in the segments' indexes.
     pub aborted: Vec<AbortedTransaction>,
-    /// The journals that continue the segments of a diskless partition, oldest first. Only the last can be open.
+    /// The journals that continue the segments of a diskless partition, oldest first. Only the last
+    /// can be open.
     pub journals: Vec<JournalRef>,
     /// The largest producer ID that was ever uploaded, or -1.
     pub max_producer_id: i64,
@@ -163,7 +165,8 @@ impl Manifest {
         ensure((1..=self.number).contains(&self.session), "invalid session")?;
         ensure(is_offset(self.log_start), "invalid log start offset")?;
 
-        // The pages and segments must form one contiguous range that begins with the log start offset.
+        // The pages and segments must form one contiguous range that begins with the log start
+        // offset.
         ensure(
             self.pages.is_empty() || !self.segments.is_empty(),
             "the last segment is in a page",
@@ -184,7 +187,8 @@ impl Manifest {
             )?;
         }
 
-        // Each journal must end after its predecessor. An open journal has no end, so only the last can be open.
+        // Each journal must end after its predecessor. An open journal has no end, so only the last
+        // can be open.
         let mut previous_end = self.end_offset();
         for journal in &self.journals {
             let end = journal.end_offset.unwrap_or(i64::MAX);
@@ -207,7 +211,8 @@ impl Manifest {
         )
     }
 
-    /// Returns the byte that holds the kind, and the flags that say which optional lists are present.
+    /// Returns the byte that holds the kind, and the flags that say which optional lists are
+    /// present.
     fn kind_byte(&self) -> u8 {
         let mut byte = match self.kind {
             ManifestKind::Tiered => KIND_TIERED,

@@ -10,7 +10,8 @@ use crate::{Bucket, CHUNK_BYTES, RemoteError, RemoteSegment};
 /// The number of checked bytes that count as one unit of a [`YieldBudget`].
 const BYTES_PER_WORK_UNIT: usize = 4096;
 
-/// A reader of a segment's batches that checks their CRCs and offsets. It buffers one download and one partial batch.
+/// A reader of a segment's batches that checks their CRCs and offsets. It buffers one download and
+/// one partial batch.
 #[derive(Debug)]
 pub struct SegmentReader {
     bucket: Bucket,

@@ -67,9 +67,9 @@ impl Bucket {
         Ok(self.page_from(tp, manifest, offset).await?.first().copied())
     }
 
-    /// Returns the log start offset that retention calls for. As in Kafka, the oldest segments are dropped while each
-    /// is older than `expired_before_ms`, or while their total size is within `excess_bytes`. Pages that are dropped
-    /// whole are not loaded.
+    /// Returns the log start offset that retention calls for. As in Kafka, the oldest segments are
+    /// dropped while each is older than `expired_before_ms`, or while their total size is within
+    /// `excess_bytes`. Pages that are dropped whole are not loaded.
     pub async fn retention_start(
         &self,
         tp: TopicPartition,

@@ -40,8 +40,8 @@ type FramePool = RefCell<Vec<BytesMut>>;
 
 /// The memory that all uploads of a shard share.
 pub(crate) struct UploadMemory {
-    /// One permit for each piece that is being filled or put. An upload waits for one only while it fills no piece, so
-    /// uploads cannot deadlock.
+    /// One permit for each piece that is being filled or put. An upload waits for one only while it
+    /// fills no piece, so uploads cannot deadlock.
     pieces: Semaphore,
     piece_bytes: usize,
     /// The pool that the running uploads share. A buffer is allocated only when the pool is empty,
@@ -78,8 +78,9 @@ struct Piece {
     permit: Permit,
 }
 
-/// A segment that is being uploaded. It becomes part of the log only when its [`ManifestWriter`](crate::ManifestWriter)
-/// commits it. Dropping it cancels its puts, and leaves its objects to the next sweep.
+/// A segment that is being uploaded. It becomes part of the log only when its
+/// [`ManifestWriter`](crate::ManifestWriter) commits it. Dropping it cancels its puts, and leaves
+/// its objects to the next sweep.
 pub struct SegmentUpload {
     bucket: Bucket,
     tp: TopicPartition,
@@ -121,10 +122,12 @@ impl SegmentUpload {
         }
     }
 
-    /// Appends whole batches, whose CRCs the log has checked. Waits while the shard's upload memory is in use.
+    /// Appends whole batches, whose CRCs the log has checked. Waits while the shard's upload memory
+    /// is in use.
     ///
     /// # Errors
-    /// If an earlier put failed, or the batches are incomplete or out of order. The upload is then unusable.
+    /// If an earlier put failed, or the batches are incomplete or out of order. The upload is then
+    /// unusable.
     pub async fn append(&mut self, read: &Read) -> Result<(), RemoteError> {
         self.begin_operation()?;
         self.index_batches(&read.slices).await?;
@@ -137,8 +140,9 @@ impl SegmentUpload {
 
     /// Writes the remaining objects, and returns the segment once all are stored.
     ///
-    /// `newest_ms` is the Unix time from which retention measures the segment's age. `aborted` has all aborted
-    /// transactions that overlap the segment, and `producers` the producer state at `end_offset`.
+    /// `newest_ms` is the Unix time from which retention measures the segment's age. `aborted` has
+    /// all aborted transactions that overlap the segment, and `producers` the producer state at
+    /// `end_offset`.
     ///
     /// # Errors
     /// If a put failed, or `end_offset` is not after the base offset and all batches.
@@ -179,7 +183,8 @@ impl SegmentUpload {
         }
         self.wait_for_puts(0).await?;
 
-        // The last running upload frees the pool one buffer at a time, because unmapping it at once would stall the shard.
+        // The last running upload frees the pool one buffer at a time, because unmapping it at once
+        // would stall the shard.
         while Rc::strong_count(&self.pool) == 1 && self.pool.borrow_mut().pop().is_some() {
             yield_now().await;
         }
@@ -204,7 +209,8 @@ impl SegmentUpload {
 
     /// Adds the batches to the totals and the index. A header may span slices.
     async fn index_batches(&mut self, slices: &[Bytes]) -> Result<(), RemoteError> {
-        // The header that is being collected, and the bytes of the previous batch's body that are yet to be skipped.
+        // The header that is being collected, and the bytes of the previous batch's body that are
+        // yet to be skipped.
         let mut header = [0; HEADER_BYTES];
         let mut header_len = 0;
         let mut body_left = 0;
@@ -343,7 +349,8 @@ impl SegmentUpload {
         self.puts.push_back(spawn("remote put", async move {
             let result = bucket.client().write(&name, &frames, PutMode::Create).await;
 
-            // Return the buffers to the pool, except any that the store still holds for a request that timed out.
+            // Return the buffers to the pool, except any that the store still holds for a request
+            // that timed out.
             for frame in frames {
                 if let Ok(mut buffer) = frame.try_into_mut() {
                     buffer.clear();

@@ -41,7 +41,8 @@ pub struct BucketReport {
     pub bytes: u64,
     /// The intact record batches of diskless topics that are only in journals.
     pub journal_batches: u64,
-    /// The offset after the last record of each partition with a readable manifest, including its readable journals.
+    /// The offset after the last record of each partition with a readable manifest, including its
+    /// readable journals.
     pub end_offsets: BTreeMap<TopicPartition, i64>,
     /// The metadata backups that pass their checksums.
     pub metadata_backups: u64,
@@ -49,8 +50,8 @@ pub struct BucketReport {
     pub problems: Vec<RemoteError>,
     /// The number of problems.
     pub problem_count: u64,
-    /// The names of the first 10,000 objects that no manifest references, or whose topic is deleted. They are harmless,
-    /// and include uploads in progress.
+    /// The names of the first 10,000 objects that no manifest references, or whose topic is
+    /// deleted. They are harmless, and include uploads in progress.
     pub orphans: Vec<String>,
     /// The number of orphans.
     pub orphan_count: u64,
@@ -127,7 +128,8 @@ impl Bucket {
         Ok(absent.map(|(index, _)| index).collect())
     }
 
-    /// Downloads and checks the metadata backups and everything that the latest manifests reference, and lists orphans.
+    /// Downloads and checks the metadata backups and everything that the latest manifests
+    /// reference, and lists orphans.
     ///
     /// # Errors
     /// Only if the store is unavailable or denies access. Damage is in the report.
@@ -135,8 +137,9 @@ impl Bucket {
         self.verify_with_deletions(async |_| false).await
     }
 
-    /// Like [`Self::verify`], for a bucket in which a topic may be partly deleted. `is_deleted` is called after the check
-    /// of each topic that has problems. If it returns true, the topic's objects count as orphans instead.
+    /// Like [`Self::verify`], for a bucket in which a topic may be partly deleted. `is_deleted` is
+    /// called after the check of each topic that has problems. If it returns true, the topic's
+    /// objects count as orphans instead.
     pub async fn verify_with_deletions(
         &self,
         is_deleted: impl AsyncFn(Uuid) -> bool,
@@ -196,8 +199,8 @@ async fn check_journals(
 ) -> Result<(), RemoteError> {
     let mut counts = BTreeMap::new();
     for attempt in 1..=JOURNAL_ATTEMPTS_MAX {
-        // Load the latest manifests, and forget the batches that an earlier attempt counted. This empties `partitions`,
-        // which then collects the partitions to retry.
+        // Load the latest manifests, and forget the batches that an earlier attempt counted. This
+        // empties `partitions`, which then collects the partitions to retry.
         let mut manifests = BTreeMap::new();
         for tp in std::mem::take(&mut partitions) {
             counts.remove(&tp);
@@ -320,8 +323,8 @@ impl PartitionCheck<'_> {
             }
         }
 
-        // A session begins by writing the manifest with its own number. An object of a session above the latest manifest
-        // therefore shows that manifests were lost.
+        // A session begins by writing the manifest with its own number. An object of a session
+        // above the latest manifest therefore shows that manifests were lost.
         let latest_number = self.bucket.latest_manifest_number(self.tp).await?;
         if last_session > latest_number.unwrap_or(0) {
             self.report
@@ -373,7 +376,8 @@ impl PartitionCheck<'_> {
     }
 }
 
-/// Reads all of a segment's objects, compares its batches with the index and the manifest, and returns their number.
+/// Reads all of a segment's objects, compares its batches with the index and the manifest, and
+/// returns their number.
 async fn check_segment(
     bucket: &Bucket,
     tp: TopicPartition,
@@ -388,7 +392,8 @@ async fn check_segment(
         .into_iter()
         .peekable();
 
-    // Read the batches, and consume each index entry that matches one. An entry that is left over is wrong.
+    // Read the batches, and consume each index entry that matches one. An entry that is left over
+    // is wrong.
     let mut reader = SegmentReader::new(bucket, tp, segment);
     let mut count = 0;
     let mut position = 0;

@@ -36,8 +36,8 @@ use crate::{
 /// An atomic change to a partition's remote state.
 #[derive(Debug, Clone, Default)]
 pub struct ManifestEdit {
-    /// The new log start offset. Segments that end at or below it are dropped. While any existing segment remains, a
-    /// value below the current one is ignored.
+    /// The new log start offset. Segments that end at or below it are dropped. While any existing
+    /// segment remains, a value below the current one is ignored.
     pub log_start: i64,
     /// If set, existing segments that end above this offset are dropped.
     pub cut_from: Option<i64>,
@@ -61,8 +61,8 @@ struct Dropped {
 
 /// One session of writing a partition's manifests.
 ///
-/// A commit that fails or is cancelled may still take effect. The writer is then unusable, and its owner must load the
-/// latest manifest and fence again.
+/// A commit that fails or is cancelled may still take effect. The writer is then unusable, and its
+/// owner must load the latest manifest and fence again.
 #[derive(Debug)]
 pub struct ManifestWriter {
     bucket: Bucket,
@@ -70,7 +70,8 @@ pub struct ManifestWriter {
     manifest: Rc<Manifest>,
     /// The number of object IDs that this session has used.
     used_ids: Cell<u64>,
-    /// The value of `used_ids` at the last sweep, which deleted the uncommitted segments with earlier IDs.
+    /// The value of `used_ids` at the last sweep, which deleted the uncommitted segments with
+    /// earlier IDs.
     swept_ids: u64,
     is_usable: bool,
     /// The topic's key at the start of the session, if objects are encrypted.
@@ -151,15 +152,17 @@ impl ManifestWriter {
         SegmentUpload::new(&self.bucket, self.tp, self.next_id(), base_offset)
     }
 
-    /// Writes the next manifest, and then deletes the objects that it dropped. Failed deletes are left to a sweep.
+    /// Writes the next manifest, and then deletes the objects that it dropped. Failed deletes are
+    /// left to a sweep.
     ///
     /// # Errors
-    /// [`RemoteError::Conflict`] if the writer has been fenced, and [`RemoteError::InvalidInput`] if the edit would leave
-    /// a gap. After any error the writer is unusable.
+    /// [`RemoteError::Conflict`] if the writer has been fenced, and [`RemoteError::InvalidInput`]
+    /// if the edit would leave a gap. After any error the writer is unusable.
     pub async fn commit(&mut self, edit: ManifestEdit) -> Result<(), RemoteError> {
         self.check_usable()?;
 
-        // The writer stays unusable if this call fails or is cancelled, because the manifest may have been written.
+        // The writer stays unusable if this call fails or is cancelled, because the manifest may
+        // have been written.
         self.is_usable = false;
         let (next, dropped) = Box::pin(self.prepare(edit)).await?;
         if mutant::is(Mutant::ObjectsDeletedBeforeManifest) {
@@ -222,8 +225,9 @@ impl ManifestWriter {
         Ok(())
     }
 
-    /// Deletes the unreferenced objects of this and earlier sessions, including segments that are uploaded but not
-    /// committed. Returns their number. Takes one get per page, and one list per 1,000 objects.
+    /// Deletes the unreferenced objects of this and earlier sessions, including segments that are
+    /// uploaded but not committed. Returns their number. Takes one get per page, and one list per
+    /// 1,000 objects.
     ///
     /// # Errors
     /// If a request fails or a page is unreadable. The writer remains usable.
@@ -331,8 +335,8 @@ impl ManifestWriter {
             } else {
                 // Only a part of the page remains, so load it and narrow its reference.
                 let mut segments = match self.bucket.load_page(self.tp, &page).await {
-                    // Keep a damaged page, because failing would block all later commits and so all uploads. Readers skip what is
-                    // below the log start offset.
+                    // Keep a damaged page, because failing would block all later commits and so all
+                    // uploads. Readers skip what is below the log start offset.
                     Err(RemoteError::Missing { .. } | RemoteError::Corrupt { .. })
                         if page.end_offset <= end =>
                     {
@@ -436,8 +440,8 @@ async fn publish(
         )
         .await?;
 
-    // Check that this manifest is the latest. The put also succeeds if a later writer has used this number and already
-    // deleted it.
+    // Check that this manifest is the latest. The put also succeeds if a later writer has used this
+    // number and already deleted it.
     let numbers = bucket.manifest_numbers(tp).await?;
     let latest = numbers.last().copied().unwrap_or(0);
     let latest = mutant::mutate(Mutant::ManifestNotConfirmed, latest, |_| manifest.number);
@@ -445,8 +449,8 @@ async fn publish(
         return Err(bucket.missing(&name));
     }
 
-    // Delete the obsolete manifests, which include the new one if it reused a number. The next commit retries a failed
-    // delete.
+    // Delete the obsolete manifests, which include the new one if it reused a number. The next
+    // commit retries a failed delete.
     let obsolete = numbers
         .into_iter()
         .filter(|number| sweep::is_obsolete(*number, latest));

@@ -41,13 +41,14 @@ use crate::request::{
 
 mod state_machine;
 
-/// The maximum number of requests per transactional ID that wait for its transaction to complete. Further requests fail
-/// with `CONCURRENT_TRANSACTIONS`.
+/// The maximum number of requests per transactional ID that wait for its transaction to complete.
+/// Further requests fail with `CONCURRENT_TRANSACTIONS`.
 pub const DEFERRED_REQUESTS_MAX: usize = 64;
 /// The maximum time that a request waits for the previous transaction to complete.
 pub const DEFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum number of transactional IDs that one step of a full scan visits. The next step is scheduled immediately.
+/// The maximum number of transactional IDs that one step of a full scan visits. The next step is
+/// scheduled immediately.
 const SCAN_PER_STEP_MAX: usize = 1_000;
 
 /// The result of one state machine step.
@@ -354,8 +355,8 @@ impl TransactionCoordinatorShard {
         })
     }
 
-    /// Records the decision to commit or abort, and requests the markers. `next_id` is the producer ID to use
-    /// afterwards, or -1 to keep the current one.
+    /// Records the decision to commit or abort, and requests the markers. `next_id` is the producer
+    /// ID to use afterwards, or -1 to keep the current one.
     pub(crate) fn decide(
         &mut self,
         outcome: &mut CoordinatorResult,
@@ -404,8 +405,8 @@ impl TransactionCoordinatorShard {
         })
     }
 
-    /// Completes a transaction after its markers have been written to all partitions, and resumes deferred requests.
-    /// Call it once per [`TxnMarkerRequest`], on the instance that emitted it.
+    /// Completes a transaction after its markers have been written to all partitions, and resumes
+    /// deferred requests. Call it once per [`TxnMarkerRequest`], on the instance that emitted it.
     pub fn ended(&mut self, inputs: &StepContext, id: &Arc<str>) -> CoordinatorResult {
         let mut outcome = CoordinatorResult::default();
         let is_ending = |entry: &TxnEntry| entry.metadata.state.is_ending();

@@ -1,7 +1,7 @@
 //! EndTxn handling, including the detection of retries.
 //!
-//! With `transaction.version` 2, every commit or abort bumps the producer epoch, so a request whose epoch is one too
-//! low is a retry:
+//! With `transaction.version` 2, every commit or abort bumps the producer epoch, so a request whose
+//! epoch is one too low is a retry:
 //!
 //! | state | retried abort | abort | retried commit | commit |
 //! |---|---|---|---|---|
@@ -9,7 +9,8 @@
 //! | CompleteAbort | success | epoch bump | invalid | invalid |
 //! | CompleteCommit | invalid | epoch bump | success | invalid |
 //!
-//! With older versions, a request is a retry if the last transaction completed with the same result.
+//! With older versions, a request is a retry if the last transaction completed with the same
+//! result.
 
 use tailwater_coordinator::StepContext;
 
@@ -18,7 +19,8 @@ use crate::error::TransactionError;
 use crate::metadata::{EPOCH_BUMP_MIN_VERSION, NONE, State, TransactionMetadata};
 use crate::request::EndRequest;
 
-/// The producer ID and epoch returned to clients below `transaction.version` 2, which keep their current ones.
+/// The producer ID and epoch returned to clients below `transaction.version` 2, which keep their
+/// current ones.
 const UNCHANGED_PRODUCER: (i64, i16) = (-1, NONE);
 
 impl TransactionCoordinatorShard {
@@ -75,7 +77,8 @@ impl TransactionCoordinatorShard {
     }
 }
 
-/// Returns whether an EndTxn below `transaction.version` 2 is a retry, or an error if the state does not allow it.
+/// Returns whether an EndTxn below `transaction.version` 2 is a retry, or an error if the state
+/// does not allow it.
 fn is_retry_without_epoch_bump(state: State, commits: bool) -> Result<bool, TransactionError> {
     match (state, commits) {
         (State::Ongoing, _) => Ok(false),
@@ -84,7 +87,8 @@ fn is_retry_without_epoch_bump(state: State, commits: bool) -> Result<bool, Tran
     }
 }
 
-/// Returns whether an EndTxn with `transaction.version` 2 is a retry, following the table in the module documentation.
+/// Returns whether an EndTxn with `transaction.version` 2 is a retry, following the table in the
+/// module documentation.
 fn is_retry(metadata: &TransactionMetadata, end: &EndRequest) -> Result<bool, TransactionError> {
     let has_ended = matches!(metadata.state, State::CompleteAbort | State::CompleteCommit);
 

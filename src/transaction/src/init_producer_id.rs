@@ -1,4 +1,5 @@
-//! InitProducerId handling: a producer takes over a transactional ID, or bumps its epoch to recover from an error.
+//! InitProducerId handling: a producer takes over a transactional ID, or bumps its epoch to recover
+//! from an error.
 
 use tailwater_coordinator::StepContext;
 
@@ -10,8 +11,8 @@ use crate::metadata::{COORDINATOR_TXN_VERSION, NONE, NextProducer, State, Transa
 use crate::request::Init;
 
 impl TransactionCoordinatorShard {
-    /// Returns the producer ID and epoch to use. Returns `None` if an open transaction is being aborted first; the
-    /// request must then be resubmitted.
+    /// Returns the producer ID and epoch to use. Returns `None` if an open transaction is being
+    /// aborted first; the request must then be resubmitted.
     pub(crate) fn init(
         &mut self,
         outcome: &mut CoordinatorResult,
@@ -86,8 +87,8 @@ impl TransactionCoordinatorShard {
     }
 }
 
-/// Returns whether a recovering producer owns the transactional ID. The previous producer ID is accepted for a retry
-/// after epoch exhaustion.
+/// Returns whether a recovering producer owns the transactional ID. The previous producer ID is
+/// accepted for a retry after epoch exhaustion.
 fn is_owner(metadata: &TransactionMetadata, expected: Option<(i64, i16)>) -> bool {
     expected.is_none_or(|(producer_id, epoch)| {
         producer_id == metadata.producer_id

@@ -1,11 +1,13 @@
-//! The metadata of a transactional ID and its state transitions, which match those of Kafka's `TransactionMetadata`.
+//! The metadata of a transactional ID and its state transitions, which match those of Kafka's
+//! `TransactionMetadata`.
 
 use crate::request::{AddPartitions, Partitions};
 
 /// The sentinel for an absent producer ID or epoch.
 pub(crate) const NONE: i16 = -1;
 
-/// The first `transaction.version` in which every commit or abort bumps the producer epoch (KIP-890).
+/// The first `transaction.version` in which every commit or abort bumps the producer epoch
+/// (KIP-890).
 pub(crate) const EPOCH_BUMP_MIN_VERSION: i16 = 2;
 
 /// The `transaction.version` used for aborts that the coordinator initiates.
@@ -118,8 +120,8 @@ impl TransactionMetadata {
         }
     }
 
-    /// Returns whether `epoch` cannot be bumped for a producer. The maximum epoch is reserved so that the coordinator
-    /// can always fence the producer.
+    /// Returns whether `epoch` cannot be bumped for a producer. The maximum epoch is reserved so
+    /// that the coordinator can always fence the producer.
     pub(crate) fn is_exhausted(epoch: i16) -> bool {
         epoch >= i16::MAX - 1
     }
@@ -174,8 +176,8 @@ impl TransactionMetadata {
         }
     }
 
-    /// Moves to `PrepareCommit` or `PrepareAbort`. `next_id` is the producer ID to use afterwards, or -1 to keep the
-    /// current one.
+    /// Moves to `PrepareCommit` or `PrepareAbort`. `next_id` is the producer ID to use afterwards,
+    /// or -1 to keep the current one.
     pub(crate) fn decide(&mut self, commits: bool, version: i16, next_id: i64, now_ms: i64) {
         if version >= EPOCH_BUMP_MIN_VERSION {
             self.last_epoch = self.epoch;

@@ -1,4 +1,5 @@
-//! The records of `__transaction_state`, in Kafka's format. Value version 1 is written; versions 0 and 1 are read.
+//! The records of `__transaction_state`, in Kafka's format. Value version 1 is written; versions 0
+//! and 1 are read.
 //!
 //! Source: the message definitions of Kafka's transaction coordinator.
 

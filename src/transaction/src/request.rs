@@ -24,8 +24,8 @@ pub struct TransactionConfig {
     pub batch_bytes_max: u64,
     /// The minimum number of bytes written to the log between two snapshots.
     pub snapshot_bytes_min: u64,
-    /// Whether a load gives open transactions their full timeout again. A cluster needs this, because their start times
-    /// may come from another broker's clock.
+    /// Whether a load gives open transactions their full timeout again. A cluster needs this,
+    /// because their start times may come from another broker's clock.
     pub restarts_timeouts: bool,
 }
 
@@ -34,7 +34,8 @@ pub struct TransactionConfig {
 pub enum Request {
     /// InitProducerId.
     Init(Init),
-    /// AddPartitionsToTxn, AddOffsetsToTxn, or a produce or offset commit that adds its partitions implicitly.
+    /// AddPartitionsToTxn, AddOffsetsToTxn, or a produce or offset commit that adds its partitions
+    /// implicitly.
     Add(AddPartitions),
     /// Verifies that partitions are already part of the transaction (KIP-890).
     Verify(AddPartitions),
@@ -109,7 +110,8 @@ pub enum Reply {
     Initialized(Result<(i64, i16), TransactionError>),
     /// The reply to `Add` and `Verify`.
     Added(Result<Added, TransactionError>),
-    /// The reply to `End`: the producer ID and epoch to use next, or -1 for clients that keep theirs.
+    /// The reply to `End`: the producer ID and epoch to use next, or -1 for clients that keep
+    /// theirs.
     Ended(Result<(i64, i16), TransactionError>),
     /// The reply to `Describe`.
     Described(Result<Described, TransactionError>),
@@ -122,7 +124,8 @@ pub enum Reply {
 pub struct Added {
     /// For `Verify`, the partitions that are not part of the transaction.
     pub missing: Partitions,
-    /// The coordinator log offset that must be durable before anything is written to the added partitions.
+    /// The coordinator log offset that must be durable before anything is written to the added
+    /// partitions.
     pub recorded: i64,
 }
 
@@ -154,7 +157,8 @@ pub struct Listed {
     pub state: State,
 }
 
-/// A request to the broker to write a commit or abort marker to each partition of a transaction, and then to call
+/// A request to the broker to write a commit or abort marker to each partition of a transaction,
+/// and then to call
 /// [`TransactionCoordinatorShard::ended`](crate::TransactionCoordinatorShard::ended).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnMarkerRequest {

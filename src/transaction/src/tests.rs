@@ -1,5 +1,5 @@
-//! Tests of the transaction state machine with a simulated clock and log. After every step the invariants must hold,
-//! and replaying the log must produce the same snapshot.
+//! Tests of the transaction state machine with a simulated clock and log. After every step the
+//! invariants must hold, and replaying the log must produce the same snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -436,7 +436,8 @@ fn epoch_exhaustion_assigns_new_producer_id() {
     assert!(matches!(harness.replies[&early], Reply::Added(Ok(_))));
     harness.end(next, false, 2).unwrap();
     harness.write_markers();
-    // Exhaust the producer epochs with an abort on timeout, for which the coordinator has no new producer ID available.
+    // Exhaust the producer epochs with an abort on timeout, for which the coordinator has no new
+    // producer ID available.
     harness
         .coordinator
         .ids

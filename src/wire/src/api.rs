@@ -1,5 +1,6 @@
-//! The API table: the APIs and versions that the broker advertises and supports, and which versions are flexible
-//! (compact lengths and tagged fields). [`Request`] and [`Response`] are generated from the table.
+//! The API table: the APIs and versions that the broker advertises and supports, and which versions
+//! are flexible (compact lengths and tagged fields). [`Request`] and [`Response`] are generated
+//! from the table.
 //!
 //! The versions are those of Kafka 4.3.0. This module does not depend on the semantics of any API.
 
@@ -40,8 +41,9 @@ pub struct Api {
     pub key: ApiKey,
     /// The versions listed in ApiVersions responses.
     pub advertised: Versions,
-    /// The versions that the broker decodes. Differs from `advertised` only for Produce: librdkafka misbehaves if the
-    /// advertised minimum is above 0, so versions 0-2 are advertised but rejected, as in Kafka 4.3.0.
+    /// The versions that the broker decodes. Differs from `advertised` only for Produce: librdkafka
+    /// misbehaves if the advertised minimum is above 0, so versions 0-2 are advertised but
+    /// rejected, as in Kafka 4.3.0.
     pub served: Versions,
     /// The first version whose messages have compact lengths and tagged fields.
     pub flexible_from: i16,
@@ -64,8 +66,8 @@ macro_rules! throttle {
     };
 }
 
-/// Generates the API types. Each row gives the name, message types, key and versions. The `kafka-protocol` crate
-/// decodes and encodes the messages unless the row names a custom function.
+/// Generates the API types. Each row gives the name, message types, key and versions. The
+/// `kafka-protocol` crate decodes and encodes the messages unless the row names a custom function.
 macro_rules! api_table {
     ($(
         $name:ident($request:ident, $response:ident) = $key:literal: $min:literal-$max:literal,
@@ -299,8 +301,8 @@ impl ApiKey {
         version >= self.row().flexible_from
     }
 
-    /// Returns whether the response header has tagged fields. An ApiVersions response header never does, because a
-    /// client must parse it before knowing which versions the broker supports.
+    /// Returns whether the response header has tagged fields. An ApiVersions response header never
+    /// does, because a client must parse it before knowing which versions the broker supports.
     pub const fn response_header_is_flexible(self, version: i16) -> bool {
         self.is_flexible(version) && !matches!(self, ApiKey::ApiVersions)
     }

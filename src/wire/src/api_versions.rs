@@ -1,8 +1,8 @@
 //! ApiVersions responses, built from the API table.
 //!
-//! As in Kafka 4.3.0, a request with an unsupported version gets a version 0 response with UNSUPPORTED_VERSION and the
-//! supported versions of ApiVersions itself (KIP-511). The request handler adds features and validates the client
-//! software name.
+//! As in Kafka 4.3.0, a request with an unsupported version gets a version 0 response with
+//! UNSUPPORTED_VERSION and the supported versions of ApiVersions itself (KIP-511). The request
+//! handler adds features and validates the client software name.
 
 use kafka_protocol::messages::api_versions_response::{ApiVersion, ApiVersionsResponse};
 
@@ -10,8 +10,8 @@ use crate::api::ApiKey;
 use crate::header::RequestHeader;
 use crate::{Encoded, Response, encode_response};
 
-/// Kafka's UNSUPPORTED_VERSION error code. Defined here because this crate builds the response to an unsupported
-/// ApiVersions version; the broker crate defines all other error codes.
+/// Kafka's UNSUPPORTED_VERSION error code. Defined here because this crate builds the response to
+/// an unsupported ApiVersions version; the broker crate defines all other error codes.
 pub const UNSUPPORTED_VERSION: i16 = 35;
 
 /// Returns an ApiVersions response that lists every API in the API table.

@@ -1,7 +1,9 @@
-//! The private parts of the protocol between the nodes of a cluster: the connection preamble and the ClusterRpc API.
+//! The private parts of the protocol between the nodes of a cluster: the connection preamble and
+//! the ClusterRpc API.
 //!
-//! ClusterRpc has one version, with Kafka's non-flexible headers. A request is a payload (`BYTES`), and a response is an
-//! error code (`INT16`) and a payload. Only the control plane interprets payloads.
+//! ClusterRpc has one version, with Kafka's non-flexible headers. A request is a payload (`BYTES`),
+//! and a response is an error code (`INT16`) and a payload. Only the control plane interprets
+//! payloads.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::smallvec;
@@ -32,17 +34,19 @@ pub const FRAME_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + 64;
 /// The size of the preamble, in bytes.
 pub const PREAMBLE_BYTES: usize = 8;
 
-/// The start of the preamble, which ends with its version. A Kafka broker reads it as an oversized frame.
+/// The start of the preamble, which ends with its version. A Kafka broker reads it as an oversized
+/// frame.
 const PREAMBLE_MAGIC: [u8; 6] = *b"TWCL\0\x01";
 
 /// The size of a request frame without its payload: length, request header and payload length.
 const REQUEST_OVERHEAD_BYTES: usize = 18;
 
-/// The size of a response frame without its payload: length, correlation ID, error code and payload length.
+/// The size of a response frame without its payload: length, correlation ID, error code and payload
+/// length.
 const RESPONSE_OVERHEAD_BYTES: usize = 14;
 
-/// Encodes the preamble: the first bytes on a connection to a cluster listener, before TLS. It names the shard that is
-/// to serve the connection.
+/// Encodes the preamble: the first bytes on a connection to a cluster listener, before TLS. It
+/// names the shard that is to serve the connection.
 pub fn preamble(shard: u16) -> [u8; PREAMBLE_BYTES] {
     let mut bytes = [0; PREAMBLE_BYTES];
     let [magic @ .., high, low] = &mut bytes;
@@ -92,7 +96,8 @@ pub fn encode_response(header: &RequestHeader, error_code: i16, payload: Bytes) 
     }
 }
 
-/// Decodes a response frame without its length. Returns the correlation ID, the error code and the payload.
+/// Decodes a response frame without its length. Returns the correlation ID, the error code and the
+/// payload.
 ///
 /// # Errors
 /// The frame is truncated.

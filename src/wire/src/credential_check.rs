@@ -10,7 +10,8 @@ use bytes::Bytes;
 use crate::messages::DescribeUserScramCredentialsRequest;
 use crate::messages::describe_user_scram_credentials_response::CredentialInfo;
 
-/// The tag of both fields. In the response, the value is a byte that is 1 for a match, and then the salt.
+/// The tag of both fields. In the response, the value is a byte that is 1 for a match, and then the
+/// salt.
 pub(crate) const CREDENTIAL_CHECK_TAG: u16 = 10_030;
 
 /// The result of the comparison for one credential.

@@ -1,8 +1,8 @@
 //! Downgrades a response by clearing the fields that the request's version lacks.
 //!
-//! The `kafka-protocol` crate fails to encode a response if certain fields are set in a version that lacks them.
-//! Handlers fill in every field regardless of version, and those fields are reset here, in one place. `kafka-protocol`
-//! omits all other newer fields itself.
+//! The `kafka-protocol` crate fails to encode a response if certain fields are set in a version
+//! that lacks them. Handlers fill in every field regardless of version, and those fields are reset
+//! here, in one place. `kafka-protocol` omits all other newer fields itself.
 
 use kafka_protocol::messages::{DescribeClusterResponse, MetadataResponse};
 use kafka_protocol::protocol::StrBytes;

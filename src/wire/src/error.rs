@@ -1,7 +1,7 @@
 //! Errors from decoding and encoding protocol messages.
 //!
-//! Kafka closes the connection when it cannot parse a request, and so does Tailwater for nearly every variant.
-//! [`WireError`] carries the details for the debug log line that gives the reason.
+//! Kafka closes the connection when it cannot parse a request, and so does Tailwater for nearly
+//! every variant. [`WireError`] carries the details for the debug log line that gives the reason.
 
 use tailwater_codec::DecodeError;
 
@@ -49,8 +49,8 @@ pub enum WireError {
         /// The version received.
         version: i16,
     },
-    /// The bytes do not match the schema of the message's API and version. The position is relative to the frame for
-    /// a header and to the body for a body.
+    /// The bytes do not match the schema of the message's API and version. The position is relative
+    /// to the frame for a header and to the body for a body.
     #[error("malformed message at byte {}: {}", .0.at, .0.reason)]
     Malformed(DecodeError),
     /// The `kafka-protocol` crate rejected a body that passed prevalidation.

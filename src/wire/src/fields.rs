@@ -1,4 +1,5 @@
-//! Fields that several of this crate's own codecs share: topic references, zero-copy strings and leader hints.
+//! Fields that several of this crate's own codecs share: topic references, zero-copy strings and
+//! leader hints.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::protocol::StrBytes;
@@ -64,8 +65,8 @@ pub struct NodeEndpoint {
     pub rack: Option<StrBytes>,
 }
 
-/// Reads a nullable string as a slice of `frame`, which must be the buffer being read. As in Kafka, invalid UTF-8 is
-/// replaced by U+FFFD; that copy is charged against the decoded-size limit.
+/// Reads a nullable string as a slice of `frame`, which must be the buffer being read. As in Kafka,
+/// invalid UTF-8 is replaced by U+FFFD; that copy is charged against the decoded-size limit.
 #[inline]
 pub(crate) fn read_nullable_str(
     reader: &mut Reader<'_>,
@@ -129,7 +130,8 @@ pub(crate) fn put_topic(
     }
 }
 
-/// Writes CurrentLeader as a nine-byte tagged field: leader ID, leader epoch and an empty tagged-field section.
+/// Writes CurrentLeader as a nine-byte tagged field: leader ID, leader epoch and an empty
+/// tagged-field section.
 pub(crate) fn put_current_leader(
     buffer: &mut BytesMut,
     tag: u32,

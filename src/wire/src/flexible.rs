@@ -13,7 +13,8 @@ use tailwater_codec::messages as own;
 use crate::response::set_length;
 use crate::{ApiKey, Encoded, RequestHeader, WireError};
 
-/// One of Tailwater's [own messages](crate::messages::own), usable wherever one of `kafka-protocol` is.
+/// One of Tailwater's [own messages](crate::messages::own), usable wherever one of `kafka-protocol`
+/// is.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Flexible<T>(pub T);
 

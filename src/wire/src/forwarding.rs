@@ -64,7 +64,8 @@ impl AclHosts {
         response.with_unknown_tagged_field(FORWARDING_TAG.into(), text.into())
     }
 
-    /// Returns the addresses in a response, or `None` if the broker has ignored the request's field.
+    /// Returns the addresses in a response, or `None` if the broker has ignored the request's
+    /// field.
     pub fn from_response(response: &ApiVersionsResponse) -> Option<Self> {
         let field = response.unknown_tagged_fields.get(&FORWARDING_TAG.into())?;
         let text = String::from_utf8_lossy(field);
@@ -75,7 +76,8 @@ impl AclHosts {
     }
 }
 
-/// Returns the request that names `client`. It must follow authentication, and applies until the connection ends.
+/// Returns the request that names `client`. It must follow authentication, and applies until the
+/// connection ends.
 pub fn forwarding_request(client: IpAddr) -> ApiVersionsRequest {
     ApiVersionsRequest::default()
         .with_client_software_name("tailwater".into())

@@ -1,5 +1,5 @@
-//! Protocol framing: a four-byte length prefix followed by that many bytes. The server crate does the reading and
-//! buffering.
+//! Protocol framing: a four-byte length prefix followed by that many bytes. The server crate does
+//! the reading and buffering.
 
 use crate::error::WireError;
 

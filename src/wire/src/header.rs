@@ -11,7 +11,8 @@ use crate::error::WireError;
 pub struct RequestHeader {
     /// The request's API.
     pub api: ApiKey,
-    /// The API version. Always a supported version, except for ApiVersions, where it can be any value.
+    /// The API version. Always a supported version, except for ApiVersions, where it can be any
+    /// value.
     pub version: i16,
     /// The client's correlation ID, echoed in the response.
     pub correlation_id: i32,
@@ -31,8 +32,8 @@ pub struct RequestFrame<'a> {
 impl<'a> RequestFrame<'a> {
     /// Decodes the header of a request frame.
     ///
-    /// An unknown API or unsupported version is an error (Kafka closes the connection). The exception is an unsupported
-    /// version of ApiVersions, which must get a response.
+    /// An unknown API or unsupported version is an error (Kafka closes the connection). The
+    /// exception is an unsupported version of ApiVersions, which must get a response.
     #[inline]
     pub fn decode(frame: &'a [u8]) -> Result<Self, WireError> {
         // The header allocates nothing; the limit caps the number of its tagged fields.
@@ -162,7 +163,8 @@ mod tests {
                 (ApiKey::ApiVersions, version)
             );
         }
-        // An unknown version's header is parsed as a flexible one. Kafka also closes the connection on this input.
+        // An unknown version's header is parsed as a flexible one. Kafka also closes the connection
+        // on this input.
         assert!(RequestFrame::decode(&frame(18, 9, b"\xff\xff")).is_err());
     }
 

@@ -1,17 +1,20 @@
 //! The Kafka wire protocol: framing, the API table, request decoding and response encoding.
 //!
-//! This crate converts between socket bytes and the messages that handlers use. It must not depend on API semantics, on
-//! which topics exist, or on the meaning of error codes (they are plain `i16`s). It has no I/O, clock or state.
+//! This crate converts between socket bytes and the messages that handlers use. It must not depend
+//! on API semantics, on which topics exist, or on the meaning of error codes (they are plain
+//! `i16`s). It has no I/O, clock or state.
 //!
-//! Request path: [`frame::parse_length`] checks the frame length, [`RequestFrame::decode`] decodes the header, and
-//! [`Request::decode`] prevalidates the body (so that an unchecked count never causes an allocation) and decodes it. A
-//! handler builds a [`Response`], and [`encode_response`] turns it into buffers for one vectored write.
+//! Request path: [`frame::parse_length`] checks the frame length, [`RequestFrame::decode`] decodes
+//! the header, and [`Request::decode`] prevalidates the body (so that an unchecked count never
+//! causes an allocation) and decodes it. A handler builds a [`Response`], and [`encode_response`]
+//! turns it into buffers for one vectored write.
 //!
-//! Invariants: decoding allocates at most [`prevalidate::decoded_bytes_max`] of the body's length. Record bytes are never
-//! copied, in requests or in responses.
+//! Invariants: decoding allocates at most [`prevalidate::decoded_bytes_max`] of the body's length.
+//! Record bytes are never copied, in requests or in responses.
 //!
-//! The decoder tolerates the same irregularities as Kafka's (trailing bytes, any negative length as null, invalid
-//! UTF-8), because Kafka 4.3.0 responds to such requests instead of closing the connection.
+//! The decoder tolerates the same irregularities as Kafka's (trailing bytes, any negative length as
+//! null, invalid UTF-8), because Kafka 4.3.0 responds to such requests instead of closing the
+//! connection.
 
 #![deny(clippy::indexing_slicing)]
 #![cfg_attr(test, allow(clippy::indexing_slicing, clippy::unwrap_used))]
@@ -52,8 +55,8 @@ pub use response::{Encoded, MeasuredResponse, encode_response};
 
 pub use kafka_protocol::protocol::StrBytes;
 
-/// The message types of all APIs: this crate's own where they exist, otherwise those of `kafka-protocol`. The latter
-/// are non-exhaustive; build them with `default()` and `with_*`.
+/// The message types of all APIs: this crate's own where they exist, otherwise those of
+/// `kafka-protocol`. The latter are non-exhaustive; build them with `default()` and `with_*`.
 pub mod messages {
     pub use crate::client_messages::*;
     pub use tailwater_codec::messages as own;

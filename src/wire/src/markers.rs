@@ -1,6 +1,8 @@
-//! WriteTxnMarkers decoding. The `kafka-protocol` crate lacks version 2, which adds the transaction version.
+//! WriteTxnMarkers decoding. The `kafka-protocol` crate lacks version 2, which adds the transaction
+//! version.
 //!
-//! The nodes of a cluster therefore send each other version 1, with a [private tagged field](FENCING_TAG) in each marker.
+//! The nodes of a cluster therefore send each other version 1, with a
+//! [private tagged field](FENCING_TAG) in each marker.
 
 use bytes::{BufMut, Bytes};
 use tailwater_codec::kafka::{LengthEncoding, Reader, Write};
@@ -15,8 +17,9 @@ use kafka_protocol::protocol::StrBytes;
 /// The first WriteTxnMarkers version that includes the client's `transaction.version`.
 const TRANSACTION_VERSION_FROM: i16 = 2;
 
-/// The tag of a marker's private field in version 1: the transaction version (`i8`), [`TxnMarker::decision_end`] (`i64`)
-/// and [`WritableTxnMarker::leader_epochs`] (a compact array of `i32`).
+/// The tag of a marker's private field in version 1: the transaction version (`i8`),
+/// [`TxnMarker::decision_end`] (`i64`) and [`WritableTxnMarker::leader_epochs`] (a compact array of
+/// `i32`).
 pub const FENCING_TAG: u16 = 10_000;
 
 /// Encodes the value of the field with [`FENCING_TAG`].
@@ -46,8 +49,8 @@ pub struct WritableTxnMarker {
     pub marker: TxnMarker,
     /// The topic names and partition indexes to write the marker to.
     pub topics: Vec<(StrBytes, Vec<i32>)>,
-    /// The leader epoch that another node knows for each partition, in order. Empty in a client's request. The length is
-    /// not validated.
+    /// The leader epoch that another node knows for each partition, in order. Empty in a client's
+    /// request. The length is not validated.
     pub leader_epochs: Vec<i32>,
 }
 

@@ -10,7 +10,8 @@ use kafka_protocol::protocol::{Decodable, Encodable, Message};
 
 use crate::{Encoded, RequestHeader, WireError, prevalidate, request, response};
 
-/// The tag with which a handler marks a log directory as cordoned (KIP-1066). It is sent as the field of version 5.
+/// The tag with which a handler marks a log directory as cordoned (KIP-1066). It is sent as the
+/// field of version 5.
 pub const CORDONED_TAG: i32 = 10_001;
 
 /// Returns `header` with its version lowered to the newest that `kafka-protocol` has for `T`.

@@ -1,5 +1,6 @@
-//! OffsetCommit and OffsetFetch request decoding. The `kafka-protocol` crate decodes versions up to 9. Version 10,
-//! which identifies topics by ID, is decoded here into the same `kafka-protocol` structs.
+//! OffsetCommit and OffsetFetch request decoding. The `kafka-protocol` crate decodes versions up
+//! to 9. Version 10, which identifies topics by ID, is decoded here into the same `kafka-protocol`
+//! structs.
 
 use bytes::Bytes;
 use tailwater_codec::kafka::{LengthEncoding, Reader};
@@ -21,11 +22,13 @@ const IDS_FROM: i16 = 10;
 
 const COMPACT: LengthEncoding = LengthEncoding::Compact;
 
-/// The minimum encoded size of a committed partition: index, offset, leader epoch, metadata and tagged fields.
+/// The minimum encoded size of a committed partition: index, offset, leader epoch, metadata and
+/// tagged fields.
 const COMMIT_PARTITION_BYTES_MIN: usize = 4 + 8 + 4 + 1 + 1;
 /// The minimum encoded size of a topic: ID, partition count and tagged fields.
 const TOPIC_BYTES_MIN: usize = 16 + 1 + 1;
-/// The minimum encoded size of a group: group ID, member ID, member epoch, topic count and tagged fields.
+/// The minimum encoded size of a group: group ID, member ID, member epoch, topic count and tagged
+/// fields.
 const FETCH_GROUP_BYTES_MIN: usize = 1 + 1 + 4 + 1 + 1;
 
 /// Decodes an OffsetCommit request of any supported version.

@@ -7,11 +7,12 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse};
 
-/// The tag of the field. It is empty in a request. In a response, it has the fields of a [`PartitionTraffic`] for each
-/// partition in order, as big-endian 64-bit integers.
+/// The tag of the field. It is empty in a request. In a response, it has the fields of a
+/// [`PartitionTraffic`] for each partition in order, as big-endian 64-bit integers.
 pub(crate) const TRAFFIC_TAG: u16 = 10_020;
 
-/// What clients have written to a partition and read from it, averaged over the last 30 to 60 seconds.
+/// What clients have written to a partition and read from it, averaged over the last 30 to 60
+/// seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PartitionTraffic {
     /// The rate of appended batches.
@@ -43,7 +44,8 @@ impl PartitionTraffic {
         response.with_unknown_tagged_field(TRAFFIC_TAG.into(), value.into())
     }
 
-    /// Returns the traffic of the response's partitions in order, or nothing if the broker does not report it.
+    /// Returns the traffic of the response's partitions in order, or nothing if the broker does not
+    /// report it.
     pub fn of(response: &DescribeLogDirsResponse) -> impl Iterator<Item = Self> + use<> {
         let field = response.unknown_tagged_fields.get(&TRAFFIC_TAG.into());
         let mut value = field.cloned().unwrap_or_default();

@@ -1,4 +1,5 @@
-//! The tiered storage status of a partition, which Tailwater adds to DescribeLogDirs responses as a private tagged field.
+//! The tiered storage status of a partition, which Tailwater adds to DescribeLogDirs responses as a
+//! private tagged field.
 //!
 //! Kafka reports these values only through JMX. Its clients ignore the field (KIP-482).
 
@@ -6,7 +7,8 @@ use bytes::{Buf, BufMut};
 
 use crate::messages::describe_log_dirs_response::DescribeLogDirsPartition;
 
-/// The tag of the field. Its value is the fields of [`RemoteStatus`] in order, as big-endian 64-bit integers.
+/// The tag of the field. Its value is the fields of [`RemoteStatus`] in order, as big-endian 64-bit
+/// integers.
 pub(crate) const REMOTE_STATUS_TAG: u16 = 10_001;
 
 /// The remote part of a tiered partition, as its leader reports it.
@@ -25,7 +27,8 @@ pub struct RemoteStatus {
 }
 
 impl RemoteStatus {
-    /// Adds this status to a partition of a response. Versions below 2 have no tagged fields, and omit it.
+    /// Adds this status to a partition of a response. Versions below 2 have no tagged fields, and
+    /// omit it.
     pub fn add_to(&self, partition: DescribeLogDirsPartition) -> DescribeLogDirsPartition {
         let mut value = Vec::with_capacity(size_of::<Self>());
         value.put_u64(self.size_bytes);
@@ -36,8 +39,8 @@ impl RemoteStatus {
         partition.with_unknown_tagged_field(REMOTE_STATUS_TAG.into(), value.into())
     }
 
-    /// Returns a partition's status, or `None` if the field is absent or too short. Ignores any further bytes, so that
-    /// later versions can add values.
+    /// Returns a partition's status, or `None` if the field is absent or too short. Ignores any
+    /// further bytes, so that later versions can add values.
     pub fn of(partition: &DescribeLogDirsPartition) -> Option<Self> {
         let fields = &partition.unknown_tagged_fields;
         let mut value: &[u8] = fields.get(&i32::from(REMOTE_STATUS_TAG))?;

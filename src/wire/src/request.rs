@@ -13,14 +13,14 @@ use crate::produce::ProduceRequest;
 /// The largest body of a small request other than Produce, in bytes.
 const SMALL_BODY_BYTES_MAX: usize = 4 * 1024;
 
-/// The largest working memory estimate (`prevalidate::working_bytes`) of a small request, in bytes. It corresponds to
-/// 256 array elements.
+/// The largest working memory estimate (`prevalidate::working_bytes`) of a small request, in bytes.
+/// It corresponds to 256 array elements.
 const SMALL_WORKING_BYTES_MAX: usize = 128 * 1024;
 
 impl Request {
-    /// Decodes a request if it is small enough to be handled without reserving working memory, and returns `None`
-    /// otherwise. A small Produce request has up to about 30 partitions, however large its batches are. Produce and
-    /// Fetch bodies are read only once.
+    /// Decodes a request if it is small enough to be handled without reserving working memory, and
+    /// returns `None` otherwise. A small Produce request has up to about 30 partitions, however
+    /// large its batches are. Produce and Fetch bodies are read only once.
     ///
     /// # Errors
     /// Those of [`Request::decode`].
@@ -75,8 +75,8 @@ impl Request {
     }
 }
 
-/// Prevalidates a body and decodes it with `kafka-protocol`. That crate allocates whatever an array count declares, so
-/// it must never see an unvalidated body.
+/// Prevalidates a body and decodes it with `kafka-protocol`. That crate allocates whatever an array
+/// count declares, so it must never see an unvalidated body.
 pub(crate) fn by_codec<T: Decodable>(header: &RequestHeader, body: Bytes) -> Result<T, WireError> {
     let mut body = prevalidate::check(header.api, header.version, body)?;
     T::decode(&mut body, header.version).map_err(|error| WireError::Decode {

@@ -22,10 +22,11 @@ pub struct Encoded {
     pub total_bytes: usize,
 }
 
-/// Encodes the response to the request with this `header`. Panics if the response belongs to a different API.
+/// Encodes the response to the request with this `header`. Panics if the response belongs to a
+/// different API.
 ///
-/// Fields that handlers set regardless of version are omitted if the version lacks them. An error means that some other
-/// field cannot be encoded, which is a bug in the broker.
+/// Fields that handlers set regardless of version are omitted if the version lacks them. An error
+/// means that some other field cannot be encoded, which is a bug in the broker.
 pub fn encode_response(header: &RequestHeader, response: Response) -> Result<Encoded, WireError> {
     assert_eq!(
         header.api,
@@ -35,7 +36,8 @@ pub fn encode_response(header: &RequestHeader, response: Response) -> Result<Enc
     downgrade::downgrade(header.version, response).write(header)
 }
 
-/// A response whose encoded size is known, so that memory can be reserved for it before it is encoded.
+/// A response whose encoded size is known, so that memory can be reserved for it before it is
+/// encoded.
 #[derive(Debug)]
 pub struct MeasuredResponse {
     header: RequestHeader,
@@ -62,7 +64,8 @@ impl MeasuredResponse {
         })
     }
 
-    /// Returns the size in bytes that [`Self::encode`] allocates, including the length and the header.
+    /// Returns the size in bytes that [`Self::encode`] allocates, including the length and the
+    /// header.
     pub fn total_bytes(&self) -> usize {
         self.total_bytes
     }
@@ -106,7 +109,8 @@ fn encode_error(header: &RequestHeader, error: &dyn std::fmt::Display) -> WireEr
     }
 }
 
-/// The maximum size of the length prefix and response header: length, correlation ID and empty tagged fields.
+/// The maximum size of the length prefix and response header: length, correlation ID and empty
+/// tagged fields.
 const HEADER_BYTES_MAX: usize = 9;
 
 /// Fills in a response's length prefix. `total_bytes` includes the prefix itself.

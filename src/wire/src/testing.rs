@@ -42,7 +42,8 @@ pub(crate) fn header(api: ApiKey, version: i16) -> RequestHeader {
     }
 }
 
-/// Corrupts `body` at random by truncating it, changing or duplicating bytes, or inserting large counts.
+/// Corrupts `body` at random by truncating it, changing or duplicating bytes, or inserting large
+/// counts.
 pub(crate) fn mutate(body: &mut Vec<u8>, rng: &mut TestRng) {
     for _ in 0..=rng.below(3) {
         let at = rng.below(body.len() + 1);
@@ -78,7 +79,8 @@ pub(crate) fn mutate(body: &mut Vec<u8>, rng: &mut TestRng) {
     }
 }
 
-/// Encodes a request body with `kafka-protocol`. Returns `None` if the request is not one of that crate's types.
+/// Encodes a request body with `kafka-protocol`. Returns `None` if the request is not one of that
+/// crate's types.
 pub(crate) fn encode_by_codec(request: &Request, version: i16) -> Option<Bytes> {
     fn encoded<T: Encodable>(message: &T, version: i16) -> Option<Bytes> {
         let mut buffer = BytesMut::new();
@@ -92,7 +94,8 @@ pub(crate) fn encode_by_codec(request: &Request, version: i16) -> Option<Bytes> 
         | Request::UnsupportedApiVersions => None,
         Request::ListOffsets(request) => encoded(request, version.min(10)),
         Request::Metadata(request) => {
-            // Before version 4 auto-creation is always allowed, and `kafka-protocol` requires the flag to be set.
+            // Before version 4 auto-creation is always allowed, and `kafka-protocol` requires the
+            // flag to be set.
             let allow = request.allow_auto_topic_creation || version < 4;
             encoded(
                 &request.clone().with_allow_auto_topic_creation(allow),

@@ -31,7 +31,8 @@ fn consume_reports_what_was_deleted_under_it_and_continues() {
             producer.flush().await.unwrap();
             let mut command = tailwater(&fixture, words);
             let mut child = command.args(["-f", "%o %s\\n"]).spawn().unwrap();
-            // The full pipe holds the command within its first fetch, which has at most a quarter of the records.
+            // The full pipe holds the command within its first fetch, which has at most a quarter
+            // of the records.
             let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
             lines.next().unwrap().unwrap();
             fixture.client().await.trim(&topic, 0, 38).await.unwrap();

@@ -101,7 +101,8 @@ impl Fixture {
     }
 }
 
-/// Runs a test as a spawned task, which requires its future to be `Send`, and fails it at the deadline.
+/// Runs a test as a spawned task, which requires its future to be `Send`, and fails it at the
+/// deadline.
 pub(crate) fn run(test: impl Future<Output = ()> + Send + 'static) {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(2).enable_all().build().unwrap();

@@ -50,7 +50,8 @@ fn consumer_stays_in_its_group_without_polling_for_longer_than_its_session() {
         let mut consumer = join(&fixture, config("idle"), &topics[0]).await;
         assert_eq!(read(&mut consumer, 3).await, [0, 1, 2]);
         let membership = consumer.group_metadata();
-        // A member without background heartbeats that joins later is removed first, which shows that a session is over.
+        // A member without background heartbeats that joins later is removed first, which shows
+        // that a session is over.
         let joining = Member::join_with(fixture.client().await, config("expires"), &topics);
         let _expires = joining.await.unwrap();
         wait_until_empty(&fixture, "expires").await;

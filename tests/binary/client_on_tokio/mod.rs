@@ -1,7 +1,8 @@
-//! Tests of `tailwater-client` on tokio, and of the commands that are built on it, against a broker process.
+//! Tests of `tailwater-client` on tokio, and of the commands that are built on it, against a broker
+//! process.
 //!
-//! With `TEST_BOOTSTRAP=HOST:PORT` they use that cluster instead, and run the shell command `TEST_CRASH` wherever they
-//! would kill and restart the broker.
+//! With `TEST_BOOTSTRAP=HOST:PORT` they use that cluster instead, and run the shell command
+//! `TEST_CRASH` wherever they would kill and restart the broker.
 #![allow(clippy::unwrap_used)]
 
 mod commands;

@@ -16,7 +16,8 @@ fn writes_each_record_once_and_in_order_across_broker_crashes() {
     run(async {
         let mut fixture = Fixture::start();
         let topic = fixture.topic("crashes", 3).await;
-        // Small batches fill the window, and a small buffer keeps the sender just ahead of the broker.
+        // Small batches fill the window, and a small buffer keeps the sender just ahead of the
+        // broker.
         let config = ProducerConfig {
             batch_bytes_max: 400,
             ..ProducerConfig::default()

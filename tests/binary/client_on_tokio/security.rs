@@ -18,7 +18,8 @@ fn scram(user: &str, password: Secret, by_token: bool) -> Option<SaslCredentials
     })
 }
 
-/// Starts a broker on which `alice` may only write to the topic `orders`, which does not exist. Connects as `admin`.
+/// Starts a broker on which `alice` may only write to the topic `orders`, which does not exist.
+/// Connects as `admin`.
 async fn secured() -> Fixture {
     let mut fixture = Fixture::start_own("SASL_PLAINTEXT://127.0.0.1:0", |options| {
         let file = options.data_dir.with_file_name("password");

@@ -5,7 +5,8 @@ use std::fs;
 use std::hash::{DefaultHasher, Hasher};
 use std::path::{Path, PathBuf};
 
-/// The size and content hash of every file below a directory, by relative path. Directories map to `None`.
+/// The size and content hash of every file below a directory, by relative path. Directories map to
+/// `None`.
 pub type Contents = BTreeMap<PathBuf, Option<(usize, u64)>>;
 
 /// Reads the contents of `dir` recursively.

@@ -1,5 +1,5 @@
-//! Shared helpers for tests of the broker binary: process control, raw requests and memory monitoring.
-//! `docs/testing.md` explains which harness to use for what.
+//! Shared helpers for tests of the broker binary: process control, raw requests and memory
+//! monitoring. `docs/testing.md` explains which harness to use for what.
 #![allow(
     missing_docs,
     clippy::missing_panics_doc,

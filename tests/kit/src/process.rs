@@ -37,8 +37,8 @@ fn build_binary() {
     assert!(status.success(), "building the broker failed");
 }
 
-/// Returns the path of `name` in the running program's build directory. Tests and benches are one level deeper, in
-/// `deps`.
+/// Returns the path of `name` in the running program's build directory. Tests and benches are one
+/// level deeper, in `deps`.
 fn beside(name: &str) -> PathBuf {
     let mut dir = std::env::current_exe().expect("the current executable has a path");
     dir.pop();
@@ -58,8 +58,8 @@ pub fn scratch() -> TempDir {
     tempfile::tempdir_in(parent).expect("a scratch directory")
 }
 
-/// Polls `probe` until it returns a value, and panics after [`DEADLINE`]. The pause between polls exists only to leave
-/// CPU time for the broker.
+/// Polls `probe` until it returns a value, and panics after [`DEADLINE`]. The pause between polls
+/// exists only to leave CPU time for the broker.
 pub fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
@@ -90,7 +90,8 @@ pub struct Broker {
     pub block: String,
 }
 
-/// Returns the log lines without reactor stall warnings, which other processes can cause by taking the CPU.
+/// Returns the log lines without reactor stall warnings, which other processes can cause by taking
+/// the CPU.
 pub fn lines_without_stall_warnings(text: &str) -> Vec<&str> {
     let lines = text.lines();
     lines
@@ -104,7 +105,8 @@ pub struct Options {
     pub data_dir: PathBuf,
     pub flags: Vec<String>,
     pub environment: Vec<(String, String)>,
-    /// File that receives the broker's standard error, which otherwise goes to the test's standard error.
+    /// File that receives the broker's standard error, which otherwise goes to the test's standard
+    /// error.
     pub log: Option<PathBuf>,
     /// A wrapper command for the broker, such as `prlimit --nofile=600`.
     pub runner: &'static [&'static str],
@@ -187,7 +189,8 @@ impl Options {
         command
     }
 
-    /// Starts the broker on a free port and waits for the startup banner, after which it serves requests.
+    /// Starts the broker on a free port and waits for the startup banner, after which it serves
+    /// requests.
     pub fn start(&self) -> Broker {
         self.start_on("127.0.0.1:0")
     }
@@ -222,7 +225,8 @@ impl Options {
         Broker { child, addr, block }
     }
 
-    /// Starts a broker that is expected to fail at startup. Returns its exit status and standard error.
+    /// Starts a broker that is expected to fail at startup. Returns its exit status and standard
+    /// error.
     pub fn refused(&self) -> (ExitStatus, String) {
         finish(self.command("127.0.0.1:0"))
     }

@@ -19,7 +19,8 @@ pub fn frame(bytes: &[u8]) -> Vec<u8> {
     [&length.to_be_bytes(), bytes].concat()
 }
 
-/// Encodes a request header with a client id. A `flexible` header ends with an empty list of tagged fields.
+/// Encodes a request header with a client id. A `flexible` header ends with an empty list of tagged
+/// fields.
 pub fn header(api: i16, version: i16, correlation: i32, flexible: bool) -> Vec<u8> {
     let header = Frame::bare()
         .i16(api)
@@ -53,7 +54,8 @@ pub fn call(stream: &mut TcpStream, request: &[u8]) -> io::Result<Vec<u8>> {
     read_frame(stream)
 }
 
-/// Reads until the broker closes the connection and returns the bytes received. Panics if the connection stays open.
+/// Reads until the broker closes the connection and returns the bytes received. Panics if the
+/// connection stays open.
 pub fn read_to_close(stream: &mut TcpStream) -> Vec<u8> {
     let mut sent = Vec::new();
     match stream.read_to_end(&mut sent) {
@@ -81,7 +83,8 @@ pub fn i16_at(bytes: &[u8], at: usize) -> i16 {
     i16::from_be_bytes([bytes[at], bytes[at + 1]])
 }
 
-/// Parses an ApiVersions v0 response into its error code and a list of (API key, min version, max version).
+/// Parses an ApiVersions v0 response into its error code and a list of (API key, min version, max
+/// version).
 pub fn api_versions(response: &[u8]) -> (i16, Vec<(i16, i16, i16)>) {
     let error = i16_at(response, 4);
     let of = |at| {
@@ -121,7 +124,8 @@ pub fn fetch(topic: &str, partition: i32, offset: i64, wait_ms: i32) -> Vec<u8> 
 
 /// Returns the error code in the response to [`fetch`].
 pub fn fetch_error(response: &[u8], topic: &str) -> i16 {
-    // Skip the correlation id, throttle time, topic count, topic name, partition count and partition index.
+    // Skip the correlation id, throttle time, topic count, topic name, partition count and
+    // partition index.
     i16_at(response, 4 + 4 + 4 + 2 + topic.len() + 4 + 4)
 }
 
@@ -138,7 +142,8 @@ pub fn batch(value: &[u8]) -> Vec<u8> {
         .to_vec()
 }
 
-/// Builds a batch with a valid header that declares one record, and with the compressed `payload` as its record data.
+/// Builds a batch with a valid header that declares one record, and with the compressed `payload`
+/// as its record data.
 pub fn batch_of_payload(compression: Compression, payload: &[u8]) -> Vec<u8> {
     let mut header = BatchHeader::parse(&batch(b"")).expect("a batch");
     let mut packed = Vec::new();

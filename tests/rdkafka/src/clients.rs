@@ -1,4 +1,5 @@
-//! librdkafka helpers for tests: records, delivery reports, consuming by assignment, and admin calls.
+//! librdkafka helpers for tests: records, delivery reports, consuming by assignment, and admin
+//! calls.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -33,7 +34,8 @@ pub struct Record {
 pub const EPOCH_MS: i64 = 1_700_000_000_000;
 
 impl Record {
-    /// Returns the deterministic record for `number`. The series includes nulls, empty values and repeated header keys.
+    /// Returns the deterministic record for `number`. The series includes nulls, empty values and
+    /// repeated header keys.
     pub fn numbered(number: usize) -> Self {
         let text = format!("record {number}, which is long enough to be worth packing: ");
         let headers = [
@@ -146,8 +148,8 @@ impl Producer {
         (0..count).map(|_| next()).collect()
     }
 
-    /// Produces `records` round-robin across the partitions, waits for all acknowledgements, and returns each record's
-    /// partition and offset.
+    /// Produces `records` round-robin across the partitions, waits for all acknowledgements, and
+    /// returns each record's partition and offset.
     pub fn send_all(
         &self,
         topic: &str,
@@ -242,7 +244,8 @@ pub fn watermarks(bootstrap: &str, topic: &str, partition: i32) -> (i64, i64) {
         .expect("watermarks")
 }
 
-/// Asserts that the topic contains exactly the acknowledged records, each once and at its acknowledged offset.
+/// Asserts that the topic contains exactly the acknowledged records, each once and at its
+/// acknowledged offset.
 pub fn assert_holds(
     bootstrap: &str,
     topic: &str,

@@ -1,4 +1,5 @@
-//! Helpers for the tests that drive the broker binary with librdkafka: `tailwater-kit` plus clients.
+//! Helpers for the tests that drive the broker binary with librdkafka: `tailwater-kit` plus
+//! clients.
 //!
 //! These tests have a crate of their own, so that `cargo test` does not compile the C library. Run
 //! them with `cargo test -p tailwater-rdkafka`.

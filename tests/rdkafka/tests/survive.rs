@@ -1,9 +1,10 @@
-//! Crash test with real data. An idempotent librdkafka producer sends the source code of this project's dependencies
-//! line by line with acks=all, while the broker is repeatedly killed with SIGKILL and restarted. Every acknowledged
-//! line must then be present exactly once, at its acknowledged offset.
+//! Crash test with real data. An idempotent librdkafka producer sends the source code of this
+//! project's dependencies line by line with acks=all, while the broker is repeatedly killed with
+//! SIGKILL and restarted. Every acknowledged line must then be present exactly once, at its
+//! acknowledged offset.
 //!
-//! `cargo test --release -p tailwater-rdkafka --test survive -- --megabytes 100 --kills 5` runs the full test. The default run is short, to
-//! keep `cargo test` fast.
+//! `cargo test --release -p tailwater-rdkafka --test survive -- --megabytes 100 --kills
+//! 5` runs the full test. The default run is short, to keep `cargo test` fast.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -76,7 +77,8 @@ fn main() {
     println!("no records lost, changed or duplicated: 1 passed, 0 failed");
 }
 
-/// Returns the dependencies' `.rs` files, concatenated in sorted order and repeated to a length of `bytes`.
+/// Returns the dependencies' `.rs` files, concatenated in sorted order and repeated to a length of
+/// `bytes`.
 fn input(bytes: usize) -> Vec<u8> {
     let home = std::env::var("CARGO_HOME")
         .map(PathBuf::from)
@@ -113,8 +115,8 @@ fn rust_files(dir: &Path, into: &mut Vec<PathBuf>) {
     }
 }
 
-/// Produces every line, killing and restarting the broker `kills` times. Returns the acknowledgements and the running
-/// broker.
+/// Produces every line, killing and restarting the broker `kills` times. Returns the
+/// acknowledgements and the running broker.
 fn produce(dir: &Path, lines: &[&[u8]], kills: usize) -> (Vec<Acknowledged>, Broker) {
     let options = Options::new(dir).flag("--set", &format!("num.partitions={PARTITIONS}"));
     let mut broker = options.start();
@@ -186,7 +188,8 @@ fn send(
     }
 }
 
-/// Reads every partition from the beginning and checks that each acknowledged record (a line of the input text) is there.
+/// Reads every partition from the beginning and checks that each acknowledged record (a line of the
+/// input text) is there.
 fn check(broker: &Broker, lines: &[&[u8]], acknowledged: &[Acknowledged]) {
     assert_eq!(
         acknowledged.len(),

@@ -1,5 +1,5 @@
-//! Reads back all data while the clients are idle: after each broker startup and at the end of a history (one simulated
-//! test run).
+//! Reads back all data while the clients are idle: after each broker startup and at the end of a
+//! history (one simulated test run).
 
 use std::rc::Rc;
 
@@ -32,7 +32,8 @@ pub(crate) async fn read_everything(broker: &Broker, world: &Rc<World>) {
         groups::read_all(broker, world).await;
     }
     if image.topic(&name(transactions::TOPIC)).is_some() {
-        // Half of the time, do not wait for open transactions, so that their producers can continue them.
+        // Half of the time, do not wait for open transactions, so that their producers can continue
+        // them.
         let waits = world.flags.borrow_mut().one_in(2);
         transactions::read_all(broker, world, waits).await;
     }
@@ -51,8 +52,8 @@ pub(crate) async fn read_everything(broker: &Broker, world: &Rc<World>) {
                 continue;
             }
             if let Some(read) = read_undisturbed(broker, world, topic, tp).await {
-                // Refresh the model's clock: on a slow disk the read can take longer than any step, and records may
-                // have expired meanwhile.
+                // Refresh the model's clock: on a slow disk the read can take longer than any step,
+                // and records may have expired meanwhile.
                 let wall_ms = wall_clock_ms();
                 world.report(Event::Clock { wall_ms });
                 world.report(Event::FullRead(Box::new(read)));
@@ -61,12 +62,13 @@ pub(crate) async fn read_everything(broker: &Broker, world: &Rc<World>) {
     }
 }
 
-/// The coordinators' internal topics, which are checked through coordinator requests instead of fetches.
+/// The coordinators' internal topics, which are checked through coordinator requests instead of
+/// fetches.
 pub(crate) const INTERNAL_TOPICS: [&str; 2] = [OFFSETS_TOPIC, "__transaction_state"];
 const OFFSETS_TOPIC: &str = "__consumer_offsets";
 
-/// Rereads a partition until a read completes without retention moving the log start offset, so that all results
-/// describe one state. Terminates because no client is appending.
+/// Rereads a partition until a read completes without retention moving the log start offset, so
+/// that all results describe one state. Terminates because no client is appending.
 async fn read_undisturbed(
     broker: &Broker,
     world: &World,
@@ -76,7 +78,8 @@ async fn read_undisturbed(
     loop {
         let read = read(broker, world, topic, tp).await?;
         let log_start = offset(broker, tp, -2).await.map(|(start, _, _)| start);
-        // If the log start offset is unavailable, the partition is unreadable and a retry would not help.
+        // If the log start offset is unavailable, the partition is unreadable and a retry would not
+        // help.
         if log_start.map_or(true, |log_start| log_start == read.log_start) {
             return Some(read);
         }
@@ -131,7 +134,8 @@ async fn read(broker: &Broker, world: &World, topic: &Topic, tp: Tp) -> Option<F
     Some(read)
 }
 
-/// Samples timestamp lookups and fetches from the middle of batches, and queries the end offset of every leader epoch.
+/// Samples timestamp lookups and fetches from the middle of batches, and queries the end offset of
+/// every leader epoch.
 async fn probe(broker: &Broker, world: &World, read: &mut FullRead) {
     let tp = read.tp;
     let step = (read.batches.len() / TIMES_MAX).max(1);
@@ -182,7 +186,8 @@ pub(crate) async fn fetch(
     let request = |wait_ms| request(&[(tp, from, -1)], 1 << 20, wait_ms, isolation);
     let began_ns = now().as_nanos();
     let outcome = broker.fetch(request(0)).await;
-    // Only this read holds response memory for long. Fetches that waited for it may end before the download does.
+    // Only this read holds response memory for long. Fetches that waited for it may end before the
+    // download does.
     world.report(Event::PartitionScanned {
         took_ns: now().as_nanos() - began_ns,
     });
@@ -195,8 +200,9 @@ pub(crate) async fn fetch(
     outcome
 }
 
-/// Returns whether the broker uses tiered storage and `from` is below the partition's local log start offset. A deleted
-/// topic and a broker that is shutting down do not report that offset, so any offset then counts.
+/// Returns whether the broker uses tiered storage and `from` is below the partition's local log
+/// start offset. A deleted topic and a broker that is shutting down do not report that offset, so
+/// any offset then counts.
 pub(crate) async fn is_remote(broker: &Broker, world: &World, tp: Tp, from: i64) -> bool {
     world.bucket().is_some()
         && match offset(broker, tp, -4).await {

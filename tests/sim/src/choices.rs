@@ -1,12 +1,13 @@
-//! The seeded random number generator used to generate histories, the sequences of client commands and faults to
-//! simulate.
+//! The seeded random number generator used to generate histories, the sequences of client commands
+//! and faults to simulate.
 
 /// A deterministic generator (SplitMix64).
 #[derive(Clone, Debug)]
 pub(crate) struct Rng(u64);
 
 impl Rng {
-    /// Creates a generator from `seed`. Its sequence is independent of the simulator's own generator.
+    /// Creates a generator from `seed`. Its sequence is independent of the simulator's own
+    /// generator.
     pub(crate) fn new(seed: u64) -> Self {
         let mut choices = Self(seed ^ 0x5851_f42d_4c95_7f2d);
         choices.next();

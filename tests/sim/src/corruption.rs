@@ -36,8 +36,8 @@ pub enum CorruptionTarget {
     AnyFile,
     /// A group coordinator snapshot.
     Snapshot,
-    /// One of the last WAL batches that later batches prove to have been durable. Such a batch is so recent that the
-    /// WAL may be the only record of which partitions it contained.
+    /// One of the last WAL batches that later batches prove to have been durable. Such a batch is
+    /// so recent that the WAL may be the only record of which partitions it contained.
     LastWalBatches,
 }
 
@@ -47,8 +47,9 @@ pub(crate) fn interleave(seed: u64, steps: &mut [Step]) {
     if !choices.one_in(UNDER_LOAD_ONE_IN) {
         return;
     }
-    // Skip restarts that also inject a crash during recovery. That crash could discard the later, unsynced batches that
-    // prove the corrupted batch was durable, making the corruption indistinguishable from a torn write.
+    // Skip restarts that also inject a crash during recovery. That crash could discard the later,
+    // unsynced batches that prove the corrupted batch was durable, making the corruption
+    // indistinguishable from a torn write.
     let ends = steps.iter_mut().filter_map(|step| match &mut step.what {
         Action::Ends(restart) if restart.corruption.is_none() && restart.again.is_empty() => {
             Some(restart)
@@ -170,8 +171,8 @@ impl InjectedCorruption {
         self.mask.is_some()
     }
 
-    /// Undoes the corruption if the file still exists. This is safe because a failed startup changes no files except
-    /// leftovers of earlier failed startups.
+    /// Undoes the corruption if the file still exists. This is safe because a failed startup
+    /// changes no files except leftovers of earlier failed startups.
     pub(crate) fn repair(&self, sim: &Simulation) {
         let faults = sim.faults();
         let healed = match self.mask {
@@ -203,8 +204,8 @@ const FILE_LSN: usize = 58;
 const BATCH_LSN: usize = 16;
 const BATCH_DURABLE_LSN: usize = 32;
 const BATCH_LENGTH: usize = 44;
-/// The byte position of the first entry's header within a WAL batch. The bytes there are zero if the batch has no
-/// entries.
+/// The byte position of the first entry's header within a WAL batch. The bytes there are zero if
+/// the batch has no entries.
 const BATCH_FIRST_ENTRY: usize = 96;
 
 /// A batch in a WAL file.
@@ -248,10 +249,11 @@ fn wal_batches(path: &Path, bytes: &[u8]) -> Vec<WalBatch> {
     found
 }
 
-/// Returns the file and byte range of the last non-empty WAL batches that later batches prove to have been durable.
-/// Considers only the WALs of the latest broker run.
+/// Returns the file and byte range of the last non-empty WAL batches that later batches prove to
+/// have been durable. Considers only the WALs of the latest broker run.
 fn last_wal_batches(sim: &Simulation, paths: &[PathBuf]) -> Vec<(PathBuf, Range<usize>)> {
-    // File names consist of the generation (startup counter), shard and sequence number, each with a fixed width.
+    // File names consist of the generation (startup counter), shard and sequence number, each with
+    // a fixed width.
     let wal_of = |path: &Path| Some(path.file_name()?.to_str()?.rsplit_once('-')?.0.to_owned());
     let newest = paths.iter().filter_map(|path| wal_of(path)).max();
     let newest = newest.unwrap_or_default();

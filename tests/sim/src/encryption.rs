@@ -8,8 +8,9 @@ pub(crate) fn master_keys() -> MasterKeys {
     MasterKeys::new(MasterKey::from_bytes([7; 32]), Vec::new())
 }
 
-/// Returns whether `bytes` contain a value of the simulated producers. Those of a cluster are padded with dots, and the
-/// first in a batch of a standalone history starts with eight digits and `:000:`.
+/// Returns whether `bytes` contain a value of the simulated producers. Those of a cluster are
+/// padded with dots, and the first in a batch of a standalone history starts with eight digits and
+/// `:000:`.
 pub(crate) fn has_plaintext(bytes: &[u8]) -> bool {
     let follows_digits = |at: usize| at >= 8 && bytes[at - 8..at].iter().all(u8::is_ascii_digit);
     memmem::find(bytes, &[b'.'; 16]).is_some()

@@ -93,8 +93,8 @@ pub(crate) struct KeyedRead {
     pub(crate) found: Vec<KeyedFound>,
 }
 
-/// A group's committed offsets per partition: the offsets that the broker returned, and the lowest that it was allowed
-/// to return.
+/// A group's committed offsets per partition: the offsets that the broker returned, and the lowest
+/// that it was allowed to return.
 #[derive(Clone, Debug)]
 pub(crate) struct OffsetsRead {
     pub(crate) protocol: Protocol,
@@ -113,7 +113,8 @@ pub(crate) struct TransactionsRead {
     pub(crate) is_settled: bool,
     /// Per partition, the (transaction, record) numbers in log order.
     pub(crate) partitions: Vec<Vec<(u64, u64)>>,
-    /// Per transactional ID, the offset committed by its transactions; `None` if it could not be fetched.
+    /// Per transactional ID, the offset committed by its transactions; `None` if it could not be
+    /// fetched.
     pub(crate) offsets: Vec<Option<i64>>,
 }
 
@@ -137,8 +138,8 @@ pub(crate) enum Event {
         bytes: usize,
         bytes_max: usize,
     },
-    /// A fetch completed. `bytes` is the memory that its records keep allocated, and `held` is the response memory that
-    /// the broker reserved for the fetch.
+    /// A fetch completed. `bytes` is the memory that its records keep allocated, and `held` is the
+    /// response memory that the broker reserved for the fetch.
     Replied {
         client: u8,
         bytes: usize,
@@ -155,8 +156,8 @@ pub(crate) enum Event {
         batch: BatchId,
         result: Result<i64, i16>,
     },
-    /// A duplicate of a batch got a response. The original was acknowledged at `base` and is within the deduplication
-    /// window.
+    /// A duplicate of a batch got a response. The original was acknowledged at `base` and is within
+    /// the deduplication window.
     Repeated {
         batch: BatchId,
         base: i64,
@@ -259,8 +260,8 @@ pub(crate) enum Event {
     Ended {
         how: Ended,
     },
-    /// A member received its full assignment at `epoch` (its generation or member epoch). `floor` is the epoch already
-    /// reached when the member sent the request.
+    /// A member received its full assignment at `epoch` (its generation or member epoch). `floor`
+    /// is the epoch already reached when the member sent the request.
     GroupAssigned {
         protocol: Protocol,
         client: u8,

@@ -2,7 +2,8 @@
 
 use crate::choices::Rng;
 
-/// The optional features of a history. With the default, none, a seed's history is independent of this type.
+/// The optional features of a history. With the default, none, a seed's history is independent of
+/// this type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Features {
     /// Whether topics use tiered storage, with a faulty object store.
@@ -16,7 +17,8 @@ pub struct Features {
 }
 
 impl Features {
-    /// Chooses tiered storage for half of all seeds and, independently, encryption for a quarter and the balancer for a third.
+    /// Chooses tiered storage for half of all seeds and, independently, encryption for a quarter
+    /// and the balancer for a third.
     pub fn of_seed(seed: u64) -> Self {
         let mut rng = Rng::new(seed ^ u64::from_be_bytes(*b"features"));
         Self {

@@ -1,8 +1,8 @@
-//! The consumer group workload, included in some histories: classic and KIP-848 members that join, commit offsets,
-//! crash and rejoin.
+//! The consumer group workload, included in some histories: classic and KIP-848 members that join,
+//! commit offsets, crash and rejoin.
 //!
-//! This module generates the steps and tracks the results returned to all members. Each commit uses a higher offset
-//! than all earlier ones, so a regression is visible from the offset alone.
+//! This module generates the steps and tracks the results returned to all members. Each commit uses
+//! a higher offset than all earlier ones, so a regression is visible from the offset alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -84,8 +84,8 @@ pub(crate) struct GroupModel {
 }
 
 impl GroupModel {
-    /// Forgets acknowledged offsets and group epochs after recovery reports that an unknown amount of data was lost.
-    /// Keeps the set of offsets that were sent.
+    /// Forgets acknowledged offsets and group epochs after recovery reports that an unknown amount
+    /// of data was lost. Keeps the set of offsets that were sent.
     pub(crate) fn reset_after_unknown_loss(&mut self) {
         self.committed.clear();
         self.epochs.clear();
@@ -127,8 +127,8 @@ impl GroupModel {
     }
 }
 
-/// In some histories, interleaves group member steps with `steps` and schedules snapshot corruption. A coordinator that
-/// cannot read its log returns errors and is not checked.
+/// In some histories, interleaves group member steps with `steps` and schedules snapshot
+/// corruption. A coordinator that cannot read its log returns errors and is not checked.
 pub(crate) fn interleave(seed: u64, steps: &mut Vec<Step>) {
     let mut choices = Rng::new(seed ^ 0x6d65_6d62_6572_7321);
     if !choices.one_in(ONE_IN) {

@@ -1,5 +1,5 @@
-//! Histories: sequences of client commands and faults, generated from a seed before the run. Steps are self-contained,
-//! so a history can be shrunk by removing steps.
+//! Histories: sequences of client commands and faults, generated from a seed before the run. Steps
+//! are self-contained, so a history can be shrunk by removing steps.
 
 use crate::bucket::BucketFault;
 use crate::choices::Rng;
@@ -26,7 +26,8 @@ pub(crate) const CLIENTS: u8 = ADMIN + 1;
 /// A history that can be run, shrunk and printed.
 #[derive(Clone, Debug)]
 pub struct History {
-    /// The seed for the simulator's own randomness: scheduling, disk behaviour and data lost in a power loss.
+    /// The seed for the simulator's own randomness: scheduling, disk behaviour and data lost in a
+    /// power loss.
     pub seed: u64,
     /// The number of shards at the first startup.
     pub shards: u16,
@@ -68,8 +69,8 @@ pub enum Action {
     BucketFails(BucketFault),
     /// The object store's faults end.
     BucketHeals,
-    /// An idempotent producer loses its connection and reconnects to the next shard while its requests are still in
-    /// flight.
+    /// An idempotent producer loses its connection and reconnects to the next shard while its
+    /// requests are still in flight.
     Reconnects(u8),
     /// The broker process exits and restarts.
     Ends(Restart),
@@ -80,8 +81,8 @@ pub enum Action {
 pub enum Command {
     /// Produces one batch to each of several partitions.
     Produce(Produce),
-    /// Makes an idempotent producer resend the batches in the broker's deduplication window, whether acknowledged or
-    /// not.
+    /// Makes an idempotent producer resend the batches in the broker's deduplication window,
+    /// whether acknowledged or not.
     SendAgain,
     /// Requests a producer ID.
     RequestProducerId,
@@ -219,7 +220,8 @@ pub enum CrashPoint {
     Now,
     /// When the nth mutating disk operation from now is submitted.
     Submitted(u16),
-    /// When the nth mutating disk operation from now has completed, before the broker sees the result.
+    /// When the nth mutating disk operation from now has completed, before the broker sees the
+    /// result.
     Completed(u16),
 }
 
@@ -234,13 +236,13 @@ pub struct Restart {
     pub shards: u16,
     /// Further crashes during the following recoveries.
     pub again: Vec<(End, CrashPoint)>,
-    /// The corruption to inject while the broker is down. If set, the broker is terminated while idle, unless the
-    /// corruption targets the last WAL batches.
+    /// The corruption to inject while the broker is down. If set, the broker is terminated while
+    /// idle, unless the corruption targets the last WAL batches.
     pub corruption: Option<Corruption>,
 }
 
-/// The limit on the sum of all forward clock jumps. It is below the one-day producer ID expiration, after which the
-/// broker may append a duplicate batch.
+/// The limit on the sum of all forward clock jumps. It is below the one-day producer ID expiration,
+/// after which the broker may append a duplicate batch.
 const JUMPS_MAX_S: i32 = 20 * 3600;
 
 /// Configurations that topics are created with.
@@ -317,8 +319,8 @@ impl History {
         }
     }
 
-    /// Returns whether the history has steps that `property` checks. Not every history has groups, a compacted topic or
-    /// transactions.
+    /// Returns whether the history has steps that `property` checks. Not every history has groups,
+    /// a compacted topic or transactions.
     pub fn exercises(&self, property: &str) -> bool {
         self.commands().any(|command| match property {
             "transactions" => matches!(command, Command::Transact(_)),
@@ -390,8 +392,8 @@ impl StepGenerator {
         }
     }
 
-    /// Generates an injected disk error. The broker retries reads, so a read error may be injected several times in a
-    /// row.
+    /// Generates an injected disk error. The broker retries reads, so a read error may be injected
+    /// several times in a row.
     fn failing(&mut self) -> Action {
         let operation = self.choices.pick(&[
             Operation::Read,
@@ -513,8 +515,8 @@ impl StepGenerator {
         }
     }
 
-    /// Generates a restart. Half of the restarts directly follow a metadata or producer ID request, so that the broker
-    /// crashes just before or after the response.
+    /// Generates a restart. Half of the restarts directly follow a metadata or producer ID request,
+    /// so that the broker crashes just before or after the response.
     fn ending(&mut self) -> Vec<Step> {
         if self.choices.one_in(2) {
             let moment = self.moment(30);

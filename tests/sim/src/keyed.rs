@@ -1,12 +1,13 @@
-//! The compacted topic workload. It uses its own random generator and is interleaved with the other steps, so it does
-//! not change histories without a compacted topic.
+//! The compacted topic workload. It uses its own random generator and is interleaved with the other
+//! steps, so it does not change histories without a compacted topic.
 
 use crate::choices::Rng;
 use crate::history::{ADMIN, Action, Command, KEYED, PRODUCERS, Step};
 
 /// One in this many histories has a compacted topic.
 const ONE_IN: u64 = 3;
-/// The number of frequently written keys. The total, `KEYS`, exceeds the key capacity of one compaction pass.
+/// The number of frequently written keys. The total, `KEYS`, exceeds the key capacity of one
+/// compaction pass.
 const HOT_KEYS: u64 = 10;
 const KEYS: u64 = 400;
 

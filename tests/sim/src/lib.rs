@@ -1,10 +1,11 @@
-//! Deterministic simulation of the whole broker above the network layer. Several shards and their storage serve
-//! producers, consumers and an admin client, while the simulator injects kills, power losses, disk errors and delays. A
-//! history of such steps is generated from a seed. After each step, the checks in `properties` run against a model that
-//! knows only client-visible results and the durable disk contents.
+//! Deterministic simulation of the whole broker above the network layer. Several shards and their
+//! storage serve producers, consumers and an admin client, while the simulator injects kills, power
+//! losses, disk errors and delays. A history of such steps is generated from a seed. After each
+//! step, the checks in `properties` run against a model that knows only client-visible results and
+//! the durable disk contents.
 //!
-//! These histories must not depend on broker internals: they call only the API that `tailwater-broker` offers to the
-//! server, plus `check_invariants`.
+//! These histories must not depend on broker internals: they call only the API that
+//! `tailwater-broker` offers to the server, plus `check_invariants`.
 //!
 //! [`cluster`] simulates several whole servers instead, with clients that use the Kafka protocol.
 
@@ -42,7 +43,8 @@ pub use shrink::{Shrunk, shrink};
 /// Options for running a history.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// A deliberate broker bug to enable, to test that the property checks detect it. A release build has none.
+    /// A deliberate broker bug to enable, to test that the property checks detect it. A release
+    /// build has none.
     pub mutant: Option<Mutant>,
     /// Whether to print every event.
     pub print: bool,

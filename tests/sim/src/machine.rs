@@ -1,4 +1,5 @@
-//! One simulated broker process: recovery on shard 0, storage and a broker on each shard, and the client connections.
+//! One simulated broker process: recovery on shard 0, storage and a broker on each shard, and the
+//! client connections.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -44,9 +45,9 @@ const SETTINGS: [(&str, &str); 3] = [
     ("transaction.state.log.num.partitions", "3"),
 ];
 
-/// Returns a configuration with small files, so that every history recycles WAL files, writes segments and relocates
-/// records that are not yet in a segment to newer WAL files. The staging buffer has only two blocks, so WAL batches
-/// often do not fit in it.
+/// Returns a configuration with small files, so that every history recycles WAL files, writes
+/// segments and relocates records that are not yet in a segment to newer WAL files. The staging
+/// buffer has only two blocks, so WAL batches often do not fit in it.
 fn storage_config(staging: Option<&str>, wal_in_flight_max: usize) -> StorageConfig {
     StorageConfig {
         wal_in_flight_max,
@@ -54,8 +55,8 @@ fn storage_config(staging: Option<&str>, wal_in_flight_max: usize) -> StorageCon
         wal_bytes: 256 << 10,
         wal_first_file_bytes: 32 << 10,
         wal_file_bytes: 32 << 10,
-        // Keep all in-flight WAL batches within about one file, because recovery does not scan past a file without
-        // batches.
+        // Keep all in-flight WAL batches within about one file, because recovery does not scan past
+        // a file without batches.
         wal_batch_bytes_max: (32 << 10) / wal_in_flight_max.max(2),
         bypass_bytes_min: 5 << 10,
         pending_bytes_max: 32 << 10,

@@ -24,7 +24,8 @@ struct Arguments {
     /// Simulate clusters of whole servers instead of one broker.
     #[arg(long)]
     cluster: bool,
-    /// Run cluster histories for this many seconds; they start from a fresh seed unless --from is given.
+    /// Run cluster histories for this many seconds; they start from a fresh seed unless --from is
+    /// given.
     #[arg(
         long,
         value_name = "SECONDS",
@@ -56,7 +57,8 @@ struct Arguments {
     /// Use encryption at rest in every history.
     #[arg(long)]
     encrypted: bool,
-    /// Let each seed choose whether to use tiered storage, encryption and the balancer. Replay a seed with the same flags.
+    /// Let each seed choose whether to use tiered storage, encryption and the balancer. Replay a
+    /// seed with the same flags.
     #[arg(long)]
     mixed: bool,
     /// Enable the named deliberate bug (not in a release build).

@@ -1,9 +1,9 @@
-//! The reference model: the batches that were produced, acknowledged and fetched. It is built only from client-visible
-//! results, without knowledge of broker internals.
+//! The reference model: the batches that were produced, acknowledged and fetched. It is built only
+//! from client-visible results, without knowledge of broker internals.
 //!
-//! Durability guarantees are tracked as offsets per partition: everything below `kill_end` must survive a process kill,
-//! and everything below `power_end` must also survive a power loss. Logs have no gaps, so a guarantee for one record
-//! covers all earlier ones.
+//! Durability guarantees are tracked as offsets per partition: everything below `kill_end` must
+//! survive a process kill, and everything below `power_end` must also survive a power loss. Logs
+//! have no gaps, so a guarantee for one record covers all earlier ones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -68,8 +68,8 @@ pub(crate) struct Partition {
     pub(crate) log_start: i64,
     /// The highest log start offset acknowledged by DeleteRecords, which must be durable.
     pub(crate) acked_start: i64,
-    /// Whether the partition may be permanently unreadable, because recovery reported it as corrupt or one of its files
-    /// was corrupted.
+    /// Whether the partition may be permanently unreadable, because recovery reported it as corrupt
+    /// or one of its files was corrupted.
     pub(crate) maybe_offline: bool,
 }
 
@@ -128,7 +128,8 @@ pub(crate) struct Model {
     pub(crate) topics: BTreeMap<Uuid, TopicModel>,
     pub(crate) partitions: BTreeMap<Tp, Partition>,
     pub(crate) generation: u64,
-    /// The time until which injected delays may slow disk operations; `None` if no delay was ever injected.
+    /// The time until which injected delays may slow disk operations; `None` if no delay was ever
+    /// injected.
     pub(crate) slow_until_ns: Option<u64>,
     /// Whether a disk error is scheduled or has occurred in the current process.
     pub(crate) failing: bool,
@@ -187,8 +188,8 @@ impl Model {
             .is_some_and(|topic| !topic.deleted && !topic.maybe_deleted)
     }
 
-    /// Returns whether the topic may ever have used write caching, so that a power loss can discard records that
-    /// consumers have seen.
+    /// Returns whether the topic may ever have used write caching, so that a power loss can discard
+    /// records that consumers have seen.
     pub(crate) fn ever_cached(&self, tp: Tp) -> bool {
         self.topic(tp).is_none_or(|topic| topic.ever_cached)
     }
@@ -225,7 +226,8 @@ impl Model {
         })
     }
 
-    /// Returns whether the disk was recently slow, or is failing or full. Latency is not checked then.
+    /// Returns whether the disk was recently slow, or is failing or full. Latency is not checked
+    /// then.
     pub(crate) fn was_slow_lately(&self) -> bool {
         let slow = |until: u64| self.now_ns < until + 10_000_000_000;
         self.slow_until_ns.is_some_and(slow) || self.failing || self.full
@@ -457,8 +459,8 @@ impl Model {
         let partition = self.partitions.entry(read.tp).or_default();
         if read.error.is_some() {
             partition.maybe_offline |= self.unknown_losses;
-            // The partition is unreadable, so it is unknown which non-durable batches the crash discarded. Forget all
-            // non-durable batches, because their offsets may be reused.
+            // The partition is unreadable, so it is unknown which non-durable batches the crash
+            // discarded. Forget all non-durable batches, because their offsets may be reused.
             let promised = partition.promised();
             partition.places.retain(|_, place| place.end <= promised);
             return;
@@ -480,7 +482,8 @@ impl Model {
         self.running = true;
         self.generation = started.generation;
         for topic in self.topics.values_mut() {
-            // Assume that these topics are deleted; the next loop restores those that recovery found.
+            // Assume that these topics are deleted; the next loop restores those that recovery
+            // found.
             topic.deleted |= topic.maybe_deleted || !topic.is_confirmed;
         }
         for topic in &started.topics {
@@ -506,8 +509,9 @@ impl Model {
         }
     }
 
-    /// Resets all guarantees after recovery reports that an unknown amount of data was lost. Any topic, or the latest
-    /// records of any partition, may be gone, so the next read becomes the new baseline.
+    /// Resets all guarantees after recovery reports that an unknown amount of data was lost. Any
+    /// topic, or the latest records of any partition, may be gone, so the next read becomes the new
+    /// baseline.
     fn reset_after_unknown_loss(&mut self, started: &Started) {
         for (id, topic) in &mut self.topics {
             topic.had_unknown_loss = true;

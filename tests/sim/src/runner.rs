@@ -25,10 +25,11 @@ use crate::{Options, SimBucket, Stats, TieringStats, Violation, check_disk_is_en
 
 /// An effectively unlimited disk size.
 const DISK_BYTES: u64 = 1 << 40;
-/// The maximum number of consecutive startup attempts. Each may fail for a different injected reason.
+/// The maximum number of consecutive startup attempts. Each may fail for a different injected
+/// reason.
 const STARTS_MAX: u32 = 12;
-/// The idle time before injecting corruption. It lets each shard write a no-op record, which proves that the shard's
-/// previous WAL batch was durable.
+/// The idle time before injecting corruption. It lets each shard write a no-op record, which proves
+/// that the shard's previous WAL batch was durable.
 const REST: Duration = Duration::from_millis(200);
 /// The time under load before corrupting a recent WAL batch.
 const LOAD: Duration = Duration::from_millis(8);
@@ -175,7 +176,8 @@ impl Runner {
         self.stats.recoveries = recoveries;
     }
 
-    /// Installs a hook that checks the properties, and the invariants of the shard that ran, after each simulator step.
+    /// Installs a hook that checks the properties, and the invariants of the shard that ran, after
+    /// each simulator step.
     fn watch(&mut self) {
         let shared = self.shared.clone();
         let boot = self.boot.clone();
@@ -280,9 +282,10 @@ impl Runner {
             .report(Event::FaultChanged(FaultChange::Failing));
     }
 
-    /// Terminates the process, injects corruption and restarts. Normally the broker is idle first, because corruption
-    /// in a WAL batch that no later batch proves durable is indistinguishable from a torn write. For
-    /// `CorruptionTarget::LastWalBatches` it is terminated under load, and a batch that is proven durable is corrupted.
+    /// Terminates the process, injects corruption and restarts. Normally the broker is idle first,
+    /// because corruption in a WAL batch that no later batch proves durable is indistinguishable
+    /// from a torn write. For `CorruptionTarget::LastWalBatches` it is terminated under load, and a
+    /// batch that is proven durable is corrupted.
     fn restart_with_corruption(
         &mut self,
         restart: &Restart,
@@ -292,13 +295,13 @@ impl Runner {
             self.clear_faults();
             self.sim.run_for(LOAD);
             self.restart_if_exited()?;
-            // Cancel any scheduled crash. It would hit the next startup and could discard the later WAL batches that
-            // prove the corrupted batch was durable.
+            // Cancel any scheduled crash. It would hit the next startup and could discard the later
+            // WAL batches that prove the corrupted batch was durable.
             self.sim.cancel_cut();
         } else {
             self.quiesce()?;
-            // With injected delays, the disk may still be writing the later WAL batches that prove the earlier ones
-            // durable.
+            // With injected delays, the disk may still be writing the later WAL batches that prove
+            // the earlier ones durable.
             let slow_until_ns = self.shared.model.borrow().slow_until_ns.unwrap_or_default();
             let left_ns = slow_until_ns.saturating_sub(self.sim.now().as_nanos());
             self.sim.run_for(Duration::from_nanos(left_ns));
@@ -324,7 +327,8 @@ impl Runner {
         self.wait_until_serving()
     }
 
-    /// Undoes the corruption that made startup fail. This is possible because a failed startup changes nothing.
+    /// Undoes the corruption that made startup fail. This is possible because a failed startup
+    /// changes nothing.
     fn repair(&mut self) -> Result<(), PropertyViolated> {
         let corrupted = self.shared.model.borrow().corruption.last().cloned();
         corrupted
@@ -460,8 +464,8 @@ impl Runner {
         self.heal_bucket();
     }
 
-    /// Lets the clients finish without faults, cuts the power once more, and checks all data: first through the broker,
-    /// then by verifying the files offline.
+    /// Lets the clients finish without faults, cuts the power once more, and checks all data: first
+    /// through the broker, then by verifying the files offline.
     fn finish(&mut self) -> Result<(), PropertyViolated> {
         self.quiesce()?;
         self.sim.power_cut();
@@ -474,8 +478,9 @@ impl Runner {
         self.check()
     }
 
-    /// Checks that the broker never took its own objects for another cluster's, and that it removes all orphans. After
-    /// corruption the data directory may really be behind the bucket, or have offline partitions.
+    /// Checks that the broker never took its own objects for another cluster's, and that it removes
+    /// all orphans. After corruption the data directory may really be behind the bucket, or have
+    /// offline partitions.
     fn wait_for_clean_bucket(&mut self) -> Result<(), PropertyViolated> {
         let Some(bucket) = self.shared.bucket().filter(|_| !self.has_corrupted) else {
             return Ok(());
@@ -502,7 +507,8 @@ impl Runner {
     /// Clears all faults and waits for the clients to finish.
     fn quiesce(&mut self) -> Result<(), PropertyViolated> {
         self.clear_faults();
-        // A scheduled crash that has not been triggered stays pending until the next one replaces it.
+        // A scheduled crash that has not been triggered stays pending until the next one replaces
+        // it.
         self.restart_if_exited()?;
         let until = self.sim.now() + FINISH_MAX;
         while !self.shared.clients.iter().all(|client| client.is_idle()) {

@@ -1,4 +1,5 @@
-//! Shrinks a failing history by removing as many steps as possible while the same property is still violated.
+//! Shrinks a failing history by removing as many steps as possible while the same property is still
+//! violated.
 
 use crate::history::{History, Step};
 use crate::{Options, Violation, run_history};
@@ -16,8 +17,8 @@ pub struct Shrunk {
 
 /// The maximum number of candidate runs.
 const TRIES_MAX: u32 = 3000;
-/// The number of simulator seeds tried for each shortened history. Removing a step shifts all later random choices, so
-/// the failure may not recur with the original seed.
+/// The number of simulator seeds tried for each shortened history. Removing a step shifts all later
+/// random choices, so the failure may not recur with the original seed.
 const SEEDS_PER_CANDIDATE: u64 = 4;
 
 /// Shrinks the history for `seed`. Returns `None` if it passes.
@@ -26,8 +27,8 @@ pub fn shrink(seed: u64, options: &Options) -> Option<Shrunk> {
     let mut violation = run_history(&history, options).err()?;
     let steps_before = history.steps.len();
     history.steps.truncate(violation.step + 1);
-    // If the truncated history passes, go back to the full one: a violation found by the final checks may need every
-    // step.
+    // If the truncated history passes, go back to the full one: a violation found by the final
+    // checks may need every step.
     if run_history(&history, options).is_ok() {
         history = History::of_seed(seed, options);
     }

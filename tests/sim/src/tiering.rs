@@ -1,4 +1,5 @@
-//! The tiered storage workload of a standalone history: tiered topics, KIP-950 transitions and bucket faults.
+//! The tiered storage workload of a standalone history: tiered topics, KIP-950 transitions and
+//! bucket faults.
 
 use crate::bucket::BucketFault;
 use crate::choices::Rng;

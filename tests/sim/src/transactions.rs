@@ -1,8 +1,8 @@
-//! The transaction workload, included in some histories. Several producers compete for two transactional IDs: one uses
-//! `transaction.version` 2 and the other the older protocol.
+//! The transaction workload, included in some histories. Several producers compete for two
+//! transactional IDs: one uses `transaction.version` 2 and the other the older protocol.
 //!
-//! This module generates the steps and implements the `read_committed` reader. Each transaction has a number, which it
-//! writes into its records and commits as a group offset.
+//! This module generates the steps and implements the `read_committed` reader. Each transaction has
+//! a number, which it writes into its records and commits as a group offset.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -138,8 +138,8 @@ struct Committed {
     is_settled: bool,
 }
 
-/// Reads the committed records of all partitions. If `waits` is set, the clients must be idle, and the read is repeated
-/// until no transaction is open.
+/// Reads the committed records of all partitions. If `waits` is set, the clients must be idle, and
+/// the read is repeated until no transaction is open.
 pub(crate) async fn read_all(broker: &Broker, world: &Rc<World>, waits: bool) {
     let Some(topic) = broker.image().topic(&name(TOPIC)).cloned() else {
         return;
@@ -202,7 +202,8 @@ async fn committed(broker: &Broker, world: &World, tp: Tp) -> Option<Committed> 
     }
 }
 
-/// Parses the transaction and record number from each record in a batch and appends them to `records`.
+/// Parses the transaction and record number from each record in a batch and appends them to
+/// `records`.
 fn take(batch: &[u8], header: &BatchHeader, records: &mut Vec<(u64, u64)>) -> Option<()> {
     let mut workspace = Workspace::new();
     let limits = Limits::default();
@@ -215,7 +216,8 @@ fn take(batch: &[u8], header: &BatchHeader, records: &mut Vec<(u64, u64)>) -> Op
     Some(())
 }
 
-/// Returns the offset committed by a transactional ID: -1 if there is none, or `None` if it cannot be fetched.
+/// Returns the offset committed by a transactional ID: -1 if there is none, or `None` if it cannot
+/// be fetched.
 async fn offset(broker: &Broker, id: u8) -> Option<i64> {
     let group = group_of(id);
     loop {

@@ -2,17 +2,19 @@
 
 use tailwater_sim::{Options, Stats, run};
 
-/// The minimum percentage of histories that must be large enough to count as meaningful coverage (`Stats::counts`).
+/// The minimum percentage of histories that must be large enough to count as meaningful coverage
+/// (`Stats::counts`).
 const COUNTED_PERCENT_MIN: u64 = 95;
-/// The minimum percentage of histories that must continue after recovery reports an unknown amount of lost data.
+/// The minimum percentage of histories that must continue after recovery reports an unknown amount
+/// of lost data.
 const UNKNOWN_LOSS_PERCENT_MIN: u64 = 1;
 
 fn stats(seed: u64) -> Stats {
     run(seed, &Options::default()).unwrap_or_else(|violation| panic!("{violation}"))
 }
 
-/// Runs the histories of `seeds`. Returns the number that are large enough to count as meaningful coverage, and the
-/// number in which recovery reported an unknown amount of lost data.
+/// Runs the histories of `seeds`. Returns the number that are large enough to count as meaningful
+/// coverage, and the number in which recovery reported an unknown amount of lost data.
 fn counted(seeds: impl Iterator<Item = u64>) -> (u64, u64) {
     let is_one = |stats: Stats| {
         (

@@ -1,5 +1,6 @@
-//! Mutation test of the properties. Each deliberate broker bug must be detected by an expected property within a
-//! limited number of random histories, and the same history must pass without the bug.
+//! Mutation test of the properties. Each deliberate broker bug must be detected by an expected
+//! property within a limited number of random histories, and the same history must pass without the
+//! bug.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -60,8 +61,8 @@ const BUGS: [(Mutant, &[&str]); 33] = [
 /// The maximum number of seeds tried per bug.
 const SEEDS_MAX: u64 = 3000;
 
-/// Returns the seed at which the search starts. One bug appears in only one history in a thousand, so its search starts
-/// near a known failing seed.
+/// Returns the seed at which the search starts. One bug appears in only one history in a thousand,
+/// so its search starts near a known failing seed.
 fn first_seed(bug: Mutant) -> u64 {
     match bug {
         Mutant::CachedNotFlushedBeforeCommit => 1090,
@@ -135,7 +136,8 @@ fn every_mutant_is_caught() {
     );
 }
 
-/// Appends the test code under `dir` to `code`: whole test files, and the test modules of other files.
+/// Appends the test code under `dir` to `code`: whole test files, and the test modules of other
+/// files.
 #[expect(clippy::disallowed_methods, reason = "reads the source tree")]
 fn read_test_code(dir: &Path, is_test_dir: bool, code: &mut String) {
     for entry in std::fs::read_dir(dir).expect("the directory is readable") {

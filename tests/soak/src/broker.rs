@@ -98,8 +98,8 @@ impl Broker {
         self.process.descriptors()
     }
 
-    /// Waits until the number of open files is back near `files_before`, or until a timeout. Returns that number and
-    /// stores the resident memory in `resident`.
+    /// Waits until the number of open files is back near `files_before`, or until a timeout.
+    /// Returns that number and stores the resident memory in `resident`.
     pub(crate) fn wait_for_files_closed(&self, files_before: usize, resident: &mut u64) -> usize {
         let began = Instant::now();
         loop {
@@ -112,7 +112,8 @@ impl Broker {
         }
     }
 
-    /// Returns whether `files` is an acceptable number of open files after the hostile connections have closed.
+    /// Returns whether `files` is an acceptable number of open files after the hostile connections
+    /// have closed.
     pub(crate) fn files_are_released(files: usize, before: usize) -> bool {
         files <= before + FILES_MORE_MAX
     }
@@ -131,7 +132,8 @@ impl Broker {
         self.counter_reader().counters()
     }
 
-    /// Sends SIGTERM and checks that the broker exits successfully and has logged no error or panic.
+    /// Sends SIGTERM and checks that the broker exits successfully and has logged no error or
+    /// panic.
     pub(crate) fn stop(self) -> Result<(), Failure> {
         let (status, _) = self.process.stop();
         let text = fs::read_to_string(&self.log).map_err(context("reading the broker log"))?;

@@ -1,5 +1,6 @@
-//! CPU assignment. Real hostile clients run on other machines, so the broker gets half of this machine's CPUs to
-//! itself, and the hostile load shares the other half with the well-behaved client.
+//! CPU assignment. Real hostile clients run on other machines, so the broker gets half of this
+//! machine's CPUs to itself, and the hostile load shares the other half with the well-behaved
+//! client.
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 

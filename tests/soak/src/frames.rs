@@ -1,5 +1,5 @@
-//! Raw requests and responses: Produce v7, Fetch v4, Metadata v1, ApiVersions v0, CreateTopics v2 and InitProducerId
-//! v0.
+//! Raw requests and responses: Produce v7, Fetch v4, Metadata v1, ApiVersions v0, CreateTopics v2
+//! and InitProducerId v0.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -18,8 +18,8 @@ pub(crate) const HOSTILE: &str = "hostile";
 
 pub(crate) const PARTITIONS: i32 = 2;
 
-/// Number of records in [`LARGE`], each of `LARGE_BYTES`. The total far exceeds the broker's memory, so the first
-/// records, which slow readers fetch, must be read from disk.
+/// Number of records in [`LARGE`], each of `LARGE_BYTES`. The total far exceeds the broker's
+/// memory, so the first records, which slow readers fetch, must be read from disk.
 const LARGE_RECORDS: usize = 200;
 const LARGE_BYTES: usize = 900_000;
 

@@ -1,5 +1,5 @@
-//! The hostile load: one thread per behavior, which services all connections of that behavior round-robin without
-//! blocking.
+//! The hostile load: one thread per behavior, which services all connections of that behavior
+//! round-robin without blocking.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream};
@@ -16,7 +16,8 @@ use crate::kinds::{BEHAVIORS, HostileBehavior, HostileConnection};
 
 /// Interval between rounds over a behavior's connections.
 const ROUND: Duration = Duration::from_millis(20);
-/// Connections that each behavior opens per round. The limit leaves CPU time for the well-behaved client.
+/// Connections that each behavior opens per round. The limit leaves CPU time for the well-behaved
+/// client.
 const OPENED_PER_ROUND: usize = 40;
 /// Source addresses per behavior, to stay below the per-address connection limit.
 const ADDRESSES: usize = 50;
@@ -48,7 +49,8 @@ pub(crate) struct HostileLoad {
 }
 
 impl HostileLoad {
-    /// Starts `connections` concurrent connections, divided among the behaviors whose name contains `only`.
+    /// Starts `connections` concurrent connections, divided among the behaviors whose name contains
+    /// `only`.
     pub(crate) fn start(listeners: Listeners, connections: usize, only: &str, nice: i32) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let chosen = || BEHAVIORS.iter().filter(|kind| kind.name.contains(only));
@@ -56,7 +58,8 @@ impl HostileLoad {
         let start = |(index, kind): (usize, &'static HostileBehavior)| {
             let stop = Arc::clone(&stop);
             let run = move || {
-                // On Linux this affects only the calling thread. If it fails, the test continues at normal priority.
+                // On Linux this affects only the calling thread. If it fails, the test continues at
+                // normal priority.
                 let _ = setpriority_process(Some(gettid()), nice);
                 let listener = if kind.encrypted {
                     listeners.encrypted
@@ -141,8 +144,8 @@ impl ConnectionPool {
     }
 }
 
-/// Starts a non-blocking connect from one of the behavior's source addresses. Closing the socket sends a reset, so that
-/// floods leave no ports in TIME_WAIT.
+/// Starts a non-blocking connect from one of the behavior's source addresses. Closing the socket
+/// sends a reset, so that floods leave no ports in TIME_WAIT.
 fn connect(broker: SocketAddr, kind: usize, number: u64) -> io::Result<TcpStream> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let tcp = Some(ipproto::TCP);

@@ -251,7 +251,8 @@ fn large_fetches(number: u64, count: u64) -> Vec<u8> {
     (0..count).flat_map(fetch).collect()
 }
 
-/// Builds a frame with an invalid length prefix, or with a large valid one and only the start of the body.
+/// Builds a frame with an invalid length prefix, or with a large valid one and only the start of
+/// the body.
 fn giant(number: u64) -> Vec<u8> {
     let lengths = [100 << 20, i32::MAX, -1, 10 << 20, 1 << 20];
     let length = lengths[usize::try_from(number % 5).unwrap_or(0)];

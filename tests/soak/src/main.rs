@@ -1,7 +1,7 @@
-//! Soak test of the broker binary. A well-behaved client measures its latency, first alone and then while hostile
-//! connections load the broker. No acknowledged record may be lost or reordered, and the broker's memory must stay
-//! within its limit. The client's latency is also checked against a concurrent fsync baseline, as docs/guarantees.md
-//! specifies.
+//! Soak test of the broker binary. A well-behaved client measures its latency, first alone and then
+//! while hostile connections load the broker. No acknowledged record may be lost or reordered, and
+//! the broker's memory must stay within its limit. The client's latency is also checked against a
+//! concurrent fsync baseline, as docs/guarantees.md specifies.
 //!
 //! `tests/soak/run` builds the prerequisites and runs this program.
 #![allow(
@@ -52,14 +52,16 @@ struct Cli {
     /// The broker's `--memory`, in MiB.
     #[arg(long, default_value_t = 128)]
     memory: u64,
-    /// The broker's `--latency-target`. Empty disables it; the hostile connections' cold reads then delay every fsync.
+    /// The broker's `--latency-target`. Empty disables it; the hostile connections' cold reads then
+    /// delay every fsync.
     #[arg(long, default_value = "5ms")]
     latency_target: String,
     /// Run only the hostile behaviors whose name contains this text.
     #[arg(long, default_value = "")]
     only: String,
-    /// Run two shards, the client and the hostile load on all CPUs, instead of reserving half of the CPUs for the
-    /// broker. Latency is then reported, but fails the test only above ten seconds.
+    /// Run two shards, the client and the hostile load on all CPUs, instead of reserving half of
+    /// the CPUs for the broker. Latency is then reported, but fails the test only above ten
+    /// seconds.
     #[arg(long)]
     same_processors: bool,
     /// Parent directory for the broker's data.

@@ -1,8 +1,8 @@
 //! The well-behaved client: one idempotent acks=all producer and one tail consumer per partition.
 //!
-//! Each producer sends one record at a time, a few hundred per second, and measures acknowledgement latency. Each
-//! consumer measures end-to-end latency. It reads from offset 0 and checks that every record appears exactly once, in
-//! order, at its acknowledged offset.
+//! Each producer sends one record at a time, a few hundred per second, and measures acknowledgement
+//! latency. Each consumer measures end-to-end latency. It reads from offset 0 and checks that every
+//! record appears exactly once, in order, at its acknowledged offset.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};
@@ -101,7 +101,8 @@ impl ProbeClient {
         self.waits.clone()
     }
 
-    /// Returns the measurements since the last call, including the current age of unacknowledged produce requests.
+    /// Returns the measurements since the last call, including the current age of unacknowledged
+    /// produce requests.
     pub(crate) fn take(&self) -> ClientStats {
         let mut stats = std::mem::take(&mut *lock(&self.shared.stats));
         for since in self.unacknowledged.iter().filter_map(|waits| waits.since()) {
@@ -284,7 +285,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Checks that each record was acknowledged at the offset where it was read, which equals its number.
+    /// Checks that each record was acknowledged at the offset where it was read, which equals its
+    /// number.
     fn compare(&self, acknowledged: &[i64]) -> Result<(), Failure> {
         for (number, offset) in acknowledged.iter().enumerate() {
             if i64::try_from(number) != Ok(*offset) {

@@ -1,8 +1,9 @@
-//! A baseline for the lowest possible durable produce latency on this machine: a round trip to a thread that only
-//! writes and fsyncs one block.
+//! A baseline for the lowest possible durable produce latency on this machine: a round trip to a
+//! thread that only writes and fsyncs one block.
 //!
-//! Other processes share the CPUs and the disk, and a busy virtual machine can be paused for tens of milliseconds. The
-//! broker is not responsible for that, so the client's latency is checked relative to this baseline.
+//! Other processes share the CPUs and the disk, and a busy virtual machine can be paused for tens
+//! of milliseconds. The broker is not responsible for that, so the client's latency is checked
+//! relative to this baseline.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -17,10 +18,12 @@ use std::time::{Duration, Instant};
 use crate::latencies::Latencies;
 use crate::{Failure, context, lock};
 
-/// Interval between round trips. The rate is low, because the baseline's writes compete with the broker for the disk.
+/// Interval between round trips. The rate is low, because the baseline's writes compete with the
+/// broker for the disk.
 const INTERVAL: Duration = Duration::from_millis(8);
 const BLOCK_BYTES: usize = 4096;
-/// Number of blocks in the file. They are overwritten in place, so that an fsync never has to persist a size change.
+/// Number of blocks in the file. They are overwritten in place, so that an fsync never has to
+/// persist a size change.
 const BLOCKS: u64 = 256;
 
 /// The baseline's client and server threads.

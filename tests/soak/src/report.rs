@@ -13,16 +13,17 @@ use crate::scheduler::SchedulerStats;
 
 const MIB: u64 = 1 << 20;
 
-/// Memory allowed per connection in addition to `--memory`, as specified in docs/decisions/flags.md: half a small
-/// frame, read-ahead data, a small response and the connection's task.
+/// Memory allowed per connection in addition to `--memory`, as specified in
+/// docs/decisions/flags.md: half a small frame, read-ahead data, a small response and the
+/// connection's task.
 const CONNECTION_BYTES: u64 = 48 * 1024;
 
-/// Maximum latency of the well-behaved client. It applies even if the hostile load leaves the client and the broker
-/// very little CPU time.
+/// Maximum latency of the well-behaved client. It applies even if the hostile load leaves the
+/// client and the broker very little CPU time.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The latency margins at p50 and p99. The limit is twice the concurrent fsync baseline plus this margin, as specified
-/// in docs/guarantees.md.
+/// The latency margins at p50 and p99. The limit is twice the concurrent fsync baseline plus this
+/// margin, as specified in docs/guarantees.md.
 const LATENCY_ALLOWANCE_MS: [f64; 2] = [10.0, 50.0];
 
 /// Interval between samples of the broker's memory.
@@ -136,7 +137,8 @@ fn check_waits(what: &str, times: &Latencies) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Checks p50 and p99 against limits derived from the fsync baseline. Applies only if the broker has its own CPUs.
+/// Checks p50 and p99 against limits derived from the fsync baseline. Applies only if the broker
+/// has its own CPUs.
 fn check_latency(what: &str, times: &Latencies, reference: &Latencies) -> Result<(), Failure> {
     let [p50, p99, ..] = times.percentiles();
     let [least50, least99, ..] = reference.percentiles();

@@ -1,5 +1,5 @@
-//! Kernel scheduler statistics: how long threads ran, and how long they were runnable but waiting for a CPU. They
-//! separate CPU contention with the hostile load from delays caused by the broker.
+//! Kernel scheduler statistics: how long threads ran, and how long they were runnable but waiting
+//! for a CPU. They separate CPU contention with the hostile load from delays caused by the broker.
 
 use std::fs;
 

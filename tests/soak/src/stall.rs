@@ -1,6 +1,6 @@
-//! Prints diagnostics when the well-behaved client waits too long for a response: the socket queues (an unread request
-//! or an unsent response), the broker's counters and its shards' CPU use. They are printed immediately, because that
-//! state is gone by the time the run fails.
+//! Prints diagnostics when the well-behaved client waits too long for a response: the socket queues
+//! (an unread request or an unsent response), the broker's counters and its shards' CPU use. They
+//! are printed immediately, because that state is gone by the time the run fails.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -116,8 +116,8 @@ fn print_diagnostics(counter_reader: &CounterReader, waits: &PendingRequest, sin
     println!("still waiting: {}", waits.since() == Some(since));
 }
 
-/// Describes the socket queues at both ends of the connection with client port `port`, from the contents of
-/// `/proc/net/tcp`.
+/// Describes the socket queues at both ends of the connection with client port `port`, from the
+/// contents of `/proc/net/tcp`.
 fn queues(listed: &str, port: u16) -> Vec<String> {
     let port_of = |address: &str| {
         let (_, port) = address.split_once(':')?;

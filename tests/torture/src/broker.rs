@@ -1,4 +1,5 @@
-//! Controls the broker process: starts it with random flags, probes it, kills it and verifies its data directory.
+//! Controls the broker process: starts it with random flags, probes it, kills it and verifies its
+//! data directory.
 
 use std::fmt::Write as _;
 use std::fs::{self, File, OpenOptions};
@@ -13,8 +14,8 @@ use crate::failure::{Failure, fail};
 use crate::rng::Rng;
 use crate::slow_startup::StartupMonitor;
 
-/// Startup timeout, reached only if the broker hangs. At the lowest priority among 25 processes on two cores, startup
-/// took 34 s.
+/// Startup timeout, reached only if the broker hangs. At the lowest priority among 25 processes on
+/// two cores, startup took 34 s.
 const START_MAX: Duration = Duration::from_secs(120);
 /// Timeout of one ApiVersions probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,8 +48,9 @@ impl Flags {
             Engines::Epoll => "epoll",
             Engines::Any => rng.pick(&["glommio", "uring", "epoll"]),
         };
-        // Busy-polling takes a whole core, and the clients and the broker share only a few, so choose it rarely and
-        // leave one core free. Three busy-polling shards on two cores take seconds to respond.
+        // Busy-polling takes a whole core, and the clients and the broker share only a few, so
+        // choose it rarely and leave one core free. Three busy-polling shards on two cores take
+        // seconds to respond.
         let poll = rng.pick(&["park", "park", "park", "adaptive", "adaptive", "spin"]);
         let shards = *rng.pick(&[1, 2, 2, 3]);
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
@@ -190,7 +192,8 @@ impl BrokerSetup {
         })
     }
 
-    /// Starts the broker and waits until it responds. Fails if its recovery summary reports data loss.
+    /// Starts the broker and waits until it responds. Fails if its recovery summary reports data
+    /// loss.
     pub(crate) fn start(&self, flags: &Flags) -> Result<(Broker, Recovery), Failure> {
         let mut broker = self.spawn(flags)?;
         let took = broker.wait_for_first_response()?;
@@ -203,10 +206,12 @@ impl BrokerSetup {
         Ok((broker, recovery))
     }
 
-    /// Checks that `tailwater verify` succeeds and returns its duration. The broker must not be running.
+    /// Checks that `tailwater verify` succeeds and returns its duration. The broker must not be
+    /// running.
     pub(crate) fn verify(&self) -> Result<Duration, Failure> {
         if !self.data.join("root").exists() {
-            // The broker was killed or lost power before it initialized the directory. A later startup will do that.
+            // The broker was killed or lost power before it initialized the directory. A later
+            // startup will do that.
             return Ok(Duration::ZERO);
         }
         let requested = Instant::now();
@@ -338,8 +343,9 @@ fn probe_api_versions(address: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-/// Parses the recovery summary. It may report only the partition count, replayed WAL batches, torn writes at the end of
-/// a WAL and a wait for the previous process. Anything else indicates data loss and is an error.
+/// Parses the recovery summary. It may report only the partition count, replayed WAL batches, torn
+/// writes at the end of a WAL and a wait for the previous process. Anything else indicates data
+/// loss and is an error.
 fn recovered(summary: &str) -> Result<Recovery, Failure> {
     let mut recovery = Recovery {
         summary: summary.to_owned(),

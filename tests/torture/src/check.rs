@@ -14,15 +14,15 @@ use crate::load::consumer;
 use crate::record::{RecordId, identify};
 use crate::workload::{Topic, WorkloadPlan, WriterSpec};
 
-/// Read timeout, long enough for a machine so loaded that the broker and the client are scheduled only every few
-/// seconds.
+/// Read timeout, long enough for a machine so loaded that the broker and the client are scheduled
+/// only every few seconds.
 const READ_MAX: Duration = Duration::from_secs(120);
 
 /// Timeout for a record acknowledged with acks=1 to become durable and visible to consumers.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns a partition's start and end offsets, after waiting a limited time for all records in `claims` to become
-/// visible.
+/// Returns a partition's start and end offsets, after waiting a limited time for all records in
+/// `claims` to become visible.
 fn shown(
     consumer: &BaseConsumer,
     topic: Topic,
@@ -67,8 +67,8 @@ impl Checker {
         }
     }
 
-    /// Reads the records added since the last check and returns their count. They must match the records that the
-    /// ledger lists as acknowledged or consumed at those offsets.
+    /// Reads the records added since the last check and returns their count. They must match the
+    /// records that the ledger lists as acknowledged or consumed at those offsets.
     pub(crate) fn check(&mut self, bootstrap: &str, ledger: &Ledger) -> Result<u64, Failure> {
         let mut names: Vec<String> = self.topics.iter().map(|topic| topic.name()).collect();
         names.sort();
@@ -94,8 +94,8 @@ impl Checker {
         Ok(checked)
     }
 
-    /// Reads and checks everything from offset 0, after all writers have finished. `sent` holds each writer's record
-    /// count.
+    /// Reads and checks everything from offset 0, after all writers have finished. `sent` holds
+    /// each writer's record count.
     pub(crate) fn check_all(
         &self,
         bootstrap: &str,
@@ -195,7 +195,8 @@ impl Checker {
         Ok(u64::try_from(end - from).expect("end is not below from"))
     }
 
-    /// Checks that the record was sent to this partition and follows its writer's ordering guarantees.
+    /// Checks that the record was sent to this partition and follows its writer's ordering
+    /// guarantees.
     fn check_order(&mut self, topic: Topic, partition: i32, id: RecordId) -> Result<(), Failure> {
         let Some(writer) = self.writers.get(&id.writer) else {
             return fail(format!("{id:?} is from a writer of an earlier workload"));

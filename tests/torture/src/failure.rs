@@ -3,7 +3,8 @@
 use std::fmt;
 use std::io;
 
-/// A test failure: an acknowledged record was lost, changed or duplicated, or the test itself could not continue.
+/// A test failure: an acknowledged record was lost, changed or duplicated, or the test itself could
+/// not continue.
 #[derive(Debug)]
 pub(crate) struct Failure(pub(crate) String);
 

@@ -51,7 +51,8 @@ impl ProducerContext for DeliveryContext {
     }
 }
 
-/// A producer that sends one record at a time without retries, so that the broker's errors are visible.
+/// A producer that sends one record at a time without retries, so that the broker's errors are
+/// visible.
 struct SyncProducer {
     producer: ThreadedProducer<DeliveryContext>,
     responses: Receiver<DeliveryOutcome>,
@@ -152,7 +153,8 @@ impl FullRun {
         }
     }
 
-    /// Fills the disk until produce is rejected, checks that reads work, deletes the filler topic and produces again.
+    /// Fills the disk until produce is rejected, checks that reads work, deletes the filler topic
+    /// and produces again.
     fn round(
         &self,
         disk: &Mutex<Disk>,
@@ -167,8 +169,8 @@ impl FullRun {
         let ballast = vec![7; BALLAST_BYTES];
         let mut sent = 0u64;
         let mut rejections = 0u64;
-        // As the disk fills, the filler topic's large records are rejected slightly earlier than the small records sent
-        // to `KEPT`.
+        // As the disk fills, the filler topic's large records are rejected slightly earlier than
+        // the small records sent to `KEPT`.
         while self.keep(&sending, kept, next)? {
             match sending.send(BALLAST, &ballast)? {
                 Ok(_) => sent += 1,

@@ -24,13 +24,15 @@ pub(crate) struct Java {
     child: Child,
     stdin: ChildStdin,
     active: ActiveWorkload,
-    /// Receives the id and record count of each finished writer, and `None` when the process is ready.
+    /// Receives the id and record count of each finished writer, and `None` when the process is
+    /// ready.
     done: Receiver<Option<(u32, u64)>>,
     listener: Option<JoinHandle<()>>,
 }
 
 impl Java {
-    /// Starts the process. `jars` is the directory of Kafka client jars that `tests/clients/jars` installs.
+    /// Starts the process. `jars` is the directory of Kafka client jars that `tests/clients/jars`
+    /// installs.
     pub(crate) fn start(jars: &Path, bootstrap: &str, seed: u64) -> Result<Self, Failure> {
         let source = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/java/Load.java"));
         let mut child = Command::new("java")
@@ -101,7 +103,8 @@ impl Java {
         self.send_command(if paused { "pause" } else { "resume" })
     }
 
-    /// Finishes the plan's Java writers and returns each one's id and record count, once all records have a response.
+    /// Finishes the plan's Java writers and returns each one's id and record count, once all
+    /// records have a response.
     pub(crate) fn finish(
         &mut self,
         plan: &WorkloadPlan,

@@ -18,7 +18,8 @@ pub(crate) struct KillRun {
     pub(crate) setup: BrokerSetup,
     pub(crate) seed: u64,
     pub(crate) rounds: u64,
-    /// Whether to delete the topics after each workload, instead of restarting on an empty directory.
+    /// Whether to delete the topics after each workload, instead of restarting on an empty
+    /// directory.
     pub(crate) delete: bool,
     pub(crate) java: Option<Java>,
 }

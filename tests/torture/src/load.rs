@@ -177,7 +177,8 @@ fn write(seed: u64, producer: &ThreadedProducer<DeliveryContext>, shared: &Share
     }
 }
 
-/// A consumer that follows all partitions and adds each record to the ledger. A consumed record must never disappear.
+/// A consumer that follows all partitions and adds each record to the ledger. A consumed record
+/// must never disappear.
 pub(crate) struct Reader {
     stopping: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,

@@ -1,5 +1,6 @@
-//! Durability tests of the broker binary, on a real file system and on a simulated one that loses unsynced data. Each
-//! round kills the broker or cuts the power under load, then checks every acknowledged record.
+//! Durability tests of the broker binary, on a real file system and on a simulated one that loses
+//! unsynced data. Each round kills the broker or cuts the power under load, then checks every
+//! acknowledged record.
 //!
 //! `tests/torture/run` installs the prerequisites and runs this program.
 #![allow(
@@ -57,8 +58,8 @@ enum Scenario {
     Power {
         #[command(flatten)]
         common: Common,
-        /// Make the disk acknowledge but skip this kind of sync. The run then passes only if it detects the resulting
-        /// failure.
+        /// Make the disk acknowledge but skip this kind of sync. The run then passes only if it
+        /// detects the resulting failure.
         #[arg(long)]
         injected_bug: Option<InjectedBug>,
     },
@@ -79,14 +80,15 @@ struct Common {
     /// Parent directory for the broker's data. Default: the system's temporary directory.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Every five rounds, delete the topics and keep the data directory, instead of restarting on an empty one.
+    /// Every five rounds, delete the topics and keep the data directory, instead of restarting on
+    /// an empty one.
     #[arg(long)]
     delete_topics: bool,
     /// I/O engine of the broker. `any` picks a random one for each startup.
     #[arg(long, value_enum, default_value_t = Engines::Glommio)]
     engine: Engines,
-    /// The broker's port. Choose one outside the ephemeral range: otherwise a reconnecting client may be assigned it
-    /// while the broker is down, which delays the restart.
+    /// The broker's port. Choose one outside the ephemeral range: otherwise a reconnecting client
+    /// may be assigned it while the broker is down, which delays the restart.
     #[arg(long, default_value_t = 19_392)]
     port: u16,
 }

@@ -1,4 +1,5 @@
-//! The power-cut scenario: rounds of power cuts under load, on a disk that guarantees only synced data.
+//! The power-cut scenario: rounds of power cuts under load, on a disk that guarantees only synced
+//! data.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -21,7 +22,8 @@ pub(crate) struct PowerRun {
     pub(crate) mountpoint: std::path::PathBuf,
     pub(crate) seed: u64,
     pub(crate) rounds: u64,
-    /// Whether to delete the topics after each workload, instead of restarting on an empty directory.
+    /// Whether to delete the topics after each workload, instead of restarting on an empty
+    /// directory.
     pub(crate) delete: bool,
     pub(crate) injected_bug: Option<InjectedBug>,
     pub(crate) java: Option<Java>,
@@ -96,7 +98,8 @@ impl Power {
         Ok(())
     }
 
-    /// Simulates a power cut: kills the broker, discards unsynced data at random, remounts the disk and verifies it.
+    /// Simulates a power cut: kills the broker, discards unsynced data at random, remounts the disk
+    /// and verifies it.
     fn cut(&mut self, rng: &mut Rng, broker: Broker) -> Result<PowerCutStats, Failure> {
         broker.kill()?;
         self.run.setup.clear_staging()?;

@@ -1,5 +1,5 @@
-//! Deterministic record values. Each value is derived from the run's seed, the writer and the record number, so any
-//! reader can verify it. The Java load generates the same values.
+//! Deterministic record values. Each value is derived from the run's seed, the writer and the
+//! record number, so any reader can verify it. The Java load generates the same values.
 
 use crate::rng::Rng;
 

@@ -99,7 +99,8 @@ impl StartupSamples {
         }
     }
 
-    /// Describes the sockets on the broker's port: the listener if there is one, otherwise the connections by state.
+    /// Describes the sockets on the broker's port: the listener if there is one, otherwise the
+    /// connections by state.
     fn sockets(&self) -> BTreeSet<String> {
         let table = fs::read_to_string("/proc/net/tcp").unwrap_or_default();
         let states = table.lines().filter_map(|line| state(line, self.port));
@@ -137,7 +138,8 @@ impl StartupSamples {
     }
 }
 
-/// Parses a line of `/proc/locks` and returns the process that holds the lock, if the line is about `inode`.
+/// Parses a line of `/proc/locks` and returns the process that holds the lock, if the line is about
+/// `inode`.
 fn holder(line: &str, inode: u64) -> Option<u32> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let file = words

@@ -13,8 +13,8 @@ use crate::rng::Rng;
 
 /// Timeout for the clients to receive all responses once the broker stays up.
 const FINISH_MAX: Duration = Duration::from_secs(90);
-/// How long the writers continue during a check. They can be faster than the checker, so without a limit each check
-/// would leave more records for the next one than it read.
+/// How long the writers continue during a check. They can be faster than the checker, so without a
+/// limit each check would leave more records for the next one than it read.
 const LOAD_DURING_CHECK: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(2);
 
@@ -23,8 +23,8 @@ pub(crate) struct Topic {
     pub(crate) number: u32,
     pub(crate) partitions: i32,
     segment_bytes: u64,
-    /// Whether the topic has `write.caching`. If so, acks=all guarantees only what acks=1 does: records survive a
-    /// process crash.
+    /// Whether the topic has `write.caching`. If so, acks=all guarantees only what acks=1 does:
+    /// records survive a process crash.
     write_caching: bool,
 }
 
@@ -39,11 +39,11 @@ impl Topic {
 pub(crate) struct WriterSpec {
     pub(crate) id: u32,
     pub(crate) topic: Topic,
-    /// Whether the producer is idempotent. If so, every record must appear exactly once and in order, despite any
-    /// failures.
+    /// Whether the producer is idempotent. If so, every record must appear exactly once and in
+    /// order, despite any failures.
     pub(crate) idempotent: bool,
-    /// Whether the producer has only one request in flight. If so, the first occurrences of its records must be in
-    /// order.
+    /// Whether the producer has only one request in flight. If so, the first occurrences of its
+    /// records must be in order.
     pub(crate) ordered: bool,
     pub(crate) codec: &'static str,
     /// The `acks` setting, in librdkafka's syntax.
@@ -81,7 +81,8 @@ impl WorkloadPlan {
                 write_caching: false,
             })
             .collect();
-        // Each entry is (topic index, uses Java, idempotent). Two idempotent producers share one topic's partitions.
+        // Each entry is (topic index, uses Java, idempotent). Two idempotent producers share one
+        // topic's partitions.
         let kinds = [
             (0, false, true),
             (1, false, true),
@@ -107,8 +108,8 @@ impl WorkloadPlan {
         Self { topics, writers }
     }
 
-    /// Enables `write.caching` on one topic and sets acks=1 for non-idempotent librdkafka writers. Such writes survive
-    /// kill -9 but not a power cut.
+    /// Enables `write.caching` on one topic and sets acks=1 for non-idempotent librdkafka writers.
+    /// Such writes survive kill -9 but not a power cut.
     pub(crate) fn with_relaxed_durability(mut self) -> Self {
         let plain = |writer: &&mut WriterSpec| !writer.java && !writer.idempotent;
         for writer in self.writers.iter_mut().filter(plain) {
@@ -170,8 +171,9 @@ impl Workload {
         pause(&self.writers, java, paused)
     }
 
-    /// Checks the records added since the last check and returns their count. The writers are paused at once if `idle`
-    /// is set, and otherwise after [`LOAD_DURING_CHECK`] or at the end of the check.
+    /// Checks the records added since the last check and returns their count. The writers are
+    /// paused at once if `idle` is set, and otherwise after [`LOAD_DURING_CHECK`] or at the end of
+    /// the check.
     pub(crate) fn check(
         &mut self,
         bootstrap: &str,
@@ -194,7 +196,8 @@ impl Workload {
         })
     }
 
-    /// Stops sending and waits for the responses to all sent records. Returns each writer's record count.
+    /// Stops sending and waits for the responses to all sent records. Returns each writer's record
+    /// count.
     fn finish(&mut self, java: Option<&mut Java>) -> Result<Vec<(u32, u64)>, Failure> {
         let mut sent = Vec::new();
         for writer in &self.writers {
@@ -220,7 +223,8 @@ impl Workload {
         Ok(sent)
     }
 
-    /// Stops the clients, checks all records again from offset 0, and deletes the topics if `delete` is set.
+    /// Stops the clients, checks all records again from offset 0, and deletes the topics if
+    /// `delete` is set.
     pub(crate) fn end(
         mut self,
         bootstrap: &str,

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Adds a steady producer alone, and beside each of `disturbances`, which may multiply its p99 by `ratio_max`.
+/// Adds a steady producer alone, and beside each of `disturbances`, which may multiply its p99 by
+/// `ratio_max`.
 fn disturbed(
     t: &mut Table<'_>,
     prefix: &str,
@@ -21,7 +22,8 @@ fn disturbed(
                 move |deployment| disturbance.measure(deployment, is_cached),
             )
             .target(metric(P99).over(&alone).at_most(ratio_max));
-        // Kafka works on these partitions' files for so long that it would slow its next measurements.
+        // Kafka works on these partitions' files for so long that it would slow its next
+        // measurements.
         if matches!(disturbance, Disturbance::Rebalance | Disturbance::Topics) {
             row.on(Tailwater);
         }

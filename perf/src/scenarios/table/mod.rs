@@ -1,4 +1,5 @@
-//! The table of all scenarios. To add one, add a row to its group, next to the others of its section.
+//! The table of all scenarios. To add one, add a row to its group, next to the others of its
+//! section.
 
 mod bucket;
 mod disks;
@@ -254,7 +255,8 @@ fn lifecycle(t: &mut Table<'_>) {
     t.row("restart", startup::after_kill_under_load);
 }
 
-/// Repeats one scenario, or in the full suite all of them, with swapped CPUs and with clients that sleep.
+/// Repeats one scenario, or in the full suite all of them, with swapped CPUs and with clients that
+/// sleep.
 fn placements(t: &mut Table<'_>) {
     t.load("placement/durable", ONE).fresh();
     let originals = t.rows[t.sized(t.rows.len() - 1, 0)..].to_vec();

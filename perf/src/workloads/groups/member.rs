@@ -152,8 +152,8 @@ impl<'a> Member<'a> {
             }))
     }
 
-    /// Processes the next response, and records the latency of a stable member's heartbeat. An eviction is an error,
-    /// because all members send heartbeats on time.
+    /// Processes the next response, and records the latency of a stable member's heartbeat. An
+    /// eviction is an error, because all members send heartbeats on time.
     pub(super) fn receive(&mut self, heartbeats: &mut LatencyHistogram) -> Result<()> {
         let (api, sent) = self.in_flight.take().context("the connection was closed")?;
         if self.is_stable {

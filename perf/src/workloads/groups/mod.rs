@@ -1,4 +1,5 @@
-//! Many small groups and one large group: the time to form and to rebalance, heartbeat cost and memory use.
+//! Many small groups and one large group: the time to form and to rebalance, heartbeat cost and
+//! memory use.
 //!
 //! The members have a connection each, are driven from one thread, and fetch no records.
 
@@ -62,7 +63,8 @@ pub(crate) fn large_group(deployment: &mut Deployment, protocol: Protocol) -> Re
     })
 }
 
-/// Returns a KIP-848 group that keeps rebalancing, because it gains a member every 10 ms, up to 1,000.
+/// Returns a KIP-848 group that keeps rebalancing, because it gains a member every 10 ms, up to
+/// 1,000.
 pub(super) fn churn(deployment: &mut Deployment) -> Result<Background> {
     let topic = deployment
         .create_topics(deployment.scaled(MEMBERS), &[])?
@@ -139,7 +141,8 @@ impl<'a> Swarm<'a> {
         Ok(())
     }
 
-    /// Runs until the members of each group have the same epoch, and equal shares of all partitions.
+    /// Runs until the members of each group have the same epoch, and equal shares of all
+    /// partitions.
     fn settle(&mut self) -> Result<()> {
         let began = Instant::now();
         let partitions = self.topic.partitions;

@@ -21,7 +21,8 @@ const DURATION: Duration = Duration::from_secs(5);
 /// The list price of one put and one get in S3 Standard, us-east-1.
 const JOURNAL_OBJECT_DOLLARS: f64 = (0.005 + 0.0004) / 1000.0;
 const MONTH_SECONDS: f64 = 30.0 * 86_400.0;
-/// The producers beside a local topic. Each sends a record of [`RECORD_BYTES`] per put, so together about 8 MB/s.
+/// The producers beside a local topic. Each sends a record of [`RECORD_BYTES`] per put, so together
+/// about 8 MB/s.
 const NEIGHBOR_PRODUCERS: usize = 8;
 
 /// The diskless traffic beside a local topic.
@@ -33,7 +34,8 @@ pub(crate) enum Neighbor {
     BucketDown,
 }
 
-/// Gives the broker the slow bucket, and creates a diskless topic whose partitions all accept records.
+/// Gives the broker the slow bucket, and creates a diskless topic whose partitions all accept
+/// records.
 fn create(deployment: &mut Deployment, partitions: usize) -> Result<Topic> {
     let proxy = s3_server::start_proxy(deployment.testbed.s3()?.addr, REQUEST_DELAY)?;
     deployment
@@ -59,7 +61,8 @@ fn journal_puts(deployment: &Deployment) -> Result<f64> {
     )
 }
 
-/// Measures 1,000 small requests per second that go to the partitions in turn, and the puts that they cause.
+/// Measures 1,000 small requests per second that go to the partitions in turn, and the puts that
+/// they cause.
 pub(crate) fn produce(deployment: &mut Deployment, partitions: usize) -> Result<Sample> {
     let topic = create(deployment, partitions)?;
     let before = journal_puts(deployment)?;

@@ -1,4 +1,5 @@
-//! A long remote history. Uploading 100,000 segments would take minutes, so only their manifest entries are written.
+//! A long remote history. Uploading 100,000 segments would take minutes, so only their manifest
+//! entries are written.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,7 +9,8 @@ use tailwater_shards::object_store::DirectoryStore;
 use tailwater_storage::TopicPartition;
 use tailwater_tiered::{Bucket, ManifestEdit, ManifestWriter, RemoteConfig, RemoteSegment};
 
-/// Appends segments of one offset each to the only partition in a bucket. Only the last one has objects.
+/// Appends segments of one offset each to the only partition in a bucket. Only the last one has
+/// objects.
 pub(super) async fn add_segments(root: PathBuf, count: i64) -> Result<()> {
     let config = RemoteConfig::new(
         Arc::new(DirectoryStore::new(&root)),

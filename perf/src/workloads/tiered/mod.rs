@@ -105,7 +105,8 @@ fn write(topic: &Topic, records: usize, interval: Duration) -> Result<()> {
     Ok(())
 }
 
-/// Fetches these offsets of [`TOPIC`], at most one per `interval` on average. Returns the milliseconds that it took.
+/// Fetches these offsets of [`TOPIC`], at most one per `interval` on average. Returns the
+/// milliseconds that it took.
 fn read(deployment: &Deployment, offsets: Range<usize>, interval: Duration) -> Result<f64> {
     let mut consumer = SyncConsumer::new(deployment.addrs[0], TOPIC, 0, 500);
     consumer.offset = offsets.start as i64;
@@ -175,7 +176,8 @@ pub(crate) fn requests(deployment: &mut Deployment) -> Result<Sample> {
     count(deployment, sample, "read")
 }
 
-/// Measures the first fetch after a restart, from the middle of a segment, with 50 ms added to each bucket request.
+/// Measures the first fetch after a restart, from the middle of a segment, with 50 ms added to each
+/// bucket request.
 pub(crate) fn first_record(deployment: &mut Deployment) -> Result<Sample> {
     use_s3(deployment)?;
     create_history(deployment, Tier::Remote, 160)?;
@@ -196,7 +198,8 @@ pub(crate) fn first_record(deployment: &mut Deployment) -> Result<Sample> {
         let (request_ms, _) = timed(|| http::download(&url))?;
         anyhow::Ok((read(deployment, 60..61, Duration::ZERO)?, request_ms))
     };
-    // The first read fills the S3 server's caches, so that the transfer takes the same time on both sides.
+    // The first read fills the S3 server's caches, so that the transfer takes the same time on both
+    // sides.
     with_delay(0)?;
     let (slow_fetch_ms, slow_request_ms) = with_delay(50)?;
     let (fast_fetch_ms, fast_request_ms) = with_delay(0)?;
@@ -210,8 +213,8 @@ pub(crate) fn first_record(deployment: &mut Deployment) -> Result<Sample> {
         .with("one small request, ms", slow_request_ms))
 }
 
-/// Measures 1,000 small requests per second, while another producer writes 25 MB/s to `tier` in segments of 16 MB,
-/// and a consumer reads `read_records` remote records at the same rate.
+/// Measures 1,000 small requests per second, while another producer writes 25 MB/s to `tier` in
+/// segments of 16 MB, and a consumer reads `read_records` remote records at the same rate.
 pub(crate) fn produce(
     deployment: &mut Deployment,
     tier: Tier,
@@ -272,7 +275,8 @@ pub(crate) fn encrypted_cpu(deployment: &mut Deployment, tier: Tier) -> Result<S
     cpu(deployment, tier)
 }
 
-/// Measures the time from exec to ListOffsets, and memory, with four uploaded segments and `added` more.
+/// Measures the time from exec to ListOffsets, and memory, with four uploaded segments and `added`
+/// more.
 pub(crate) fn startup(deployment: &mut Deployment, added: usize) -> Result<Sample> {
     let bucket = deployment.dir().join("bucket");
     let added = deployment.scaled(added);

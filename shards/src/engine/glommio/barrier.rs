@@ -7,8 +7,8 @@
 
 use std::ffi::c_long;
 
-/// Registers the process, ideally while it is still single-threaded. Failure is harmless, because glommio has a
-/// fallback.
+/// Registers the process, ideally while it is still single-threaded. Failure is harmless, because
+/// glommio has a fallback.
 pub(crate) fn register() {
     // SAFETY: the call takes two integers, accesses no memory, and may be made at any time.
     let outcome: c_long = unsafe {

@@ -25,8 +25,8 @@ use crate::engine::threads::{Main, ShardThread, ThreadEngine};
 use crate::engine::wake_signal::WakeSignal;
 use crate::engine::{EngineHandle, host, probe};
 
-/// Memory registered with each io_uring, for small reads. Larger reads and all writes use heap buffers. This is
-/// glommio's minimum.
+/// Memory registered with each io_uring, for small reads. Larger reads and all writes use heap
+/// buffers. This is glommio's minimum.
 const IO_MEMORY_BYTES: usize = 64 << 10;
 
 /// A duration longer than any process lives that does not overflow the clock.
@@ -172,8 +172,8 @@ fn make_shard(thread: &ShardThread, usable_cpus: &[usize]) -> io::Result<(LocalE
 
 /// Creates an executor, and pins the calling thread to `cpu` if that is given.
 fn make_executor(cpu: Option<usize>) -> io::Result<LocalExecutor> {
-    // `Placement::Fixed` reads the CPU topology from /sys, which a container may expose only in part. `Fenced` with one
-    // CPU also pins the thread, and reads nothing.
+    // `Placement::Fixed` reads the CPU topology from /sys, which a container may expose only in
+    // part. `Fenced` with one CPU also pins the thread, and reads nothing.
     let placement = match cpu {
         Some(cpu) => Placement::Fenced(CpuSet::from_iter([CpuLocation {
             cpu,

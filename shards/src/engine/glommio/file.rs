@@ -83,7 +83,8 @@ impl File {
     }
 
     pub(crate) fn descriptor(&self) -> Descriptor<'_> {
-        // SAFETY: the descriptor stays open while `self.file` exists, and the result borrows `self`.
+        // SAFETY: the descriptor stays open while `self.file` exists, and the result borrows
+        // `self`.
         Descriptor(unsafe { BorrowedFd::borrow_raw(self.file.as_raw_fd()) })
     }
 
@@ -131,8 +132,8 @@ impl File {
         let shard = self.shard.clone();
         drop(self);
         if let Err(error) = shard.file_operation(file.close_rc()).await {
-            // A failed close is only logged: important data was synced earlier, and the descriptor is released either
-            // way.
+            // A failed close is only logged: important data was synced earlier, and the descriptor
+            // is released either way.
             tracing::warn!(%error, "closing a file failed");
         }
     }
@@ -153,8 +154,8 @@ struct ReadBytes {
     owner: BufferOwner,
 }
 
-// SAFETY: `data` is immutable memory that `result` keeps alive. `result` itself is used only by `drop`, which sends it
-// to the owning shard.
+// SAFETY: `data` is immutable memory that `result` keeps alive. `result` itself is used only by
+// `drop`, which sends it to the owning shard.
 unsafe impl Send for ReadBytes {}
 
 impl ReadBytes {
@@ -175,8 +176,8 @@ impl ReadBytes {
 
 impl AsRef<[u8]> for ReadBytes {
     fn as_ref(&self) -> &[u8] {
-        // SAFETY: `data` points into the buffer held by `self.result`. The read has completed, and nothing else can
-        // write to the buffer.
+        // SAFETY: `data` points into the buffer held by `self.result`. The read has completed, and
+        // nothing else can write to the buffer.
         unsafe { self.data.as_ref() }
     }
 }

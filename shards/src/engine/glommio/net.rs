@@ -1,8 +1,8 @@
 //! TCP sockets on glommio, with added vectored writes.
 //!
-//! Reads and readiness waits use glommio. Writes call `sendmsg` on the descriptor, because glommio lacks it. Invariant:
-//! the `RefCell` around the stream is borrowed only within one poll, so a read and a write may be in progress at once
-//! (glommio keeps a source for each).
+//! Reads and readiness waits use glommio. Writes call `sendmsg` on the descriptor, because glommio
+//! lacks it. Invariant: the `RefCell` around the stream is borrowed only within one poll, so a read
+//! and a write may be in progress at once (glommio keeps a source for each).
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -26,14 +26,15 @@ use crate::sync::Notify;
 use crate::task::{CatchPanic, TaskPanicked};
 use crate::time::Sleep;
 
-/// The maximum bytes passed to the glommio write that waits for buffer space. Small, because that write is not
-/// vectored.
+/// The maximum bytes passed to the glommio write that waits for buffer space. Small, because that
+/// write is not vectored.
 const WAITING_PIECE_BYTES: usize = 4096;
 
 /// The interval at which a write retries while the socket is full and the peer has closed its side.
 const HALF_CLOSED_RETRY_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The maximum number of accepted sockets queued for `accept`. Further connections wait in the kernel's backlog.
+/// The maximum number of accepted sockets queued for `accept`. Further connections wait in the
+/// kernel's backlog.
 const ACCEPTED_MAX: usize = 16;
 
 pub(crate) struct Listener {
@@ -45,8 +46,9 @@ pub(crate) struct Listener {
     _acceptor: TaskHandle<Result<(), TaskPanicked>>,
 }
 
-/// The queue between the acceptor task and callers of `accept`. A cancelled io_uring accept may still succeed and leak
-/// its socket, so accepts are never cancelled before the listener is dropped.
+/// The queue between the acceptor task and callers of `accept`. A cancelled io_uring accept may
+/// still succeed and leak its socket, so accepts are never cancelled before the listener is
+/// dropped.
 #[derive(Default)]
 struct AcceptedQueue {
     queue: RefCell<VecDeque<io::Result<Accepted>>>,
@@ -129,7 +131,8 @@ async fn accept_all(listener: Rc<TcpListener>, accepted: Rc<AcceptedQueue>) {
 /// Accepts a connection, and returns a duplicate of its descriptor that belongs to no executor.
 async fn accept_one(listener: Rc<TcpListener>) -> io::Result<Accepted> {
     let accepted = listener.shared_accept().await.map_err(to_io_error)?;
-    // glommio's accepted socket neither closes on drop nor exposes its descriptor until it is bound to an executor.
+    // glommio's accepted socket neither closes on drop nor exposes its descriptor until it is bound
+    // to an executor.
     let bound = accepted.bind_to_executor();
     // SAFETY: `bound` holds the descriptor open until the end of this function.
     let fd = unsafe { BorrowedFd::borrow_raw(bound.as_raw_fd()) };
@@ -237,8 +240,8 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        // A pending io_uring poll keeps the socket alive after the descriptor is closed. Shut it down so that the peer
-        // does not have to wait. This fails if the peer closed first.
+        // A pending io_uring poll keeps the socket alive after the descriptor is closed. Shut it
+        // down so that the peer does not have to wait. This fails if the peer closed first.
         drop(self.shutdown());
         // glommio cancels the waits that are pending.
         parker::note_request();

@@ -68,9 +68,10 @@ struct WakerState {
     cancelled: bool,
 }
 
-// SAFETY: `state` is accessed only through `with_state`, which asserts that it runs on the owning thread. If the last
-// reference is dropped on another thread, `state.inner` is `None`: `WithWaker` sets it, and its `Registration` holds a
-// reference and clears it when dropped on the owning thread.
+// SAFETY: `state` is accessed only through `with_state`, which asserts that it runs on the owning
+// thread. If the last reference is dropped on another thread, `state.inner` is `None`: `WithWaker`
+// sets it, and its `Registration` holds a reference and clears it when dropped on the owning
+// thread.
 unsafe impl Send for TaskWaker {}
 // SAFETY: as for Send.
 unsafe impl Sync for TaskWaker {}
@@ -80,13 +81,15 @@ impl TaskWaker {
         self.remote_queue.owner_thread.is_current()
     }
 
-    /// Runs `f` on the state. `f` must not wake, poll or drop anything that would reenter this function.
+    /// Runs `f` on the state. `f` must not wake, poll or drop anything that would reenter this
+    /// function.
     fn with_state<R>(&self, f: impl FnOnce(&mut WakerState) -> R) -> R {
         assert!(
             self.is_owner_thread(),
             "task state must be accessed on its owning thread"
         );
-        // SAFETY: only the owning thread gets here, and `f` does not reenter, so this is the only reference.
+        // SAFETY: only the owning thread gets here, and `f` does not reenter, so this is the only
+        // reference.
         let state = unsafe { &mut *self.state.get() };
         f(state)
     }
@@ -163,8 +166,8 @@ impl Tasks {
         let table = self.table.borrow();
         let Some(inbox) = &table.inbox else { return };
         for task in inbox.try_iter() {
-            // Clear the flag before waking, so that a later remote wakeup queues the task again. The
-            // swap also acquires the writes of the threads that found the flag set.
+            // Clear the flag before waking, so that a later remote wakeup queues the task again.
+            // The swap also acquires the writes of the threads that found the flag set.
             task.queued.swap(false, Ordering::AcqRel);
             task.wake_local();
         }

@@ -98,8 +98,8 @@ impl ThreadEngine for Epoll {
     }
 
     fn run_shard(thread: &ShardThread, prepared: Arc<Prepared>, main: &Main) -> Result<(), String> {
-        // A busy-polling shard sleeps to let its disk threads run, so bind them to that shard's CPU, as `bind_workers`
-        // does for io_uring's workers.
+        // A busy-polling shard sleeps to let its disk threads run, so bind them to that shard's
+        // CPU, as `bind_workers` does for io_uring's workers.
         let shares_with_workers = thread.poll != PollMode::Park && thread.cpu.is_some();
         let cpus = if shares_with_workers {
             cpu_set(thread.cpu)
@@ -227,8 +227,9 @@ impl Shard {
     }
 }
 
-/// Binds this ring's kernel workers to the shard's CPU, where the shard sleeps to let them run. On another CPU they
-/// could wait several milliseconds behind a spinning thread. Returns false if the kernel rejects the request.
+/// Binds this ring's kernel workers to the shard's CPU, where the shard sleeps to let them run. On
+/// another CPU they could wait several milliseconds behind a spinning thread. Returns false if the
+/// kernel rejects the request.
 fn bind_workers(uring: &IoUring, cpu: usize) -> bool {
     // SAFETY: `cpu_set_t` is a bit array, and all zeros is the empty set.
     let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
@@ -247,8 +248,8 @@ struct RingSetupError {
     error: io::Error,
 }
 
-/// Creates an io_uring for this thread only. Completion work runs when the thread calls `io_uring_enter`, or on any
-/// kernel entry before Linux 6.1.
+/// Creates an io_uring for this thread only. Completion work runs when the thread calls
+/// `io_uring_enter`, or on any kernel entry before Linux 6.1.
 fn make_ring() -> Result<IoUring, RingSetupError> {
     let is_einval = |error: &io::Error| error.raw_os_error() == Some(libc::EINVAL);
     let mut builder = IoUring::builder();

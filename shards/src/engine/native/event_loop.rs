@@ -1,14 +1,16 @@
-//! The event loop: runs ready tasks, polls for I/O and timers, and idles when there is nothing to do.
+//! The event loop: runs ready tasks, polls for I/O and timers, and idles when there is nothing to
+//! do.
 //!
 //! Each iteration has three steps:
-//! 1. Poll each internal task that was ready at the start, plus some that became ready meanwhile, so that a task woken
-//!    by another need not also wait for an I/O poll.
+//! 1. Poll each internal task that was ready at the start, plus some that became ready meanwhile,
+//!    so that a task woken by another need not also wait for an I/O poll.
 //! 2. Poll for I/O.
-//! 3. Poll client tasks for up to [`CLIENT_SLICE_NANOS`]. I/O therefore waits at most that long plus one task poll. An
-//!    internal task woken in this step, such as the WAL writer, gets all requests from the step as one batch.
+//! 3. Poll client tasks for up to [`CLIENT_SLICE_NANOS`]. I/O therefore waits at most that long
+//!    plus one task poll. An internal task woken in this step, such as the WAL writer, gets all
+//!    requests from the step as one batch.
 //!
-//! With io_uring, an I/O poll costs only a few loads if there is nothing to submit or complete; a system call is made
-//! only otherwise, or to sleep. With epoll, every I/O poll is a system call.
+//! With io_uring, an I/O poll costs only a few loads if there is nothing to submit or complete; a
+//! system call is made only otherwise, or to sleep. With epoll, every I/O poll is a system call.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -31,11 +33,12 @@ const DRAIN_MAX: Duration = Duration::from_secs(2);
 /// The minimum number of internal task polls per iteration, as long as such tasks are ready.
 const POLLS_MIN: usize = 64;
 
-/// The minimum number of internal task polls per iteration while client tasks are waiting. It is lower than `POLLS_MIN`
-/// because busy-polling internal tasks are always ready.
+/// The minimum number of internal task polls per iteration while client tasks are waiting. It is
+/// lower than `POLLS_MIN` because busy-polling internal tasks are always ready.
 const POLLS_BEFORE_CLIENTS_MIN: usize = 8;
 
-/// The shard polls for I/O once this many sends are queued. Sending them takes about [`CLIENT_SLICE_NANOS`].
+/// The shard polls for I/O once this many sends are queued. Sending them takes about
+/// [`CLIENT_SLICE_NANOS`].
 const SENDS_MAX: usize = 32;
 
 /// How long after waking a shard defers its socket sends and its wakeups of other shards. The
@@ -65,8 +68,8 @@ pub(super) struct AdaptiveSpin {
 }
 
 impl AdaptiveSpin {
-    /// Returns how long to busy-poll before sleeping, in nanoseconds: `spin`, or 0 if the average gap is longer and
-    /// polling would be wasted.
+    /// Returns how long to busy-poll before sleeping, in nanoseconds: `spin`, or 0 if the average
+    /// gap is longer and polling would be wasted.
     pub(super) fn budget(&self, spin: Duration) -> u64 {
         let spin = u64::try_from(spin.as_nanos()).unwrap_or(u64::MAX);
         if self.usual_gap_nanos.get() > spin {
@@ -112,8 +115,8 @@ impl Shard {
         }
     }
 
-    /// Queues a wakeup of another shard for this thread's next `io_uring_enter`. Returns false if no such call is
-    /// imminent, in which case the caller must wake the other shard itself.
+    /// Queues a wakeup of another shard for this thread's next `io_uring_enter`. Returns false if
+    /// no such call is imminent, in which case the caller must wake the other shard itself.
     pub(super) fn try_defer_wake(other: &Arc<RunQueue>) -> bool {
         let Some(context) = context::try_current() else {
             return false;
@@ -154,7 +157,8 @@ impl Shard {
 
         let mut next = queue.with_local(|local| local.scheduler.pop());
         while let Some(runnable) = next {
-            // Measure how long the task has waited. The task can read that through `scheduling_delay`.
+            // Measure how long the task has waited. The task can read that through
+            // `scheduling_delay`.
             let ready_nanos = runnable.metadata().ready_nanos.load(Ordering::Relaxed);
             let delay = self
                 .inner
@@ -169,7 +173,8 @@ impl Shard {
             let elapsed = self.poll_task(runnable);
             self.inner.scheduling_delay_nanos.set(0);
 
-            // Charge the poll to its flow. Continue unless the slice is used up or many sends are waiting to be submitted.
+            // Charge the poll to its flow. Continue unless the slice is used up or many sends are
+            // waiting to be submitted.
             let now = self.inner.watch.last_poll_end_nanos();
             slice_left_nanos = slice_left_nanos.saturating_sub(elapsed);
             let may_continue =
@@ -200,7 +205,8 @@ impl Shard {
         let inner = &self.inner;
         let elapsed = inner.watch.watch(name, || _ = runnable.run());
 
-        // Submit the deferred sends if the shard has stayed awake for longer than `DEFER_NANOS_MAX`.
+        // Submit the deferred sends if the shard has stayed awake for longer than
+        // `DEFER_NANOS_MAX`.
         if let Some(until) = inner.defers_until_nanos.get()
             && inner.watch.last_poll_end_nanos() > until
         {
@@ -298,8 +304,8 @@ impl Shard {
         !(self.inner.shares_with_workers && self.inner.operations.need_worker(now_nanos))
     }
 
-    /// Busy-polls until a task is ready. Returns false if the shard should sleep instead, because `until` has passed or
-    /// an I/O worker needs the CPU.
+    /// Busy-polls until a task is ready. Returns false if the shard should sleep instead, because
+    /// `until` has passed or an I/O worker needs the CPU.
     fn busy_poll(&self, until: Option<u64>) -> bool {
         let inner = &self.inner;
         let kernel = inner.operations.kernel();
@@ -338,8 +344,8 @@ impl Shard {
             return;
         }
 
-        // Once the sleep flag is set, other threads that publish work wake the shard. Recheck for work that arrived
-        // before that.
+        // Once the sleep flag is set, other threads that publish work wake the shard. Recheck for
+        // work that arrived before that.
         let kernel = inner.operations.kernel();
         if !inner.queue.signal.prepare_sleep() || kernel.has_completions() {
             inner.queue.signal.cancel_sleep();
@@ -358,8 +364,8 @@ impl Shard {
         }
     }
 
-    /// Cancels all tasks and waits briefly for their in-flight operations. Returns false if some remain, in which case
-    /// the caller must leak the memory that the kernel may write to.
+    /// Cancels all tasks and waits briefly for their in-flight operations. Returns false if some
+    /// remain, in which case the caller must leak the memory that the kernel may write to.
     pub(super) fn end(&self) -> bool {
         let inner = &self.inner;
         // Cancel in rounds, because dropping a future may spawn another task.
@@ -396,8 +402,8 @@ impl Shard {
         is_done
     }
 
-    /// Waits up to [`DRAIN_MAX`] until the only operation in flight is the poll on the shard's wakeup eventfd. Returns
-    /// false on timeout.
+    /// Waits up to [`DRAIN_MAX`] until the only operation in flight is the poll on the shard's
+    /// wakeup eventfd. Returns false on timeout.
     fn drain(&self) -> bool {
         let inner = &self.inner;
         let kernel = inner.operations.kernel();
@@ -414,7 +420,8 @@ impl Shard {
                 return false;
             }
 
-            // Ignore tasks woken by other threads: during shutdown they must not keep the shard from sleeping.
+            // Ignore tasks woken by other threads: during shutdown they must not keep the shard
+            // from sleeping.
             let _is_inbox_empty = inner.queue.signal.prepare_sleep();
             if !kernel.has_completions() {
                 kernel.enter_and_wait(Some(left));

@@ -1,4 +1,5 @@
-//! O_DIRECT files on the native executor. Calls without an asynchronous form use the blocking thread.
+//! O_DIRECT files on the native executor. Calls without an asynchronous form use the blocking
+//! thread.
 
 use std::cell::Cell;
 use std::ffi::CString;
@@ -18,7 +19,8 @@ use crate::engine::blocking::Blocking;
 use crate::engine::files::{Descriptor, check_full_write, read_all};
 use crate::engine::{fs_ops, host};
 
-/// The maximum number of attempts for an operation that fails with EINTR or EAGAIN. After that, the error is returned.
+/// The maximum number of attempts for an operation that fails with EINTR or EAGAIN. After that, the
+/// error is returned.
 const ATTEMPTS_MAX: u32 = 16;
 
 /// A file that is open for direct I/O on the native executor.
@@ -28,7 +30,8 @@ pub(crate) struct File {
     operations: Rc<OpTable>,
 }
 
-/// A file descriptor, closed on the blocking thread once no handle or in-flight operation references it.
+/// A file descriptor, closed on the blocking thread once no handle or in-flight operation
+/// references it.
 pub(super) struct OpenFile {
     /// The descriptor, `Some` until dropped.
     fd: Cell<Option<OwnedFd>>,
@@ -98,7 +101,8 @@ impl File {
     }
 
     pub(crate) fn descriptor(&self) -> Descriptor<'_> {
-        // SAFETY: the descriptor stays open while `self.file` exists, and the result borrows `self`.
+        // SAFETY: the descriptor stays open while `self.file` exists, and the result borrows
+        // `self`.
         Descriptor(unsafe { BorrowedFd::borrow_raw(self.file.number) })
     }
 

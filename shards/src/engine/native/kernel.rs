@@ -1,10 +1,11 @@
 //! The I/O backend of a shard: submits operations, collects completions and sleeps.
 //!
-//! An operation is submitted with its id and its [`Op`], whose resources must stay in place until the last
-//! [`Completion`] has been taken. An abandoned operation still produces a completion.
+//! An operation is submitted with its id and its [`Op`], whose resources must stay in place until
+//! the last [`Completion`] has been taken. An abandoned operation still produces a completion.
 //!
 //! - [`uring`]: all I/O goes through io_uring.
-//! - [`epoll`]: for hosts without io_uring. epoll watches sockets, and threads do the file I/O ([`disk`]).
+//! - [`epoll`]: for hosts without io_uring. epoll watches sockets, and threads do the file I/O
+//!   ([`disk`]).
 
 mod disk;
 pub(super) mod epoll;
@@ -44,13 +45,14 @@ macro_rules! dispatch {
 }
 
 impl Kernel {
-    /// Submits an operation. The memory that it references must stay valid until its last completion has been taken.
+    /// Submits an operation. The memory that it references must stay valid until its last
+    /// completion has been taken.
     pub(super) fn begin(&self, number: u64, op: &mut Op) {
         dispatch!(self, kernel => kernel.begin(number, op));
     }
 
-    /// Handles an operation whose future was dropped. Socket waits depend on the peer and are cancelled; other
-    /// operations run to completion.
+    /// Handles an operation whose future was dropped. Socket waits depend on the peer and are
+    /// cancelled; other operations run to completion.
     pub(super) fn abandon(&self, number: u64, op: &Op) {
         if matches!(op, Op::Wait { .. } | Op::Watch { .. }) {
             dispatch!(self, kernel => kernel.cancel(number, op));
@@ -75,8 +77,8 @@ impl Kernel {
         self.ring_for_sockets().map_or(0, Ring::sends)
     }
 
-    /// Returns whether the operation always runs on a worker thread. Other file operations may do so if they would
-    /// block.
+    /// Returns whether the operation always runs on a worker thread. Other file operations may do
+    /// so if they would block.
     pub(super) fn runs_on_worker(&self, op: &Op) -> bool {
         match self {
             Kernel::Uring(_) => matches!(op, Op::Sync { .. } | Op::Open { .. }),
@@ -84,7 +86,8 @@ impl Kernel {
         }
     }
 
-    /// Returns whether a non-blocking poll needs a system call, either to submit operations or to discover completions.
+    /// Returns whether a non-blocking poll needs a system call, either to submit operations or to
+    /// discover completions.
     pub(super) fn needs_syscall(&self) -> bool {
         match self {
             Kernel::Uring(ring) => ring.needs_syscall(),

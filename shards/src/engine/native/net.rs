@@ -56,7 +56,8 @@ impl Socket {
         self.operations.begin(Op::Watch { socket, events })
     }
 
-    /// Waits until the socket is ready for `events`. A socket error is reported by the caller's next system call.
+    /// Waits until the socket is ready for `events`. A socket error is reported by the caller's
+    /// next system call.
     async fn until(&self, events: u32) -> io::Result<()> {
         let finished = self.wait(events).end().await;
         to_io_result(finished.result).map(drop)
@@ -119,15 +120,15 @@ const ENDED: i32 = (libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR) as i32;
 /// A stream's receive state.
 #[derive(Default)]
 struct Arrivals {
-    /// The multishot readiness poll, used when receives do not go through io_uring. It may report data that has already
-    /// been read.
+    /// The multishot readiness poll, used when receives do not go through io_uring. It may report
+    /// data that has already been read.
     watch: Option<InFlightOp>,
     /// Bytes received from the socket that the caller has not read yet.
     received: Vec<u8>,
     /// Whether the last receive emptied the socket.
     is_drained: bool,
-    /// Whether end of stream has been reported. The multishot poll reports it only once, so later reads must query the
-    /// socket directly.
+    /// Whether end of stream has been reported. The multishot poll reports it only once, so later
+    /// reads must query the socket directly.
     has_ended: bool,
 }
 
@@ -385,8 +386,8 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        // An in-flight operation keeps the socket alive after the stream is dropped. Shut it down so that the peer does
-        // not have to wait. This fails if the peer closed first.
+        // An in-flight operation keeps the socket alive after the stream is dropped. Shut it down
+        // so that the peer does not have to wait. This fails if the peer closed first.
         drop(self.shutdown());
     }
 }

@@ -12,11 +12,13 @@ use super::file::OpenFile;
 use super::queue::RunQueue;
 use crate::buf::SharedBuf;
 
-/// An I/O operation. `bytes` is the buffer length as passed to the kernel, and `at` is the file position.
+/// An I/O operation. `bytes` is the buffer length as passed to the kernel, and `at` is the file
+/// position.
 pub(super) enum Op {
     /// A one-shot poll of the socket for `events` (poll(2) bits).
     Wait { socket: Rc<OwnedFd>, events: u32 },
-    /// A multishot poll that reports `events` on the socket until it is cancelled. It may also report other events.
+    /// A multishot poll that reports `events` on the socket until it is cancelled. It may also
+    /// report other events.
     Watch { socket: Rc<OwnedFd>, events: u32 },
     /// Wakes another shard. Supported only by io_uring.
     WakeShard(Arc<RunQueue>),
@@ -44,7 +46,8 @@ pub(super) enum Op {
         at: u64,
         buf: SharedBuf,
         bytes: u32,
-        /// The time at which the write completed, from [`host::now_nanos`](crate::engine::host::now_nanos).
+        /// The time at which the write completed, from
+        /// [`host::now_nanos`](crate::engine::host::now_nanos).
         written_nanos: Box<AtomicU64>,
     },
     /// Opens a file for direct I/O. The result is a descriptor.
@@ -56,7 +59,8 @@ impl Op {
         !matches!(self, Op::Wait { .. } | Op::Watch { .. } | Op::WakeShard(_))
     }
 
-    /// Cleans up a completed operation whose future was dropped. Closes the descriptor of a successful open.
+    /// Cleans up a completed operation whose future was dropped. Closes the descriptor of a
+    /// successful open.
     pub(super) fn forget(self, result: i32) {
         if let Op::Open { .. } = self
             && result >= 0

@@ -132,7 +132,8 @@ impl OpTable {
         self.entries.borrow().len()
     }
 
-    /// Returns whether a worker thread may need a CPU to make progress on this shard's file operations.
+    /// Returns whether a worker thread may need a CPU to make progress on this shard's file
+    /// operations.
     pub(super) fn need_worker(&self, now_nanos: u64) -> bool {
         self.files.need_worker(now_nanos)
     }
@@ -241,8 +242,8 @@ impl Entry {
     }
 }
 
-/// A handle to a submitted operation. If it is dropped early, the table keeps the operation's resources until it
-/// completes, and a socket wait is cancelled.
+/// A handle to a submitted operation. If it is dropped early, the table keeps the operation's
+/// resources until it completes, and a socket wait is cancelled.
 pub(super) struct InFlightOp {
     operations: Rc<OpTable>,
     number: u64,

@@ -1,10 +1,11 @@
-//! A shard's run queue. Internal tasks run in FIFO order, and client tasks are scheduled by [`FairScheduler`].
+//! A shard's run queue. Internal tasks run in FIFO order, and client tasks are scheduled by
+//! [`FairScheduler`].
 //!
-//! On the shard's own thread, a woken task goes into the local queue without locking. From another thread it goes into
-//! the inbox, and the shard is then woken through its [`WakeSignal`].
+//! On the shard's own thread, a woken task goes into the local queue without locking. From another
+//! thread it goes into the inbox, and the shard is then woken through its [`WakeSignal`].
 //!
-//! Invariants: only the owning thread accesses the local queue, runs a task or drops its future. A task woken after
-//! shutdown is leaked.
+//! Invariants: only the owning thread accesses the local queue, runs a task or drops its future. A
+//! task woken after shutdown is leaked.
 
 use std::cell::UnsafeCell;
 use std::collections::VecDeque;
@@ -63,8 +64,8 @@ impl Local {
     }
 }
 
-// SAFETY: `local` is accessed only through `with_local`, which asserts that it runs on the owning thread, and `close`
-// empties it on that thread. The other fields are thread-safe.
+// SAFETY: `local` is accessed only through `with_local`, which asserts that it runs on the owning
+// thread, and `close` empties it on that thread. The other fields are thread-safe.
 unsafe impl Send for RunQueue {}
 // SAFETY: as for Send.
 unsafe impl Sync for RunQueue {}
@@ -86,7 +87,8 @@ impl RunQueue {
             self.owner_thread.is_current(),
             "the run queue must be accessed on its owning thread"
         );
-        // SAFETY: only the owning thread gets here, and `f` does not reenter, so this is the only reference.
+        // SAFETY: only the owning thread gets here, and `f` does not reenter, so this is the only
+        // reference.
         let local = unsafe { &mut *self.local.get() };
         f(local)
     }
@@ -98,15 +100,16 @@ impl RunQueue {
 
     /// Schedules a task. May be called from any thread.
     ///
-    /// This is a plain function, because with a capturing closure async-task takes and drops an extra reference on each
-    /// wakeup.
+    /// This is a plain function, because with a capturing closure async-task takes and drops an
+    /// extra reference on each wakeup.
     pub(super) fn schedule(runnable: Runnable) {
         let queue = &runnable.metadata().queue;
         if !queue.owner_thread.is_current() {
             return Arc::clone(queue).post(runnable);
         }
 
-        // SAFETY: the task keeps its queue alive, and no other thread can free the task while it is queued here.
+        // SAFETY: the task keeps its queue alive, and no other thread can free the task while it is
+        // queued here.
         let queue = unsafe { &*Arc::as_ptr(queue) };
         queue.with_local(|local| {
             // A task that is woken after shutdown is leaked.

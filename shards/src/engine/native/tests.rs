@@ -1,5 +1,5 @@
-//! Tests of internals that the public API hides: cancellation, and resources held until completion. They run on both
-//! io_uring and epoll.
+//! Tests of internals that the public API hides: cancellation, and resources held until completion.
+//! They run on both io_uring and epoll.
 
 use std::future::{Future, poll_fn};
 use std::net::SocketAddr;

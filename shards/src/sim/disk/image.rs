@@ -1,13 +1,15 @@
-//! A simulated file's contents in two versions: as programs see them, and as they would be after a power loss.
+//! A simulated file's contents in two versions: as programs see them, and as they would be after a
+//! power loss.
 //!
-//! A change (a completed write or a truncation) is visible immediately, and stays in `unsynced` until a later-submitted
-//! sync covers it. Each change carries the disk's sequence number, and each durable block records the number of its
-//! change. So an older change that survives a power loss never overwrites a newer durable one.
+//! A change (a completed write or a truncation) is visible immediately, and stays in `unsynced`
+//! until a later-submitted sync covers it. Each change carries the disk's sequence number, and each
+//! durable block records the number of its change. So an older change that survives a power loss
+//! never overwrites a newer durable one.
 //!
-//! On a power loss, each unsynced change is independently lost, kept, or torn at block or sector granularity.
-//! Overlapping changes are applied in completion order, because the device cache is coherent. A block torn between
-//! sectors may become unreadable until it is rewritten. It may also become readable again, with the written data, after
-//! another power loss.
+//! On a power loss, each unsynced change is independently lost, kept, or torn at block or sector
+//! granularity. Overlapping changes are applied in completion order, because the device cache is
+//! coherent. A block torn between sectors may become unreadable until it is rewritten. It may also
+//! become readable again, with the written data, after another power loss.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,8 +72,8 @@ enum Change {
 #[derive(Clone, Debug)]
 struct Unsynced {
     seq: u64,
-    /// Whether a sync that covered this change failed. The kernel has then dropped the pages, and no later sync covers
-    /// it.
+    /// Whether a sync that covered this change failed. The kernel has then dropped the pages, and
+    /// no later sync covers it.
     abandoned: bool,
     change: Change,
 }
@@ -148,8 +150,8 @@ impl FileImage {
         (end - from - present) * BLOCK_BYTES as u64
     }
 
-    /// Reads the visible contents. The result is short only at the end of the file, and `None` if a block is
-    /// unreadable.
+    /// Reads the visible contents. The result is short only at the end of the file, and `None` if a
+    /// block is unreadable.
     pub(crate) fn read(&self, pos: u64, len: usize) -> Option<Vec<u8>> {
         let end = self.view_bytes.min(pos.saturating_add(len as u64));
         if pos >= end {
@@ -260,7 +262,8 @@ impl FileImage {
         }
     }
 
-    /// Simulates a failed sync. The changes that it covered may survive a power loss, but can never be made durable.
+    /// Simulates a failed sync. The changes that it covered may survive a power loss, but can never
+    /// be made durable.
     pub(crate) fn abandon(&mut self, covered: u64) {
         for unsynced in &mut self.unsynced {
             unsynced.abandoned |= unsynced.seq <= covered;
@@ -323,8 +326,8 @@ impl FileImage {
         self.durable_bytes_seq = seq;
     }
 
-    /// Returns the contiguous ranges of durable blocks that no later unsynced change touches. Holes and zero blocks end
-    /// a range.
+    /// Returns the contiguous ranges of durable blocks that no later unsynced change touches. Holes
+    /// and zero blocks end a range.
     pub(crate) fn durable_extents(&self) -> Vec<Vec<u8>> {
         // An unsynced truncation may remove everything beyond its length.
         let mut end = self.durable_bytes.div_ceil(BLOCK_BYTES as u64);
@@ -358,7 +361,8 @@ impl FileImage {
         runs
     }
 
-    /// Returns whether an unsynced write that is newer than the change `seq` covers the block at `index`.
+    /// Returns whether an unsynced write that is newer than the change `seq` covers the block at
+    /// `index`.
     fn has_unsynced_write(&self, index: u64, seq: u64) -> bool {
         self.unsynced.iter().any(|unsynced| match &unsynced.change {
             Change::Write { first, blocks, .. } => {
@@ -368,8 +372,8 @@ impl FileImage {
         })
     }
 
-    /// Applies a power loss. Each unsynced change gets a random outcome, and the resulting durable contents become the
-    /// visible ones.
+    /// Applies a power loss. Each unsynced change gets a random outcome, and the resulting durable
+    /// contents become the visible ones.
     pub(crate) fn cut(&mut self, rng: &mut Rng) {
         self.recover_weak_blocks(rng);
 
@@ -472,8 +476,8 @@ impl FileImage {
         }
     }
 
-    /// Injects silent corruption by flipping the `mask` bits at `offset`. Returns false if `offset` is beyond the end
-    /// of the file.
+    /// Injects silent corruption by flipping the `mask` bits at `offset`. Returns false if `offset`
+    /// is beyond the end of the file.
     pub(crate) fn corrupt(&mut self, offset: u64, mask: u8) -> bool {
         if offset >= self.view_bytes {
             return false;
@@ -508,7 +512,8 @@ impl FileImage {
         }
     }
 
-    /// Silently replaces the contents of the block at `offset`. Returns false if that is beyond the end of the file.
+    /// Silently replaces the contents of the block at `offset`. Returns false if that is beyond the
+    /// end of the file.
     pub(crate) fn restore(&mut self, offset: u64, bytes: &[u8]) -> bool {
         if offset >= self.view_bytes {
             return false;
@@ -531,8 +536,8 @@ impl FileImage {
     }
 }
 
-/// Simulates a torn write: returns `old` with random sectors replaced from `new`. The result is sometimes unreadable,
-/// as torn blocks are on some disks.
+/// Simulates a torn write: returns `old` with random sectors replaced from `new`. The result is
+/// sometimes unreadable, as torn blocks are on some disks.
 fn tear(old: Option<&Block>, new: &Block, rng: &mut Rng) -> Block {
     let Some(mut bytes) = Block::to_bytes(old) else {
         return Block::Unreadable;

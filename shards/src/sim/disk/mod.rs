@@ -29,8 +29,8 @@ use super::rng::Rng;
 use super::world::ProcessId;
 use crate::dir::Entry;
 
-/// Number of unlinks between two garbage collections of unreachable files. With more files than this, the file count is
-/// used instead, which keeps the amortized cost low.
+/// Number of unlinks between two garbage collections of unreachable files. With more files than
+/// this, the file count is used instead, which keeps the amortized cost low.
 const GARBAGE_MAX: usize = 64;
 
 /// The pseudo process that performs the operations left in flight by a dead process.
@@ -67,7 +67,8 @@ struct File {
 }
 
 impl File {
-    /// Returns the space used. An unlinked file's space is free once it is closed, even if the unlink is not durable.
+    /// Returns the space used. An unlinked file's space is free once it is closed, even if the
+    /// unlink is not durable.
     fn used_bytes(&self) -> u64 {
         if self.named || self.descriptors > 0 {
             self.image.allocated_bytes()
@@ -87,7 +88,8 @@ pub(crate) struct Disk {
     locks: BTreeMap<Ino, Fd>,
     next_ino: Ino,
     next_fd: Fd,
-    /// The sequence number of the last applied change. A sync covers the changes up to the value at its submission.
+    /// The sequence number of the last applied change. A sync covers the changes up to the value at
+    /// its submission.
     seq: u64,
     capacity_bytes: u64,
     used_bytes: u64,
@@ -125,8 +127,8 @@ impl Disk {
         self.capacity_bytes = bytes;
     }
 
-    /// Replaces all files with those of `other`. Descriptor numbers are not reused, so closing an old one later has no
-    /// effect.
+    /// Replaces all files with those of `other`. Descriptor numbers are not reused, so closing an
+    /// old one later has no effect.
     pub(crate) fn replace_with(&mut self, other: Disk) {
         *self = Disk {
             next_fd: self.next_fd,
@@ -544,7 +546,8 @@ impl Disk {
         self.files.get_mut(&ino).map(|file| visit(&mut file.image))
     }
 
-    /// Returns whether `visit` accepts any contiguous byte range that would survive a power loss now.
+    /// Returns whether `visit` accepts any contiguous byte range that would survive a power loss
+    /// now.
     pub(crate) fn any_durable_extent(&self, mut visit: impl FnMut(&[u8]) -> bool) -> bool {
         let durable = self.names.durable_files().into_iter();
         let mut files = durable.filter_map(|ino| self.files.get(&ino));

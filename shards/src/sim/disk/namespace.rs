@@ -1,9 +1,10 @@
 //! The simulated directory tree, in a visible and a durable version.
 //!
-//! A creation, rename or removal is visible immediately, but is durable only once a later-submitted sync of its
-//! directory covers it. Until then, a power loss keeps or loses it independently of earlier changes. A rename is
-//! atomic, because file systems journal it as one change; a rename between directories needs a sync of both. Syncing a
-//! file does not make its directory entry durable.
+//! A creation, rename or removal is visible immediately, but is durable only once a later-submitted
+//! sync of its directory covers it. Until then, a power loss keeps or loses it independently of
+//! earlier changes. A rename is atomic, because file systems journal it as one change; a rename
+//! between directories needs a sync of both. Syncing a file does not make its directory entry
+//! durable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -99,8 +100,8 @@ pub(crate) fn error(errno: Errno) -> io::Error {
     io::Error::from_raw_os_error(errno.raw_os_error())
 }
 
-/// Splits a path into its components. Relative paths also start at the root, which is every simulated process's working
-/// directory.
+/// Splits a path into its components. Relative paths also start at the root, which is every
+/// simulated process's working directory.
 fn components(path: &Path) -> io::Result<Vec<&str>> {
     let mut names = Vec::new();
     for component in path.components() {
@@ -253,7 +254,8 @@ impl Namespace {
         Ok(EntryName { dir, name })
     }
 
-    /// Checks the rules of rename(2): a file may replace a file, and a directory may replace an empty directory.
+    /// Checks the rules of rename(2): a file may replace a file, and a directory may replace an
+    /// empty directory.
     fn check_replaceable(&self, replaced: Ino, replacement: Ino) -> io::Result<()> {
         match self.dirs.get(&replaced) {
             None if self.is_dir(replacement) => Err(error(Errno::NOTDIR)),
@@ -263,8 +265,9 @@ impl Namespace {
         }
     }
 
-    /// Makes the changes to `dir` up to and including `covered` durable. Earlier changes to the same name become
-    /// durable too, because a journal never holds a later change without the earlier one.
+    /// Makes the changes to `dir` up to and including `covered` durable. Earlier changes to the
+    /// same name become durable too, because a journal never holds a later change without the
+    /// earlier one.
     pub(crate) fn sync(&mut self, dir: Ino, covered: u64) {
         let Some(dir_changes) = self.by_dir.get_mut(&dir) else {
             return;
@@ -301,8 +304,8 @@ impl Namespace {
         }
     }
 
-    /// Applies a power loss. Each unsynced change is randomly kept or lost, and the resulting durable tree becomes the
-    /// visible one.
+    /// Applies a power loss. Each unsynced change is randomly kept or lost, and the resulting
+    /// durable tree becomes the visible one.
     pub(crate) fn cut(&mut self, rng: &mut Rng) {
         self.by_dir.clear();
         for unsynced in std::mem::take(&mut self.unsynced).into_values() {
@@ -345,7 +348,8 @@ impl Namespace {
         }
     }
 
-    /// Returns all inodes that are linked now, could be linked after a power loss, or have an unsynced unlink.
+    /// Returns all inodes that are linked now, could be linked after a power loss, or have an
+    /// unsynced unlink.
     pub(crate) fn reachable(&self) -> BTreeSet<Ino> {
         let mut reached = BTreeSet::from([ROOT]);
         for unsynced in self.unsynced.values() {

@@ -61,8 +61,8 @@ pub(crate) enum Op {
         data: Bytes,
         then_sync: bool,
     },
-    /// A file sync that covers the changes up to `covers`, the disk's sequence number at submission. With `only`, it
-    /// covers just the change with that sequence number.
+    /// A file sync that covers the changes up to `covers`, the disk's sequence number at
+    /// submission. With `only`, it covers just the change with that sequence number.
     Sync {
         fd: Fd,
         covers: u64,
@@ -177,7 +177,8 @@ impl Op {
         }
     }
 
-    /// Returns whether the operation modifies the disk, and so matters if it completes after its process has exited.
+    /// Returns whether the operation modifies the disk, and so matters if it completes after its
+    /// process has exited.
     pub(crate) fn changes_the_disk(&self) -> bool {
         match self.kind() {
             IoKind::Open => matches!(

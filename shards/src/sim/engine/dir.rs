@@ -82,8 +82,8 @@ async fn sync_file(path: &Path) -> io::Result<()> {
     File::open(path, false, true).await?.sync().await
 }
 
-/// Syncs the files and all directories above them. Unlike syncfs, it covers nothing else, so that no caller can come to
-/// depend on that.
+/// Syncs the files and all directories above them. Unlike syncfs, it covers nothing else, so that
+/// no caller can come to depend on that.
 pub(crate) async fn sync_files(files: &[PathBuf]) -> io::Result<()> {
     try_join_all(files.iter().map(PathBuf::as_path).map(sync_file)).await?;
     let parents = files.iter().flat_map(|path| path.ancestors().skip(1));

@@ -78,7 +78,8 @@ impl Shard {
         }
     }
 
-    /// Unwinds to the simulation's loop, which then terminates the process as if it had been killed.
+    /// Unwinds to the simulation's loop, which then terminates the process as if it had been
+    /// killed.
     pub(crate) fn fatal(&self, reason: &str) -> ! {
         ProcessEnds::unwind(reason)
     }

@@ -1,5 +1,6 @@
-//! Simulated staging memory, which survives a process kill. A power loss destroys it, unless its directory is on the
-//! disk; then each page keeps either its current or its previous contents. Writes take no time and never fail.
+//! Simulated staging memory, which survives a process kill. A power loss destroys it, unless its
+//! directory is on the disk; then each page keeps either its current or its previous contents.
+//! Writes take no time and never fail.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -56,8 +57,8 @@ impl Staged {
         self.shard.shared.world(|world| {
             let now = world.now();
             world.trace.step(TraceKind::StagingWrite, now, at as u64);
-            // Once the staging file is unlinked, the process may still write to it, but no other process can see the
-            // data.
+            // Once the staging file is unlinked, the process may still write to it, but no other
+            // process can see the data.
             if let Some(memory) = world
                 .machine(self.shard.machine)
                 .staging

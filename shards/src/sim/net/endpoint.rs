@@ -121,7 +121,8 @@ impl SocketEnd {
         Some(segment)
     }
 
-    /// Drops a random suffix of the outgoing segments: those that had not left the machine when it lost power.
+    /// Drops a random suffix of the outgoing segments: those that had not left the machine when it
+    /// lost power.
     pub(super) fn drop_unsent_suffix(&mut self, rng: &mut Rng) {
         let kept = rng.index(self.out.len() + 1);
         self.out.truncate(kept);

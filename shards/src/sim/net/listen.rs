@@ -72,7 +72,8 @@ impl Net {
 }
 
 impl World {
-    /// Returns the machine that `ip` refers to on the machine `from`. The first machine has all unassigned addresses.
+    /// Returns the machine that `ip` refers to on the machine `from`. The first machine has all
+    /// unassigned addresses.
     fn route(&self, from: MachineId, ip: IpAddr) -> MachineId {
         if ip.is_loopback() || ip.is_unspecified() {
             return from;

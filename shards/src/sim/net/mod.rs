@@ -1,9 +1,9 @@
 //! The simulated network: TCP connections as byte streams, without packets.
 //!
-//! Written data travels in ordered segments, each with a random delay, and waits in the peer's inbox until it is read.
-//! Each direction buffers at most `BUFFERED_BYTES_MAX` bytes, in flight and in the inbox; then the writer blocks.
-//! Segments in a partitioned direction are held until the partition heals. Invariant: bytes arrive in order, at most
-//! once, and unmodified.
+//! Written data travels in ordered segments, each with a random delay, and waits in the peer's
+//! inbox until it is read. Each direction buffers at most `BUFFERED_BYTES_MAX` bytes, in flight and
+//! in the inbox; then the writer blocks. Segments in a partitioned direction are held until the
+//! partition heals. Invariant: bytes arrive in order, at most once, and unmodified.
 
 mod endpoint;
 mod listen;
@@ -51,7 +51,8 @@ const RESET_AFTER_POWER_ON_MS: Range<u64> = 0..1_000;
 /// The network traffic of one machine's processes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Traffic {
-    /// Completed socket writes. A request or response is one, but several that are written together also count as one.
+    /// Completed socket writes. A request or response is one, but several that are written together
+    /// also count as one.
     pub messages_sent: u64,
     /// Bytes written to sockets.
     pub bytes_sent: u64,
@@ -86,7 +87,8 @@ pub(crate) enum NetEvent {
     ConnectResult { conn: ConnId, refused: bool },
     /// A connection attempt times out.
     OpenTimeout { conn: ConnId },
-    /// The peer of `lost_side` discovers that the connection no longer exists, because that side's machine lost power.
+    /// The peer of `lost_side` discovers that the connection no longer exists, because that side's
+    /// machine lost power.
     Forgotten { conn: ConnId, lost_side: Side },
 }
 
@@ -161,7 +163,8 @@ fn contains_any(pairs: &BTreeSet<(Party, Party)>, from: [Party; 2], to: [Party; 
 }
 
 impl Net {
-    /// Returns whether a network partition blocks the direction from any party in `from` to any in `to`.
+    /// Returns whether a network partition blocks the direction from any party in `from` to any in
+    /// `to`.
     fn is_split(&self, from: [Party; 2], to: [Party; 2]) -> bool {
         contains_any(&self.splits, from, to)
     }
@@ -311,7 +314,8 @@ impl World {
         }
     }
 
-    /// Returns whether this side's process is still running. Sockets of an exited process do nothing.
+    /// Returns whether this side's process is still running. Sockets of an exited process do
+    /// nothing.
     fn net_end_is_live(&self, conn: ConnId, side: Side) -> bool {
         let state = self.net.conns.get(&conn);
         state.is_some_and(|state| self.is_alive(state.ends[side].process))
@@ -361,8 +365,8 @@ impl World {
         Poll::Pending
     }
 
-    /// Writes a prefix of `bytes` that fits the buffer, and returns its length. `is_last` says that `bytes` is the
-    /// last buffer of a vectored write.
+    /// Writes a prefix of `bytes` that fits the buffer, and returns its length. `is_last` says that
+    /// `bytes` is the last buffer of a vectored write.
     pub(crate) fn net_write(
         &mut self,
         conn: ConnId,
@@ -481,7 +485,8 @@ impl World {
         Ok(state.ends[side].addr)
     }
 
-    /// Closes the sockets of an exiting process. After a power loss, peers notice only once the power is back.
+    /// Closes the sockets of an exiting process. After a power loss, peers notice only once the
+    /// power is back.
     pub(crate) fn net_process_ends(&mut self, process: ProcessId, power_fails: bool) {
         let listeners = self
             .net
@@ -535,7 +540,8 @@ impl World {
         self.after(delay, Event::Net(NetEvent::Forgotten { conn, lost_side }));
     }
 
-    /// Resets the connections that a machine had before it lost power, and retries the attempts to connect to it.
+    /// Resets the connections that a machine had before it lost power, and retries the attempts to
+    /// connect to it.
     pub(crate) fn net_power_returns(&mut self, machine: MachineId) {
         let lost = self.net.ends_where(|end| end.machine == Some(machine));
         for (conn, side) in lost {

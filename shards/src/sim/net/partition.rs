@@ -32,15 +32,16 @@ impl Network {
         Network { shared }
     }
 
-    /// Blocks delivery from `from` to `to`, and new connections between them, until healed. Data sent meanwhile is
-    /// delayed, as with TCP retransmission, and neither side is notified.
+    /// Blocks delivery from `from` to `to`, and new connections between them, until healed. Data
+    /// sent meanwhile is delayed, as with TCP retransmission, and neither side is notified.
     pub fn split(&self, from: Party, to: Party) {
         self.shared
             .world(|world| world.net.splits.insert((from, to)));
     }
 
-    /// Blocks the connections that `client` has opened or opens to `server` until healed, like a firewall rule that drops
-    /// packets to the server's ports. Connections in the opposite direction keep working.
+    /// Blocks the connections that `client` has opened or opens to `server` until healed, like a
+    /// firewall rule that drops packets to the server's ports. Connections in the opposite
+    /// direction keep working.
     pub fn block_connections(&self, client: Party, server: MachineId) {
         let pair = (client, Party::Machine(server));
         self.shared.world(|world| world.net.firewall.insert(pair));
@@ -77,7 +78,8 @@ impl Network {
         self.shared.world(|world| world.net_reset_between(a, b));
     }
 
-    /// Sets the delivery delays from one machine, or the clients, to another. `None` restores the general range.
+    /// Sets the delivery delays from one machine, or the clients, to another. `None` restores the
+    /// general range.
     ///
     /// # Panics
     /// If a party is a process, or the range is empty.

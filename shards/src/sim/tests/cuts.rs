@@ -1,4 +1,5 @@
-//! Tests of crashes injected at a chosen operation, using a small log that must survive all of them.
+//! Tests of crashes injected at a chosen operation, using a small log that must survive all of
+//! them.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -75,7 +76,8 @@ fn power_cut_can_fall_between_write_and_sync() {
     assert_eq!(kept, [true; 2]);
 }
 
-/// Appends ten blocks to a log, each filled with its number. `acknowledged` counts the blocks reported as durable.
+/// Appends ten blocks to a log, each filled with its number. `acknowledged` counts the blocks
+/// reported as durable.
 async fn append_all(acknowledged: Rc<Cell<u8>>) {
     let options = OpenOptions {
         create_new: true,
@@ -114,8 +116,8 @@ async fn recovered(file: &File) -> u8 {
     10
 }
 
-/// Runs the log with a crash at the `nth` operation. Returns the numbers of acknowledged and surviving blocks, or
-/// `None` if the log finished before the crash.
+/// Runs the log with a crash at the `nth` operation. Returns the numbers of acknowledged and
+/// surviving blocks, or `None` if the log finished before the crash.
 fn acknowledged_and_surviving(
     seed: u64,
     nth: u64,

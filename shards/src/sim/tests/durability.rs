@@ -203,8 +203,8 @@ fn unsynced_size_and_data_survive_independently() {
         let sectors = sectors(&sim)?;
         Some((sectors.len() / 8, sectors.get(8).copied()))
     });
-    // If the new file size survives the power loss without the data, the added blocks read as zeros. The file may also
-    // keep only part of its growth.
+    // If the new file size survives the power loss without the data, the added blocks read as
+    // zeros. The file may also keep only part of its growth.
     for outcome in [(1, None), (2, Some(2)), (3, Some(0)), (3, Some(2))] {
         assert!(seen.contains_key(&Some(outcome)), "{outcome:?} in {seen:?}");
     }

@@ -127,7 +127,8 @@ fn kill_stops_process_and_drops_futures_in_shard_context() {
     impl Drop for OnDrop {
         fn drop(&mut self) {
             assert!(in_shard());
-            // This destructor runs after the process was killed. The calls below must neither panic nor have an effect.
+            // This destructor runs after the process was killed. The calls below must neither panic
+            // nor have an effect.
             spawn("too late", async { panic!("never polled") }).detach();
             let _ = (now(), crate::random_u64());
             self.0.set(self.0.get() + 1);

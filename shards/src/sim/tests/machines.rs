@@ -41,7 +41,8 @@ fn run_on<T: 'static>(
     output.take().expect("the process returned")
 }
 
-/// Starts a server that responds to each byte with its machine's number. Returns it with a count of those bytes.
+/// Starts a server that responds to each byte with its machine's number. Returns it with a count of
+/// those bytes.
 fn boot_server(sim: &mut Simulation, on: &Machine) -> (Process, Rc<Cell<u32>>) {
     let received = Rc::new(Cell::new(0));
     let count = Rc::clone(&received);

@@ -1,7 +1,8 @@
-//! Converts the OpenMetrics text of `/metrics` to OTLP metrics, so that both always have the same series.
+//! Converts the OpenMetrics text of `/metrics` to OTLP metrics, so that both always have the same
+//! series.
 //!
-//! Names and labels stay as they are. A counter becomes a cumulative monotonic sum, a histogram a cumulative histogram
-//! with explicit bounds, and everything else a gauge.
+//! Names and labels stay as they are. A counter becomes a cumulative monotonic sum, a histogram a
+//! cumulative histogram with explicit bounds, and everything else a gauge.
 
 use serde_json::{Value, json};
 
@@ -72,7 +73,8 @@ impl<'a> Family<'a> {
     }
 }
 
-/// Converts `text`, and calls `send` with each batch of OTLP `Metric`s until it fails. Times are Unix nanoseconds.
+/// Converts `text`, and calls `send` with each batch of OTLP `Metric`s until it fails. Times are
+/// Unix nanoseconds.
 pub(super) fn for_each_batch(
     text: &str,
     start_ns: u64,

@@ -1,8 +1,9 @@
 //! The OpenTelemetry exporter: metrics and request spans, as OTLP/HTTP with JSON bodies.
 //!
-//! It runs on a thread of its own, one request at a time, and holds no lock while it waits for the collector. Nothing
-//! is retried: metrics are cumulative, so the next export replaces a failed one, and failed spans are counted and
-//! dropped. Requests wait for export in each shard's bounded queue (see [`TracePolicy`]).
+//! It runs on a thread of its own, one request at a time, and holds no lock while it waits for the
+//! collector. Nothing is retried: metrics are cumulative, so the next export replaces a failed one,
+//! and failed spans are counted and dropped. Requests wait for export in each shard's bounded queue
+//! (see [`TracePolicy`]).
 
 mod metrics;
 mod spans;
@@ -41,7 +42,8 @@ pub struct OtlpConfig {
     pub metrics_interval: Duration,
     /// The rule that selects the requests to export as spans.
     pub trace_policy: TracePolicy,
-    /// The resource attributes that identify this broker, in addition to `service.name` and `service.version`.
+    /// The resource attributes that identify this broker, in addition to `service.name` and
+    /// `service.version`.
     pub resource: Vec<(&'static str, String)>,
 }
 
@@ -73,8 +75,8 @@ struct Worker {
 }
 
 impl OtlpExporter {
-    /// Starts exporting the state that is reported through `status`. Call it after [`StatusHandle::set_serving`], or no
-    /// request is traced.
+    /// Starts exporting the state that is reported through `status`. Call it after
+    /// [`StatusHandle::set_serving`], or no request is traced.
     ///
     /// # Errors
     /// The thread cannot be spawned.
@@ -181,8 +183,8 @@ impl Worker {
         })
     }
 
-    /// Sends each shard's queued requests. After a failure the remaining shards' requests are dropped, so that a stalled
-    /// collector costs one timeout.
+    /// Sends each shard's queued requests. After a failure the remaining shards' requests are
+    /// dropped, so that a stalled collector costs one timeout.
     fn export_spans(&self) -> Result<(), String> {
         let Some(serving) = self.state.serving() else {
             return Ok(());

@@ -1,4 +1,5 @@
-//! Converts a request's stage times to a trace: one span for the request, with a child for each stage.
+//! Converts a request's stage times to a trace: one span for the request, with a child for each
+//! stage.
 
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ const CLIENT_CHARS_MAX: usize = 256;
 
 /// Returns the OTLP `Span`s of a request, the parent first.
 ///
-/// Only durations are recorded, so the children are placed one after another, in processing order. A stage that the
-/// request entered twice, such as `cross_shard`, is one span.
+/// Only durations are recorded, so the children are placed one after another, in processing order.
+/// A stage that the request entered twice, such as `cross_shard`, is one span.
 pub(super) fn of_request(shard: ShardId, request: &SlowRequest, threshold: Duration) -> Vec<Value> {
     let trace_id = format!("{:032x}", u128::from_le_bytes(random_bytes()));
     let span = |name: &str, kind: u8, start_ns: u64, duration_ns: u64| {

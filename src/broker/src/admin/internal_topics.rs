@@ -1,4 +1,5 @@
-//! The internal topics that hold coordinator state. Each is created on the first FindCoordinator request for it.
+//! The internal topics that hold coordinator state. Each is created on the first FindCoordinator
+//! request for it.
 
 use std::time::Duration;
 
@@ -33,7 +34,8 @@ impl Broker {
         ensure(self, GroupCoordinatorShard::TOPIC).await
     }
 
-    /// Creates `__transaction_state` if it does not exist, which starts the transaction coordinators.
+    /// Creates `__transaction_state` if it does not exist, which starts the transaction
+    /// coordinators.
     pub async fn ensure_transaction_coordinators(&self) -> Result<(), BrokerError> {
         ensure(self, TransactionCoordinatorShard::TOPIC).await
     }
@@ -57,8 +59,8 @@ pub(super) fn internal_topic(topic: &InternalTopic, settings: &BrokerSettings) -
     }
 }
 
-/// Creates the topic if it does not exist. On return, every shard of a standalone broker knows the topic. A cluster
-/// node's metadata may still lack it.
+/// Creates the topic if it does not exist. On return, every shard of a standalone broker knows the
+/// topic. A cluster node's metadata may still lack it.
 async fn ensure(broker: &Broker, definition: &'static InternalTopic) -> Result<(), BrokerError> {
     if broker.image().topic(definition.name).is_some() {
         return Ok(());

@@ -38,7 +38,8 @@ pub type ConfigOutcome = (ConfigResource, Result<(), BrokerError>);
 /// A resource with its configuration entries.
 type Described = (ConfigResource, Result<Vec<ConfigEntry>, BrokerError>);
 
-/// Waits at most `wait_max` for the controller. A change that has started still completes after the timeout.
+/// Waits at most `wait_max` for the controller. A change that has started still completes after the
+/// timeout.
 async fn within<T>(
     wait_max: Duration,
     requested: impl Future<Output = Result<T, BrokerError>>,
@@ -48,7 +49,8 @@ async fn within<T>(
         .unwrap_or(Err(BrokerError::RequestTimedOut))
 }
 
-/// Converts the controller's per-item results. If the request failed as a whole, each of `keys` gets that error.
+/// Converts the controller's per-item results. If the request failed as a whole, each of `keys`
+/// gets that error.
 async fn item_results<K, T>(
     keys: BTreeSet<K>,
     response: Result<ItemResults<K, T>, BrokerError>,
@@ -102,8 +104,8 @@ impl Broker {
         state.replicas.iter().any(|id| self.inner.nodes.has(*id))
     }
 
-    /// Creates topics. Returns once they are durable and known to all shards. A name that is repeated in the request
-    /// gets one result.
+    /// Creates topics. Returns once they are durable and known to all shards. A name that is
+    /// repeated in the request gets one result.
     pub fn create_topics(
         &self,
         topics: Vec<CreateTopic>,
@@ -125,8 +127,8 @@ impl Broker {
         })
     }
 
-    /// Auto-creates topics for a Metadata request if `auto.create.topics.enable` is set. Returns one result per name;
-    /// created topics are then in the metadata image.
+    /// Auto-creates topics for a Metadata request if `auto.create.topics.enable` is set. Returns
+    /// one result per name; created topics are then in the metadata image.
     pub async fn auto_create_topics(
         &self,
         names: Vec<Arc<str>>,
@@ -188,8 +190,8 @@ impl Broker {
         names.into_iter().map(outcome).collect_yielding().await
     }
 
-    /// Deletes topics. Returns once the deletion is durable and every owning shard has stopped the partitions. A name
-    /// or ID that is repeated in the request gets one result.
+    /// Deletes topics. Returns once the deletion is durable and every owning shard has stopped the
+    /// partitions. A name or ID that is repeated in the request gets one result.
     pub fn delete_topics(
         &self,
         keys: Vec<TopicKey>,
@@ -254,7 +256,8 @@ impl Broker {
         validate_only: bool,
     ) -> LocalBoxFuture<'_, Vec<ConfigOutcome>> {
         Box::pin(async move {
-            // A change to a cluster link may stand for an action on the link. Run those actions here, and collect the other changes.
+            // A change to a cluster link may stand for an action on the link. Run those actions
+            // here, and collect the other changes.
             let mut outcomes = Vec::new();
             let mut others = Vec::new();
             let mut work = YieldBudget::default();
@@ -348,8 +351,8 @@ impl Broker {
         }
     }
 
-    /// Adapts the process-wide configuration `entries` to broker `id` by substituting the per-shard values. When queried on
-    /// its own port, a shard describes only itself, as a Kafka broker does.
+    /// Adapts the process-wide configuration `entries` to broker `id` by substituting the per-shard
+    /// values. When queried on its own port, a shard describes only itself, as a Kafka broker does.
     fn of_node(
         &self,
         id: i32,

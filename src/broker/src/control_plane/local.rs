@@ -1,8 +1,10 @@
-//! A standalone broker's control plane: decides metadata changes on shard 0, writes them to its WAL and publishes them.
+//! A standalone broker's control plane: decides metadata changes on shard 0, writes them to its WAL
+//! and publishes them.
 //!
-//! Changes run one at a time; the next waits while one is being written or published. The response is sent once the
-//! change is durable and every shard has applied it. A caller that is cancelled or times out does not stop the change,
-//! because shard 0 always finishes a request that it has received.
+//! Changes run one at a time; the next waits while one is being written or published. The response
+//! is sent once the change is durable and every shard has applied it. A caller that is cancelled or
+//! times out does not stop the change, because shard 0 always finishes a request that it has
+//! received.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -23,8 +25,8 @@ use crate::remote::read_only;
 use crate::replica_manager::LogDrops;
 use crate::{BrokerError, ControlPlane};
 
-/// The most items (topics, configuration entries, ACLs) in a request that is processed directly on shard 0. Larger
-/// requests go to a worker thread, because they could delay shard 0's other work.
+/// The most items (topics, configuration entries, ACLs) in a request that is processed directly on
+/// shard 0. Larger requests go to a worker thread, because they could delay shard 0's other work.
 const INLINE_ITEMS_MAX: usize = 64;
 
 /// A standalone broker's controller and its request queue.
@@ -38,7 +40,8 @@ pub(crate) struct LocalControlPlane {
 }
 
 impl LocalControlPlane {
-    /// Creates a controller with the recovered `metadata`, and makes it the control plane of shard 0's `broker`.
+    /// Creates a controller with the recovered `metadata`, and makes it the control plane of shard
+    /// 0's `broker`.
     pub(crate) fn start(broker: &Rc<BrokerShard>, metadata: MetadataState) {
         let controller = Controller::new(metadata, broker.generation.0, broker.nodes.clone())
             .with_cluster_id(broker.cluster_id);
@@ -82,8 +85,8 @@ impl LocalControlPlane {
             (decision, entries)
         };
         let (Decision { response, records }, entries) = if is_large {
-            // The worker thread changes a copy of the controller. Meanwhile the permit blocks other changes, and
-            // checkpoints see the old state until the copy replaces it.
+            // The worker thread changes a copy of the controller. Meanwhile the permit blocks other
+            // changes, and checkpoints see the old state until the copy replaces it.
             let mut copy = self.controller.borrow().clone();
             let (decided, copy) = spawn_blocking(move || (decide(&mut copy), copy)).await;
             self.controller.replace(copy);
@@ -93,8 +96,8 @@ impl LocalControlPlane {
         };
 
         // Make the records durable.
-        // There must be no await between changing the state and these appends, so that a checkpoint never contains a
-        // change that has not been appended to the WAL.
+        // There must be no await between changing the state and these appends, so that a checkpoint
+        // never contains a change that has not been appended to the WAL.
         for entry in entries {
             broker.storage.append_metadata(entry);
         }
@@ -138,8 +141,8 @@ fn affects_shards(change: &MetadataRecord) -> bool {
     !matches!(change, MetadataRecord::GrantProducerIds { .. })
 }
 
-/// Returns whether a mutation test has enabled the deliberate bug that responds to this kind of change before it is
-/// durable.
+/// Returns whether a mutation test has enabled the deliberate bug that responds to this kind of
+/// change before it is durable.
 fn responds_early(change: &MetadataRecord) -> bool {
     mutant::is(match change {
         MetadataRecord::CreateTopic { .. } | MetadataRecord::CreateMirror { .. } => {

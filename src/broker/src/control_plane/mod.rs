@@ -1,5 +1,5 @@
-//! The broker's connection to its controller: requests go to a [`ControlPlane`], which publishes the committed metadata
-//! to the shards. See docs/decisions/control-plane.md.
+//! The broker's connection to its controller: requests go to a [`ControlPlane`], which publishes
+//! the committed metadata to the shards. See docs/decisions/control-plane.md.
 
 mod local;
 
@@ -21,14 +21,15 @@ use crate::cross_shard::CallKind;
 
 pub(crate) use local::LocalControlPlane;
 
-/// The source of a broker's metadata: a cluster node's part in the metadata quorum, or a standalone broker's own
-/// controller. It runs on shard 0.
+/// The source of a broker's metadata: a cluster node's part in the metadata quorum, or a standalone
+/// broker's own controller. It runs on shard 0.
 pub trait ControlPlane: Any {
-    /// Sends a request to the active controller, and retries while there is none. Returns once this node's shards have
-    /// applied the changes, or have had a short time to do so.
+    /// Sends a request to the active controller, and retries while there is none. Returns once this
+    /// node's shards have applied the changes, or have had a short time to do so.
     ///
     /// # Errors
-    /// `RequestTimedOut` if no controller responded in time. The request may have taken effect, or may still do so.
+    /// `RequestTimedOut` if no controller responded in time. The request may have taken effect, or
+    /// may still do so.
     fn call_controller(
         &self,
         request: ControllerRequest,
@@ -39,7 +40,8 @@ pub trait ControlPlane: Any {
         None
     }
 
-    /// Handles an encoded request from another node's control plane, and returns the encoded response.
+    /// Handles an encoded request from another node's control plane, and returns the encoded
+    /// response.
     ///
     /// # Errors
     /// `ShuttingDown` if this control plane serves no peers, which is the default.
@@ -59,14 +61,15 @@ impl BrokerShard {
         assert!(is_first, "a broker has one control plane");
     }
 
-    /// Returns the control plane, or `ShuttingDown` if it is not running. Must be called on shard 0.
+    /// Returns the control plane, or `ShuttingDown` if it is not running. Must be called on shard
+    /// 0.
     pub(crate) fn control_plane(&self) -> Result<&dyn ControlPlane, BrokerError> {
         let control_plane = self.control_plane.get().map(Rc::as_ref);
         control_plane.ok_or(BrokerError::ShuttingDown)
     }
 
-    /// Sends a request to the controller, through shard 0. Waits first if this shard has too many metadata changes in
-    /// flight.
+    /// Sends a request to the controller, through shard 0. Waits first if this shard has too many
+    /// metadata changes in flight.
     pub(crate) async fn send_to_controller<C: ControllerCall>(
         &self,
         request: C,
@@ -84,7 +87,8 @@ impl BrokerShard {
         Ok(C::extract_response(response).expect("controller response matches its request"))
     }
 
-    /// Passes a request to the control plane. It is not generic, so that it is compiled once for all types of request.
+    /// Passes a request to the control plane. It is not generic, so that it is compiled once for
+    /// all types of request.
     fn call_control_plane<'a>(
         &'a self,
         limit: &'a Semaphore,

@@ -1,5 +1,5 @@
-//! Loads a coordinator's state: from a valid snapshot followed by the rest of the log, or else from the start of the
-//! log.
+//! Loads a coordinator's state: from a valid snapshot followed by the rest of the log, or else from
+//! the start of the log.
 //!
 //! Loading yields between reads and after each time slice, so that it does not stall the shard.
 
@@ -26,7 +26,8 @@ const SLICE: Duration = Duration::from_micros(300);
 /// The delay after a failed load.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
-/// Loads the coordinator and activates it. Retries until that succeeds or the coordinator is closed.
+/// Loads the coordinator and activates it. Retries until that succeeds or the coordinator is
+/// closed.
 pub(crate) async fn load<M: CoordinatorKind>(
     broker: Rc<BrokerShard>,
     runtime: Rc<CoordinatorRuntime<M>>,
@@ -36,8 +37,8 @@ pub(crate) async fn load<M: CoordinatorKind>(
         match read(&broker, &runtime).await {
             Ok((machine, read)) => {
                 if runtime.is_loading() && !runtime.serve(machine, read, &*broker.image()) {
-                    // Loading succeeded, but the records that the coordinator writes on activation could not be
-                    // appended. Back off before loading again.
+                    // Loading succeeded, but the records that the coordinator writes on activation
+                    // could not be appended. Back off before loading again.
                     sleep(backoff.peek()).await;
                     continue;
                 }
@@ -61,15 +62,16 @@ pub(crate) async fn load<M: CoordinatorKind>(
     }
 }
 
-/// Replays the log into a new state machine. Also returns the snapshot bytes and log bytes that were read.
+/// Replays the log into a new state machine. Also returns the snapshot bytes and log bytes that
+/// were read.
 async fn read<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
     runtime: &CoordinatorRuntime<M>,
 ) -> Result<(M, LoadedBytes), BrokerError> {
     let partition = runtime.partition();
 
-    // Wait until the whole log is committed, including the appends of the previous state machine or leader, so that
-    // the new state machine acts on nothing that could still be lost.
+    // Wait until the whole log is committed, including the appends of the previous state machine or
+    // leader, so that the new state machine acts on nothing that could still be lost.
     if !mutant::is(Mutant::CoordinatorServesUncommittedTail) {
         runtime
             .wait_committed_indefinitely(partition.log_end())

@@ -1,8 +1,8 @@
 //! The memory budget shared by all coordinators of a shard.
 //!
-//! This module only does the accounting. Each state machine reports its own usage and decides what to reject at the
-//! limit; log replay ignores the limit. The memory in use is borrowed from the tail cache, which holds recently
-//! appended batches.
+//! This module only does the accounting. Each state machine reports its own usage and decides what
+//! to reject at the limit; log replay ignores the limit. The memory in use is borrowed from the
+//! tail cache, which holds recently appended batches.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -45,7 +45,8 @@ impl CoordinatorMemory {
         self.bytes.get()
     }
 
-    /// Returns the memory left for a state machine that may grow until total usage reaches 1/`divisor` of the limit.
+    /// Returns the memory left for a state machine that may grow until total usage reaches
+    /// 1/`divisor` of the limit.
     pub(crate) fn room(&self, divisor: u64) -> MemoryBudget {
         MemoryBudget::remaining(self.bytes.get(), self.bytes_max.get() / divisor)
     }
@@ -55,7 +56,8 @@ impl CoordinatorMemory {
         self.storage.is_full()
     }
 
-    /// Updates the total after one reservation has changed, and tells the tail cache how much memory to lend.
+    /// Updates the total after one reservation has changed, and tells the tail cache how much
+    /// memory to lend.
     fn resize_reservation(&self, old_bytes: u64, new_bytes: u64) {
         if old_bytes == new_bytes {
             return;

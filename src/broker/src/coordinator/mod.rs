@@ -53,7 +53,8 @@ const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 /// The minimum time until the timers of a coordinator that cannot write are checked again.
 const BLOCKED_PAUSE: Duration = Duration::from_secs(1);
 
-/// The definition of an internal topic. As in Kafka it is compacted, because old records stay valid until superseded.
+/// The definition of an internal topic. As in Kafka it is compacted, because old records stay valid
+/// until superseded.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct InternalTopic {
     pub(crate) name: &'static str,
@@ -71,8 +72,8 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
     const TOPIC: &'static InternalTopic;
     /// The coordinator kind's name in log messages.
     const NAME: &'static str;
-    /// State machines of this kind may grow while all coordinators together use less than 1/`MEMORY_DIVISOR` of the
-    /// budget.
+    /// State machines of this kind may grow while all coordinators together use less than
+    /// 1/`MEMORY_DIVISOR` of the budget.
     const MEMORY_DIVISOR: u64 = 1;
 
     /// Returns this shard's coordinators of this kind.
@@ -81,16 +82,17 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
     /// Returns the configuration for the state machines.
     fn config(broker: &BrokerShard) -> Arc<Self::Config>;
 
-    /// Returns an error reply if the partition's state or the metadata shows that the request arrived too late or too
-    /// early.
+    /// Returns an error reply if the partition's state or the metadata shows that the request
+    /// arrived too late or too early.
     fn rejection(
         partition: &Partition,
         topics: &dyn Topics,
         request: &Self::Request,
     ) -> Option<Self::Reply>;
 
-    /// Runs follow-up work that a state machine emitted, in a separate task if it takes time. The work must have no
-    /// external effect until the coordinator's partition has committed the records below `end_offset`.
+    /// Runs follow-up work that a state machine emitted, in a separate task if it takes time. The
+    /// work must have no external effect until the coordinator's partition has committed the
+    /// records below `end_offset`.
     fn run_follow_up(
         broker: &Rc<BrokerShard>,
         runtime: &Rc<CoordinatorRuntime<Self>>,
@@ -98,8 +100,8 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
         end_offset: i64,
     );
 
-    /// Returns the offset up to which the coordinator's partition must have committed its records before this reply is
-    /// sent. Defaults to the log end offset, `end`.
+    /// Returns the offset up to which the coordinator's partition must have committed its records
+    /// before this reply is sent. Defaults to the log end offset, `end`.
     fn required_commit_offset(_reply: &Self::Reply, end: i64) -> i64 {
         end
     }
@@ -140,8 +142,9 @@ impl<M: CoordinatorKind> Coordinators<M> {
         self.runtimes.borrow().values().cloned().collect()
     }
 
-    /// Runs after each state machine step: starts the emitted work, updates the timer and starts a snapshot if one is
-    /// due. If the step failed (`step_ok` is false), reloads the coordinator instead.
+    /// Runs after each state machine step: starts the emitted work, updates the timer and starts a
+    /// snapshot if one is due. If the step failed (`step_ok` is false), reloads the coordinator
+    /// instead.
     pub(crate) fn after_step(
         broker: &Rc<BrokerShard>,
         runtime: &Rc<CoordinatorRuntime<M>>,
@@ -276,7 +279,8 @@ pub(crate) fn follow_leadership<M: CoordinatorKind>(broker: &Rc<BrokerShard>) {
     }
 }
 
-/// Runs the expired timers of this shard's coordinators and returns the time until the next deadline.
+/// Runs the expired timers of this shard's coordinators and returns the time until the next
+/// deadline.
 async fn tick<M: CoordinatorKind>(broker: &Rc<BrokerShard>) -> Duration {
     let coordinators = M::coordinators(broker);
     for runtime in coordinators.all() {
@@ -285,12 +289,13 @@ async fn tick<M: CoordinatorKind>(broker: &Rc<BrokerShard>) -> Duration {
         }
         let step_ok = runtime.tick(&*broker.image());
         Coordinators::after_step(broker, &runtime, step_ok);
-        // The next step of an incremental scan, or another coordinator, may be due immediately, so yield to other
-        // tasks.
+        // The next step of an incremental scan, or another coordinator, may be due immediately, so
+        // yield to other tasks.
         yield_now().await;
     }
 
-    // Find the next deadline. A coordinator that cannot write leaves its timers expired, so it gets a minimum wait to avoid a busy loop.
+    // Find the next deadline. A coordinator that cannot write leaves its timers expired, so it gets
+    // a minimum wait to avoid a busy loop.
     let runtimes = coordinators.all();
     let current_time = since_start(now());
     let waits = runtimes.iter().filter_map(|runtime| {

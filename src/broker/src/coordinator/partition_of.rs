@@ -1,4 +1,5 @@
-//! Maps a group or transactional ID to its coordinator partition with Java's string hash, as Kafka does.
+//! Maps a group or transactional ID to its coordinator partition with Java's string hash, as Kafka
+//! does.
 
 /// Computes Java's `String.hashCode`, which iterates over UTF-16 code units.
 fn java_hash(text: &str) -> i32 {

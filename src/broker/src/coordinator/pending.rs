@@ -1,5 +1,5 @@
-//! Tracks requests that await a coordinator reply, both on the coordinator's shard and on the shard that forwarded
-//! them.
+//! Tracks requests that await a coordinator reply, both on the coordinator's shard and on the shard
+//! that forwarded them.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

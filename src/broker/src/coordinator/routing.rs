@@ -62,8 +62,9 @@ pub(crate) async fn call_one<M: CoordinatorKind>(
     broker.invoke_on(owner, CallKind::Client, handle).await?
 }
 
-/// Sends each request to the coordinator of its id, in one message per shard, and returns the replies in order.
-/// Replies that do not fit in `budget` are replaced by [`CoordinatorError::ResponseTooLarge`].
+/// Sends each request to the coordinator of its id, in one message per shard, and returns the
+/// replies in order. Replies that do not fit in `budget` are replaced by
+/// [`CoordinatorError::ResponseTooLarge`].
 pub(crate) async fn call_each<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
     routing: Routing,
@@ -97,7 +98,8 @@ pub(crate) fn coordinator_of<M: CoordinatorKind>(
     Ok((partition, owner))
 }
 
-/// Returns the broker ID of the coordinator of `id`, or `None` if its partition does not exist or has no leader.
+/// Returns the broker ID of the coordinator of `id`, or `None` if its partition does not exist or
+/// has no leader.
 pub(crate) fn node_of<M: CoordinatorKind>(broker: &BrokerShard, id: &str) -> Option<i32> {
     let image = broker.image.borrow();
     let topic = image.topic(M::TOPIC.name)?;
@@ -105,8 +107,9 @@ pub(crate) fn node_of<M: CoordinatorKind>(broker: &BrokerShard, id: &str) -> Opt
     (state.leader != NO_LEADER).then_some(state.leader)
 }
 
-/// Returns the broker ID and leader epoch of the coordinator of `id` in a cluster. The ID is `NO_LEADER` if its partition
-/// has no leader. Returns `None` on a standalone broker, and until the internal topic exists.
+/// Returns the broker ID and leader epoch of the coordinator of `id` in a cluster. The ID is
+/// `NO_LEADER` if its partition has no leader. Returns `None` on a standalone broker, and until the
+/// internal topic exists.
 pub(crate) fn leader_of<M: CoordinatorKind>(broker: &BrokerShard, id: &str) -> Option<(i32, i32)> {
     let image = broker.image.borrow();
     let topic = image.topic(M::TOPIC.name)?;
@@ -128,8 +131,8 @@ fn route_to_coordinator<M: CoordinatorKind>(
     }
 }
 
-/// Sends a request that may wait for other clients. Calls `taken` as soon as the coordinator has received it. Dropping
-/// the future cancels the request.
+/// Sends a request that may wait for other clients. Calls `taken` as soon as the coordinator has
+/// received it. Dropping the future cancels the request.
 pub(crate) async fn call_parked<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
     routing: Routing,
@@ -168,8 +171,8 @@ pub(crate) async fn call_parked<M: CoordinatorKind>(
     slot.completed().await.result
 }
 
-/// Sends a request to a local coordinator. The reply waits for the commit of the records that it depends on, unless
-/// `skips_wait` returns true for the coordinator's partition.
+/// Sends a request to a local coordinator. The reply waits for the commit of the records that it
+/// depends on, unless `skips_wait` returns true for the coordinator's partition.
 pub(crate) async fn call_local<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
     partition: i32,
@@ -214,7 +217,8 @@ impl<M: CoordinatorKind> Drop for RemoteWaitGuard<'_, M> {
     }
 }
 
-/// Sends `request` to every coordinator on the shards that `routing` allows, and returns their replies.
+/// Sends `request` to every coordinator on the shards that `routing` allows, and returns their
+/// replies.
 pub(crate) async fn call_all<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
     routing: Routing,
@@ -270,7 +274,8 @@ async fn handle_each<M: CoordinatorKind>(
         work.spend(1 + bytes / BYTES_PER_UNIT).await;
     }
 
-    // Wait for the commit only after all requests are handled, so that their records can share WAL writes.
+    // Wait for the commit only after all requests are handled, so that their records can share WAL
+    // writes.
     let mut responses = Vec::with_capacity(handled.len());
     for outcome in handled {
         responses.push(match outcome {
@@ -315,8 +320,8 @@ where
     Ok(all)
 }
 
-/// Starts a request that may wait for long (a parked request), and spawns a task that later sends the reply to shard
-/// `from`.
+/// Starts a request that may wait for long (a parked request), and spawns a task that later sends
+/// the reply to shard `from`.
 fn handle_parked<M: CoordinatorKind>(
     broker: &Rc<BrokerShard>,
     from: ShardId,
@@ -334,7 +339,8 @@ fn handle_parked<M: CoordinatorKind>(
 
     let broker = broker.clone();
     spawn("coordinator reply", async move {
-        // Wait for the reply or the cancellation. Dropping `finished` cancels the request at the coordinator.
+        // Wait for the reply or the cancellation. Dropping `finished` cancels the request at the
+        // coordinator.
         let result = {
             let finished = pin!(finish(wait));
             match select(finished, pin!(cancelled.notified())).await {

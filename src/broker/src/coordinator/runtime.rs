@@ -37,22 +37,27 @@ use super::CoordinatorKind;
 use super::memory::{CoordinatorMemory, MemoryReservation};
 use super::pending::{CompletedReply, PendingRequests, Slot};
 
-/// Limit on pending requests per coordinator. Further requests get the retriable COORDINATOR_NOT_AVAILABLE.
+/// Limit on pending requests per coordinator. Further requests get the retriable
+/// COORDINATOR_NOT_AVAILABLE.
 const PENDING_MAX: usize = 65_536;
 
-/// The longest time that a reply waits for its records to be committed in a cluster, where that may never happen.
+/// The longest time that a reply waits for its records to be committed in a cluster, where that may
+/// never happen.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The most bytes that a record adds to a batch beyond its key and value: lengths, offset and timestamp.
+/// The most bytes that a record adds to a batch beyond its key and value: lengths, offset and
+/// timestamp.
 const RECORD_OVERHEAD_BYTES: usize = 40;
 
 /// The stage of a coordinator's life cycle.
 enum Phase<M> {
-    /// The log is being replayed and requests are rejected. `failed` is set if the last attempt failed.
+    /// The log is being replayed and requests are rejected. `failed` is set if the last attempt
+    /// failed.
     Loading { failed: bool },
     /// The state machine is loaded and handles requests.
     Serving(Box<M>),
-    /// The leader epoch has ended, the partition was removed from this shard, or the broker is shutting down.
+    /// The leader epoch has ended, the partition was removed from this shard, or the broker is
+    /// shutting down.
     Closed,
 }
 
@@ -68,9 +73,11 @@ pub(crate) struct CoordinatorRuntime<M: CoordinatorKind> {
     state: RefCell<Phase<M>>,
     /// The requests that the state machine has not replied to yet.
     waiting: PendingRequests<M::Reply>,
-    /// Follow-up work from the state machine, each item with the offset up to which the log must be committed first.
+    /// Follow-up work from the state machine, each item with the offset up to which the log must be
+    /// committed first.
     work: RefCell<Vec<(M::Work, i64)>>,
-    /// The number of loads so far. It identifies the state machine instance that a snapshot belongs to.
+    /// The number of loads so far. It identifies the state machine instance that a snapshot belongs
+    /// to.
     load_count: Cell<u64>,
     snapshots: Snapshots,
     /// The state machine's part of the shard's coordinator memory.
@@ -100,7 +107,8 @@ pub(crate) struct LoadedBytes {
 
 /// The result of submitting a request.
 pub(crate) enum Submission<R> {
-    /// Accepted: the reply arrives in this slot. The caller must cancel the ID when it stops waiting.
+    /// Accepted: the reply arrives in this slot. The caller must cancel the ID when it stops
+    /// waiting.
     Accepted(u64, Rc<Slot<R>>),
     /// Rejected, because the coordinator cannot take requests now.
     Rejected(CoordinatorError),
@@ -132,9 +140,9 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         self.is_in_cluster
     }
 
-    /// Waits until the coordinator's records below `end_offset` are committed. Fails if the coordinator is closed,
-    /// because another leader may have reused those offsets since. In a cluster it also fails after [`COMMIT_TIMEOUT`],
-    /// or at once if replication has stalled.
+    /// Waits until the coordinator's records below `end_offset` are committed. Fails if the
+    /// coordinator is closed, because another leader may have reused those offsets since. In a
+    /// cluster it also fails after [`COMMIT_TIMEOUT`], or at once if replication has stalled.
     pub(crate) async fn wait_committed(&self, end_offset: i64) -> Result<(), CoordinatorError> {
         if self.is_closed() {
             return Err(CoordinatorError::NotCoordinator);
@@ -180,7 +188,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         !self.is_closed() && matches!(&*self.state.borrow(), Phase::Loading { .. })
     }
 
-    /// Returns whether the coordinator is permanently closed, or is about to be because its leader epoch has ended.
+    /// Returns whether the coordinator is permanently closed, or is about to be because its leader
+    /// epoch has ended.
     pub(crate) fn is_closed(&self) -> bool {
         let has_new_epoch = self.partition.leader_epoch() != self.leader_epoch
             && !mutant::is(Mutant::CoordinatorNotReloaded);
@@ -198,15 +207,16 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         match &*self.state.borrow() {
             Phase::Loading { failed: false } => Some(CoordinatorError::Loading),
             Phase::Serving(_) => None,
-            // Kafka also returns NOT_COORDINATOR after a failed load: clients rediscover the coordinator, and
-            // ListGroups skips it.
+            // Kafka also returns NOT_COORDINATOR after a failed load: clients rediscover the
+            // coordinator, and ListGroups skips it.
             Phase::Loading { failed: true } | Phase::Closed => {
                 Some(CoordinatorError::NotCoordinator)
             }
         }
     }
 
-    /// Reads the state machine, which may be ahead of its committed records. Returns `None` unless it is active.
+    /// Reads the state machine, which may be ahead of its committed records. Returns `None` unless
+    /// it is active.
     pub(crate) fn inspect<T>(&self, read: impl FnOnce(&M) -> T) -> Option<T> {
         if self.rejection().is_some() {
             return None;
@@ -269,7 +279,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         self.waiting.fail_all(CoordinatorError::NotCoordinator);
     }
 
-    /// Submits a request. The second value is false if the state machine was discarded and must be reloaded.
+    /// Submits a request. The second value is false if the state machine was discarded and must be
+    /// reloaded.
     pub(crate) fn submit(
         &self,
         request: M::Request,
@@ -367,8 +378,9 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         }
     }
 
-    /// Returns whether an append would fail or would not be committed soon. The state machine must then not write,
-    /// because each failed append costs a reload, and the uncommitted records must stay bounded.
+    /// Returns whether an append would fail or would not be committed soon. The state machine must
+    /// then not write, because each failed append costs a reload, and the uncommitted records must
+    /// stay bounded.
     pub(crate) fn is_write_blocked(&self) -> bool {
         self.reservation.memory().is_disk_full() || self.is_replication_stalled()
     }
@@ -380,7 +392,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
             || self.partition.is_below_min_isr()
     }
 
-    /// Runs one state machine step. Returns false if its records could not be appended and it must be reloaded.
+    /// Runs one state machine step. Returns false if its records could not be appended and it must
+    /// be reloaded.
     pub(crate) fn step(
         &self,
         event: impl FnOnce(&mut M, &StepContext) -> CoordinatorResult<M::Reply, M::Work>,
@@ -436,9 +449,9 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         true
     }
 
-    /// Appends a step's records as one batch, or as several if one would exceed the size limit. A single request's
-    /// records always fit in one batch. Larger outputs come from bulk deletions or from timers of many groups, and need
-    /// not be atomic.
+    /// Appends a step's records as one batch, or as several if one would exceed the size limit. A
+    /// single request's records always fit in one batch. Larger outputs come from bulk deletions or
+    /// from timers of many groups, and need not be atomic.
     fn append_all(
         &self,
         records: Vec<Record>,
@@ -502,7 +515,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         self.waiting.fail_all(CoordinatorError::NotAvailable);
     }
 
-    /// Returns the number that identifies the current state machine instance. It changes with every load.
+    /// Returns the number that identifies the current state machine instance. It changes with every
+    /// load.
     pub(crate) fn load_count(&self) -> u64 {
         self.load_count.get()
     }
@@ -512,7 +526,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         self.snapshots.since.get()
     }
 
-    /// Returns true if a snapshot is due and none is in progress. The caller must then take the snapshot.
+    /// Returns true if a snapshot is due and none is in progress. The caller must then take the
+    /// snapshot.
     pub(super) fn begin_snapshot(&self) -> bool {
         let snapshots = &self.snapshots;
         let is_serving = matches!(&*self.state.borrow(), Phase::Serving(_));
@@ -525,9 +540,9 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         true
     }
 
-    /// Records that a snapshot has finished. `bytes` is its size, and `covered` is the number of appended bytes that
-    /// had accumulated when it started. If no snapshot was written (`bytes` is `None`), the next attempt is due after
-    /// the log has grown by the minimum snapshot interval.
+    /// Records that a snapshot has finished. `bytes` is its size, and `covered` is the number of
+    /// appended bytes that had accumulated when it started. If no snapshot was written (`bytes` is
+    /// `None`), the next attempt is due after the log has grown by the minimum snapshot interval.
     pub(super) fn end_snapshot(&self, covered: u64, bytes: Option<u64>) {
         let Snapshots { since, due, .. } = &self.snapshots;
         self.snapshots.in_progress.set(false);
@@ -545,7 +560,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
         }
     }
 
-    /// Returns the next snapshot records and a cursor to continue from, or `None` if the state was reloaded since `load_count`.
+    /// Returns the next snapshot records and a cursor to continue from, or `None` if the state was
+    /// reloaded since `load_count`.
     pub(super) fn snapshot_after(
         &self,
         load_count: u64,

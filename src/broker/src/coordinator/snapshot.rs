@@ -1,8 +1,9 @@
 //! Writes snapshots of a coordinator's state, a few records at a time, to keep loads short.
 //!
-//! A snapshot is due when the log has grown by the size of the previous snapshot, or by a configured minimum if that is
-//! larger. However long the log is, a load therefore reads at most one snapshot plus a similar amount of log, and
-//! writing snapshots costs about as much I/O as writing the records did. See docs/decisions/group-snapshots.md.
+//! A snapshot is due when the log has grown by the size of the previous snapshot, or by a
+//! configured minimum if that is larger. However long the log is, a load therefore reads at most
+//! one snapshot plus a similar amount of log, and writing snapshots costs about as much I/O as
+//! writing the records did. See docs/decisions/group-snapshots.md.
 
 use std::rc::Rc;
 
@@ -13,8 +14,8 @@ use tailwater_shards::{spawn, yield_now};
 use super::CoordinatorKind;
 use super::runtime::{CoordinatorRuntime, batch_of};
 
-/// The approximate number of record bytes serialized between yields, which takes a fraction of a millisecond. Each such
-/// chunk is written as one batch; a larger record gets a batch of its own.
+/// The approximate number of record bytes serialized between yields, which takes a fraction of a
+/// millisecond. Each such chunk is written as one batch; a larger record gets a batch of its own.
 const PIECE_BYTES: usize = 64 * 1024;
 
 /// Starts a snapshot task if a snapshot is due.
@@ -35,8 +36,8 @@ async fn take<M: CoordinatorKind>(runtime: Rc<CoordinatorRuntime<M>>) {
     runtime.end_snapshot(covered, written.ok().flatten());
 }
 
-/// Writes a snapshot and returns its size in bytes, or `None` if the state machine was replaced in the meantime or
-/// its records were not committed in time.
+/// Writes a snapshot and returns its size in bytes, or `None` if the state machine was replaced in
+/// the meantime or its records were not committed in time.
 async fn write<M: CoordinatorKind>(
     runtime: &CoordinatorRuntime<M>,
 ) -> Result<Option<u64>, PartitionError> {

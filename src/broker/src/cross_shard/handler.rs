@@ -8,7 +8,8 @@ use futures_util::future::FutureExt;
 use std::rc::Rc;
 use tailwater_shards::MeshReply;
 
-/// Installs the cross-shard request handler. It holds only a weak reference, so it does not keep the broker alive.
+/// Installs the cross-shard request handler. It holds only a weak reference, so it does not keep
+/// the broker alive.
 pub(crate) fn serve(broker: &Rc<BrokerShard>) {
     let weak = Rc::downgrade(broker);
     broker

@@ -32,7 +32,8 @@ use crate::produce::ShardAppend;
 
 pub(crate) use handler::serve;
 
-/// A request from one shard's broker to another's. Public only so that the server can create the mesh.
+/// A request from one shard's broker to another's. Public only so that the server can create the
+/// mesh.
 #[derive(Debug)]
 #[allow(
     private_interfaces,
@@ -73,10 +74,12 @@ pub enum ShardReply {
     Stopped,
 }
 
-/// The purpose of a call, which decides its priority and whether it counts as a cross-shard request in the metrics.
+/// The purpose of a call, which decides its priority and whether it counts as a cross-shard request
+/// in the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallKind {
-    /// Forwards a client request for another shard's records, offsets, sizes or coordinators. Counted.
+    /// Forwards a client request for another shard's records, offsets, sizes or coordinators.
+    /// Counted.
     Client,
     /// A follow-up to a client request. Not counted.
     Internal,
@@ -139,8 +142,9 @@ impl From<ShardStopped> for CoordinatorError {
 impl BrokerShard {
     /// Runs `call` on `shard` and returns its result.
     ///
-    /// On this shard the call is awaited in place, without a message or an allocation, so dropping the future cancels
-    /// it. On another shard, a call that has been sent always runs to completion.
+    /// On this shard the call is awaited in place, without a message or an allocation, so dropping
+    /// the future cancels it. On another shard, a call that has been sent always runs to
+    /// completion.
     pub(crate) async fn invoke_on<T: Send + 'static>(
         self: &Rc<Self>,
         shard: ShardId,
@@ -154,8 +158,8 @@ impl BrokerShard {
         reply.await
     }
 
-    /// Runs a `call` that may take long on `shard`, even if that is this shard. Waits first for a permit of `limit`,
-    /// which the call holds until it returns.
+    /// Runs a `call` that may take long on `shard`, even if that is this shard. Waits first for a
+    /// permit of `limit`, which the call holds until it returns.
     pub(crate) async fn invoke_limited<T: Send + 'static>(
         &self,
         limit: &Semaphore,
@@ -168,8 +172,8 @@ impl BrokerShard {
         hold_until_reply(permit, reply).await
     }
 
-    /// Runs `call` on every shard concurrently and returns the results in shard order. Every call that has been sent
-    /// runs to completion, including the one on this shard.
+    /// Runs `call` on every shard concurrently and returns the results in shard order. Every call
+    /// that has been sent runs to completion, including the one on this shard.
     pub(crate) async fn broadcast<T: Send + 'static>(
         &self,
         call: impl AsyncFnOnce(&Rc<BrokerShard>) -> T + Clone + Send + 'static,
@@ -181,9 +185,9 @@ impl BrokerShard {
         join_all(calls).await
     }
 
-    /// Sends `call` to `shard` and completes once it is queued, which orders it before later messages to that shard.
-    /// Returns the future of the call's result. The call runs to completion even if that future is dropped and `shard`
-    /// is this shard.
+    /// Sends `call` to `shard` and completes once it is queued, which orders it before later
+    /// messages to that shard. Returns the future of the call's result. The call runs to completion
+    /// even if that future is dropped and `shard` is this shard.
     pub(crate) async fn submit_to<T, F>(
         &self,
         shard: ShardId,
@@ -203,8 +207,8 @@ impl BrokerShard {
         })
     }
 
-    /// Sends a request to a shard, possibly this one, and returns once it is queued. This is the only place that counts
-    /// cross-shard client requests.
+    /// Sends a request to a shard, possibly this one, and returns once it is queued. This is the
+    /// only place that counts cross-shard client requests.
     pub(crate) async fn send(
         &self,
         to: ShardId,
@@ -220,8 +224,9 @@ impl BrokerShard {
     }
 }
 
-/// Awaits the reply to a call that has been sent, and releases `permit` only when the reply arrives. A call runs to
-/// completion even if its caller times out or disconnects, so the permit must outlive the caller to limit such calls.
+/// Awaits the reply to a call that has been sent, and releases `permit` only when the reply
+/// arrives. A call runs to completion even if its caller times out or disconnects, so the permit
+/// must outlive the caller to limit such calls.
 pub(crate) fn hold_until_reply<T: 'static>(
     permit: impl Sized + 'static,
     reply: impl Future<Output = T> + 'static,
@@ -251,9 +256,10 @@ pub(crate) fn hold_until_reply<T: 'static>(
     }
 }
 
-/// Groups items by owning shard, runs `call` for all shards concurrently, and returns the results in the original
-/// order. An item that could not be routed keeps its error. If a shard's call fails, all of its items fail. Yields
-/// periodically while grouping, because one request can have many thousands of items.
+/// Groups items by owning shard, runs `call` for all shards concurrently, and returns the results
+/// in the original order. An item that could not be routed keeps its error. If a shard's call
+/// fails, all of its items fail. Yields periodically while grouping, because one request can have
+/// many thousands of items.
 pub(crate) async fn scatter_gather<I, T, E: Clone>(
     items: impl Iterator<Item = Result<(ShardId, I), E>>,
     call: impl AsyncFn(ShardId, Vec<I>) -> Result<Vec<Result<T, E>>, E>,

@@ -50,8 +50,9 @@ enum FetchDecision {
     Wait(u64),
 }
 
-/// Reads and waits until the fetch can complete. Returns the latest result of every partition that was read, and the
-/// memory reserved for the records. `lags` reports whether the client has yet to read earlier responses.
+/// Reads and waits until the fetch can complete. Returns the latest result of every partition that
+/// was read, and the memory reserved for the records. `lags` reports whether the client has yet to
+/// read earlier responses.
 pub(super) async fn read_until_complete(
     broker: &Rc<BrokerShard>,
     partitions: &RefCell<FetchPartitions>,
@@ -59,8 +60,8 @@ pub(super) async fn read_until_complete(
     memory: &ResponseMemory,
     lags: &dyn Fn() -> bool,
 ) -> (ReadResults, Option<ResponseReservation>) {
-    // Without a session, the first round does not watch the partitions for new records, because most fetches find
-    // enough data immediately.
+    // Without a session, the first round does not watch the partitions for new records, because
+    // most fetches find enough data immediately.
     let mut watch = params.in_session;
     let mut needed_bytes = None;
     let mut mode = ReadMode::Prefetched;
@@ -142,7 +143,8 @@ impl ReadPlan {
 
         let limits = match &reservation {
             Some(reservation) => {
-                // A batch that is larger than its half of the budget is read while no other fetch uses that half.
+                // A batch that is larger than its half of the budget is read while no other fetch
+                // uses that half.
                 let first_batch_bytes_max = if memory.fills_half(reservation) {
                     usize::MAX
                 } else {
@@ -166,7 +168,8 @@ impl ReadPlan {
         }
     }
 
-    /// Shrinks the reservation to fit the response's records and returns it. Without a reservation, copies the records.
+    /// Shrinks the reservation to fit the response's records and returns it. Without a reservation,
+    /// copies the records.
     fn into_reservation(self, results: &mut ReadResults) -> Option<ResponseReservation> {
         let Some(mut reservation) = self.reservation else {
             // A slice would keep its whole buffer alive, and nothing is reserved for that.
@@ -205,8 +208,9 @@ fn try_complete(results: &ReadResults, params: &FetchParams, may_wait: bool) -> 
     let bytes = results.bytes();
     let missing = params.bytes_min.saturating_sub(bytes as u64);
 
-    // Respond at once if the available data did not all fit in the response, so that the client fetches the rest.
-    // As in Kafka, records from tiered storage do not wait for `min_bytes` either.
+    // Respond at once if the available data did not all fit in the response, so that the client
+    // fetches the rest. As in Kafka, records from tiered storage do not wait for `min_bytes`
+    // either.
     let cannot_wait = |outcome: &ReadOutcome| {
         outcome.is_rejected() || ((outcome.more || outcome.is_tiered) && bytes > 0)
     };
@@ -219,7 +223,8 @@ fn try_complete(results: &ReadResults, params: &FetchParams, may_wait: bool) -> 
     }
 }
 
-/// Marks partitions with nothing to read as idle, so that they are skipped until their owning shard signals a change.
+/// Marks partitions with nothing to read as idle, so that they are skipped until their owning shard
+/// signals a change.
 fn mark_idle(partitions: &RefCell<FetchPartitions>, params: &FetchParams, results: &ReadResults) {
     let mut partitions = partitions.borrow_mut();
     for (slot_index, outcome) in results.iter() {
@@ -270,8 +275,8 @@ async fn park(
     let _ = timeout(left, select(marked, stopped)).await;
 }
 
-/// Builds the response and records the offsets that it reports. An incremental response includes only partitions with
-/// records, an error, or a changed high watermark or log start offset.
+/// Builds the response and records the offsets that it reports. An incremental response includes
+/// only partitions with records, an error, or a changed high watermark or log start offset.
 pub(super) fn build_response(
     broker: &BrokerShard,
     partitions: &RefCell<FetchPartitions>,

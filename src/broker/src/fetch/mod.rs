@@ -49,9 +49,10 @@ pub use replica::{ReplicaId, ReplicaSession};
 pub(crate) use session::SessionCache;
 pub use throttle::ThrottleSide;
 
-/// Limit on fetches that a shard forwards concurrently to the shards that hold their sessions. Each may long-poll
-/// there, and meanwhile holds a mesh credit (a slot for one cross-shard request). Further fetches get
-/// FETCH_SESSION_ID_NOT_FOUND, so that the client creates a new session on this shard.
+/// Limit on fetches that a shard forwards concurrently to the shards that hold their sessions. Each
+/// may long-poll there, and meanwhile holds a mesh credit (a slot for one cross-shard request).
+/// Further fetches get FETCH_SESSION_ID_NOT_FOUND, so that the client creates a new session on this
+/// shard.
 pub(crate) const FORWARDED_FETCHES_MAX: u64 = 64;
 
 /// A shard's response memory limit until one is configured.
@@ -76,7 +77,8 @@ pub struct FetchRequest {
     pub isolation: Isolation,
     /// The fetch session ID (KIP-227), or 0 for none.
     pub session_id: i32,
-    /// 0 creates a session, -1 closes `session_id` and uses none; any other value must be the session's next epoch.
+    /// 0 creates a session, -1 closes `session_id` and uses none; any other value must be the
+    /// session's next epoch.
     pub session_epoch: i32,
     /// Whether the request identifies topics by ID (version 13 and above).
     pub uses_topic_ids: bool,
@@ -84,7 +86,8 @@ pub struct FetchRequest {
     pub partitions: Parts<FetchPartition>,
     /// The partitions to remove from the session.
     pub forgotten: Vec<(TopicKey, i32)>,
-    /// The rack of a consumer that may read from a follower (KIP-392). Without it, only leaders serve the fetch.
+    /// The rack of a consumer that may read from a follower (KIP-392). Without it, only leaders
+    /// serve the fetch.
     pub rack: Option<Arc<str>>,
 }
 
@@ -99,7 +102,8 @@ pub struct FetchPartition {
     pub current_leader_epoch: i32,
     /// The first offset to read.
     pub fetch_offset: i64,
-    /// The epoch of the client's last fetched record, which enables the log divergence check; -1 for none.
+    /// The epoch of the client's last fetched record, which enables the log divergence check; -1
+    /// for none.
     pub last_fetched_epoch: i32,
     /// A follower's log start offset; -1 for a consumer.
     pub log_start_offset: i64,
@@ -114,7 +118,8 @@ pub struct FetchOutcome {
     pub error: Option<BrokerError>,
     /// The fetch session ID, or 0 for none.
     pub session_id: i32,
-    /// The partitions in request order. An incremental fetch includes only those with records or changes.
+    /// The partitions in request order. An incremental fetch includes only those with records or
+    /// changes.
     pub partitions: Parts<FetchedPartition>,
     /// The time spent waiting for reads on other shards.
     pub cross_shard_time: Duration,
@@ -135,11 +140,13 @@ pub struct FetchedPartition {
     pub last_stable_offset: i64,
     /// The log start offset, or -1 if unknown.
     pub log_start_offset: i64,
-    /// If the client's log diverges: this broker's epoch and end offset for the client's `last_fetched_epoch`.
+    /// If the client's log diverges: this broker's epoch and end offset for the client's
+    /// `last_fetched_epoch`.
     pub diverging_epoch: Option<(i32, i64)>,
     /// The current leader epoch; set with leader and epoch errors.
     pub leader_epoch: Option<i32>,
-    /// The follower from which the consumer should fetch instead (KIP-392). If set, nothing was read.
+    /// The follower from which the consumer should fetch instead (KIP-392). If set, nothing was
+    /// read.
     pub preferred_read_replica: Option<i32>,
     /// Whole batches, as slices to be sent in order without copying.
     pub records: Parts<Bytes>,
@@ -197,7 +204,8 @@ pub(crate) struct Fetches {
 }
 
 impl BrokerShard {
-    /// Returns this shard's reader of tiered storage, or a retriable error if the broker has no bucket.
+    /// Returns this shard's reader of tiered storage, or a retriable error if the broker has no
+    /// bucket.
     pub(crate) fn remote_reader(&self) -> Result<&Rc<RemoteReader>, BrokerError> {
         let bucket = self.bucket().ok_or_else(|| BrokerError::Storage {
             detail: "the records are in tiered storage, but --remote-storage is not set".to_owned(),
@@ -235,7 +243,8 @@ impl Fetches {
         self.memory.borrow().clone()
     }
 
-    /// Returns a new watch set ID, which identifies one fetch's partition watches and is unique across all shards.
+    /// Returns a new watch set ID, which identifies one fetch's partition watches and is unique
+    /// across all shards.
     pub(crate) fn next_watch_set(&self) -> u64 {
         self.watch_set_last.update(|last| last + 1);
         self.watch_set_last.get()
@@ -259,7 +268,8 @@ struct FetchParams {
     rack: Option<Arc<str>>,
     /// Present if a follower fetches.
     replica: Option<ReplicaParams>,
-    /// Whether the fetch has a session, in which case its partition watches stay registered after the response.
+    /// Whether the fetch has a session, in which case its partition watches stay registered after
+    /// the response.
     in_session: bool,
     /// The time spent waiting for other shards so far.
     cross_shard_time: Cell<Duration>,
@@ -306,8 +316,9 @@ impl FetchParams {
     }
 }
 
-/// Handles a fetch and returns the response with the memory reserved for its records. A fetch whose session is on
-/// another shard is forwarded there if `routing` allows; otherwise its session is not found.
+/// Handles a fetch and returns the response with the memory reserved for its records. A fetch whose
+/// session is on another shard is forwarded there if `routing` allows; otherwise its session is not
+/// found.
 pub(crate) async fn fetch(
     broker: &Rc<BrokerShard>,
     routing: Routing,
@@ -355,10 +366,12 @@ pub(crate) async fn fetch(
     (outcome, reservation)
 }
 
-/// Runs a fetch on its session's shard. Returns the response and the memory reserved for it on this shard.
+/// Runs a fetch on its session's shard. Returns the response and the memory reserved for it on this
+/// shard.
 ///
-/// Waiting for that memory would keep the records outside any budget. If it is not free, the fetch therefore fails with
-/// FETCH_SESSION_ID_NOT_FOUND, and the client repeats it with a new session on this shard.
+/// Waiting for that memory would keep the records outside any budget. If it is not free, the fetch
+/// therefore fails with FETCH_SESSION_ID_NOT_FOUND, and the client repeats it with a new session on
+/// this shard.
 async fn forward(
     broker: &Rc<BrokerShard>,
     session_shard: ShardId,
@@ -388,7 +401,8 @@ async fn forward(
         Err(stopped) => return (BrokerError::from(stopped).into(), None),
     };
 
-    // Subtract the time spent on the other shard, so that only the round trip counts as cross-shard time.
+    // Subtract the time spent on the other shard, so that only the round trip counts as cross-shard
+    // time.
     outcome.cross_shard_time += (now() - sent).saturating_sub(elapsed);
 
     // Charge the records to this shard, which sends the response.

@@ -72,14 +72,16 @@ pub(super) struct ReplicaParams {
     has_throttle_rate: bool,
     /// Whether throttled partitions return no records.
     pub(super) exceeds_throttle: bool,
-    /// Whether a new high watermark alone completes the fetch, because consumers read from followers.
+    /// Whether a new high watermark alone completes the fetch, because consumers read from
+    /// followers.
     pub(super) wakes_on_high_watermark: bool,
     /// Whether reads continue after the records that the session has returned.
     pub(super) is_pipelined: bool,
 }
 
 impl ReplicaParams {
-    /// Returns whether the leader's replication throttle applies to what this follower reads from a partition.
+    /// Returns whether the leader's replication throttle applies to what this follower reads from a
+    /// partition.
     pub(super) fn counts_against_throttle(&self, topic: &Topic, partition: i32) -> bool {
         let Some(state) = topic.state(partition) else {
             return false;
@@ -89,7 +91,8 @@ impl ReplicaParams {
             return false;
         }
 
-        // The throttle covers the balancer's moves, and the replicas that the topic's configuration lists.
+        // The throttle covers the balancer's moves, and the replicas that the topic's configuration
+        // lists.
         state.is_balancing_to(self.id.broker_id)
             || (self.has_throttle_rate
                 && topic
@@ -169,7 +172,8 @@ impl ReplicaMemory {
         let followers = brokers.saturating_sub(1).max(1);
         let bytes_max = self.bytes_max.get() / followers as u64;
 
-        // The size of a share changes with the number of brokers. Shares of another size are outdated.
+        // The size of a share changes with the number of brokers. Shares of another size are
+        // outdated.
         let mut shares = self.shares.borrow_mut();
         let is_current = |share: &FollowerMemory| share.bytes_max == bytes_max;
         if !shares.get(&broker_id).is_some_and(is_current) {
@@ -188,9 +192,10 @@ impl Broker {
         self.inner.fetches.replica_memory.bytes_max.set(bytes_max);
     }
 
-    /// Handles the fetch of a follower that the caller has authenticated, and returns the response with the memory
-    /// reserved for its records. The fetch stops waiting when `interrupt` completes. Dropping the future ends the session.
-    /// A pipelined fetch does not repeat the records that its session has returned.
+    /// Handles the fetch of a follower that the caller has authenticated, and returns the response
+    /// with the memory reserved for its records. The fetch stops waiting when `interrupt`
+    /// completes. Dropping the future ends the session. A pipelined fetch does not repeat the
+    /// records that its session has returned.
     pub async fn fetch_as_replica(
         &self,
         session: &ReplicaSession,
@@ -268,8 +273,8 @@ impl Broker {
         (outcome, reservation)
     }
 
-    /// Waits until the WAL accepts a follower's append. Followers do not queue behind produce requests, because other
-    /// brokers' acknowledgements wait for them.
+    /// Waits until the WAL accepts a follower's append. Followers do not queue behind produce
+    /// requests, because other brokers' acknowledgements wait for them.
     pub async fn wait_for_wal_capacity(&self, tp: TopicPartition, bytes: usize) {
         let storage = &self.inner.storage;
         if !storage.has_capacity() && !storage.may_overtake_bypass(bytes, [tp].into_iter()) {
@@ -312,8 +317,9 @@ fn memory_of(
         .share(replica.broker_id, brokers))
 }
 
-/// Continues the connection's session or starts one, and moves the request's partitions into it. A session that is
-/// dropped leaves its watches behind, and the next session that watches the same partition removes them.
+/// Continues the connection's session or starts one, and moves the request's partitions into it. A
+/// session that is dropped leaves its watches behind, and the next session that watches the same
+/// partition removes them.
 async fn open(
     broker: &Rc<BrokerShard>,
     image: &MetadataImage,
@@ -322,7 +328,8 @@ async fn open(
     request: &mut FetchRequest,
     is_pipelined: bool,
 ) -> Result<Box<SessionState>, BrokerError> {
-    // A full request starts a new session, which inherits only the throttle state. An incremental request must match the previous session.
+    // A full request starts a new session, which inherits only the throttle state. An incremental
+    // request must match the previous session.
     let id = request.session_id;
     let got = request.session_epoch;
     let mut state = if got == INITIAL_EPOCH || got == FINAL_EPOCH {
@@ -368,7 +375,8 @@ async fn open(
     Ok(state)
 }
 
-/// Returns whether a session is small enough to be kept. Otherwise its follower sends full requests.
+/// Returns whether a session is small enough to be kept. Otherwise its follower sends full
+/// requests.
 fn is_small_enough(image: &MetadataImage, state: &SessionState) -> bool {
     state.partitions.borrow().len() <= image.partition_count() + UNKNOWN_PARTITIONS_MAX
 }
@@ -381,7 +389,8 @@ async fn replica_fetch_params(
     request: &FetchRequest,
     is_pipelined: bool,
 ) -> FetchParams {
-    // If the throttle was exceeded last time, check it again by charging zero bytes. While it stays exceeded, respond no later than the next check is due.
+    // If the throttle was exceeded last time, check it again by charging zero bytes. While it stays
+    // exceeded, respond no later than the next check is due.
     let throttle_wait = if state.exceeds_throttle {
         throttle::charge(broker, ThrottleSide::Leader, 0).await
     } else {
@@ -402,7 +411,8 @@ async fn replica_fetch_params(
         wakes_on_high_watermark: image.settings().replica_fetch.is_rack_aware,
     };
 
-    // Throttled records are charged only after the read, so limit a response that can have some to one second's worth.
+    // Throttled records are charged only after the read, so limit a response that can have some to
+    // one second's worth.
     let mut bytes_max = params.bytes_max;
     if let Some(bytes_per_s) = ThrottleSide::Leader.bytes_per_s(image.settings())
         && state.is_catching_up

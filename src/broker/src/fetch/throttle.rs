@@ -33,7 +33,8 @@ pub enum ThrottleSide {
 }
 
 impl ThrottleSide {
-    /// Returns the rate that all throttled replicas share: the operator's if there is one, and otherwise the balancer's.
+    /// Returns the rate that all throttled replicas share: the operator's if there is one, and
+    /// otherwise the balancer's.
     pub fn bytes_per_s(self, settings: &BrokerSettings) -> Option<u64> {
         let own = match self {
             Self::Leader => settings.replica_fetch.leader_bytes_per_s,
@@ -56,7 +57,8 @@ struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// Charges `bytes`, and returns how long to wait before checking again, or `None` if more may be sent.
+    /// Charges `bytes`, and returns how long to wait before checking again, or `None` if more may
+    /// be sent.
     fn charge(&self, bytes: usize, bytes_per_s: u64, now: Instant) -> Option<Duration> {
         let rate = bytes_per_s.max(1) as f64;
         let updated = self.updated.replace(Some(now)).unwrap_or(now);
@@ -77,8 +79,8 @@ impl TokenBucket {
 }
 
 impl Broker {
-    /// Charges `bytes` of throttled replication. Returns `None` if more may be transferred now, and otherwise how long to
-    /// wait before asking again with zero bytes.
+    /// Charges `bytes` of throttled replication. Returns `None` if more may be transferred now, and
+    /// otherwise how long to wait before asking again with zero bytes.
     pub async fn charge_replication(&self, side: ThrottleSide, bytes: usize) -> Option<Duration> {
         charge(&self.inner, side, bytes).await
     }

@@ -41,7 +41,8 @@ pub(crate) fn action_of(
         return None;
     }
 
-    // The change is an action if every operation sets the action key. A long action is split over several operations.
+    // The change is an action if every operation sets the action key. A long action is split over
+    // several operations.
     let mut json = String::new();
     for (name, operation, part) in operations {
         if name != ACTION_CONFIG || *operation != SET {

@@ -41,7 +41,8 @@ pub trait LinkService {
     /// Adds what this shard knows about the source to a report of its partitions.
     fn complete_report(&self, link: &str, report: &mut LinkReport);
 
-    /// Syncs the topics and then the group offsets. The next report has any errors. Called on shard 0.
+    /// Syncs the topics and then the group offsets. The next report has any errors. Called on shard
+    /// 0.
     fn sync<'a>(&'a self, link: &'a str) -> LocalBoxFuture<'a, ()>;
 
     /// Returns whether a link has selected a source topic with this name.
@@ -85,7 +86,8 @@ impl Links {
         self.service.get()?.upgrade()
     }
 
-    /// Returns whether a topic must not be auto-created, because it would take the name of a mirror.
+    /// Returns whether a topic must not be auto-created, because it would take the name of a
+    /// mirror.
     pub(crate) fn will_mirror(&self, topic: &str) -> bool {
         self.service()
             .is_some_and(|service| service.will_mirror(topic))
@@ -165,8 +167,8 @@ impl Broker {
         Ok(self.inner.send_to_controller(request).await??)
     }
 
-    /// Returns the source topic's configs that this broker supports, and a note on each config that is dropped
-    /// (`NAME=VALUE`) or clamped.
+    /// Returns the source topic's configs that this broker supports, and a note on each config that
+    /// is dropped (`NAME=VALUE`) or clamped.
     pub fn usable_overrides(
         &self,
         configs: &[(String, String)],

@@ -33,9 +33,11 @@ pub struct LogEnd {
     pub epoch: i32,
 }
 
-/// A partition that mirrors another cluster, on its owning shard. Only one task at a time may modify it.
+/// A partition that mirrors another cluster, on its owning shard. Only one task at a time may
+/// modify it.
 ///
-/// The replica can lose and regain its leadership during any await, so each change names the [`LogEnd`] that it expects.
+/// The replica can lose and regain its leadership during any await, so each change names the
+/// [`LogEnd`] that it expects.
 pub struct MirrorPartition {
     broker: Broker,
     partition: Rc<Partition>,
@@ -109,7 +111,8 @@ impl MirrorPartition {
         Box::pin(self.broker.change_mirrors(request)).await
     }
 
-    /// Returns the entry of [`MirrorRequest::RaiseEpochs`] that records the source's `leader_epoch`.
+    /// Returns the entry of [`MirrorRequest::RaiseEpochs`] that records the source's
+    /// `leader_epoch`.
     pub fn epoch_change(&self, leader_epoch: i32) -> SourceEpoch {
         let tp = self.tp();
         SourceEpoch {
@@ -135,11 +138,12 @@ impl MirrorPartition {
         }
     }
 
-    /// Appends a batch unchanged, after queueing for WAL space behind earlier appends. `remaining_bytes` is the size of
-    /// this batch and the fetched ones after it.
+    /// Appends a batch unchanged, after queueing for WAL space behind earlier appends.
+    /// `remaining_bytes` is the size of this batch and the fetched ones after it.
     ///
     /// # Errors
-    /// Fails if the disk is full, the batch is too large or out of order, or its epoch has not been recorded yet.
+    /// Fails if the disk is full, the batch is too large or out of order, or its epoch has not been
+    /// recorded yet.
     pub async fn append(
         &self,
         at: LogEnd,
@@ -180,8 +184,8 @@ impl MirrorPartition {
         Ok(())
     }
 
-    /// Durably truncates the log, as directed by the source's leader in `epoch`. Reads get a retriable error meanwhile.
-    /// Not cancellation safe.
+    /// Durably truncates the log, as directed by the source's leader in `epoch`. Reads get a
+    /// retriable error meanwhile. Not cancellation safe.
     ///
     /// # Errors
     /// Fails if the disk is full or the log is corrupt, leaving the records unchanged.
@@ -216,8 +220,8 @@ impl MirrorPartition {
         Box::pin(self.partition.truncate(truncation, announce)).await
     }
 
-    /// Records the epochs after a truncation. In a cluster, the leader must not serve again in the same epoch, in which
-    /// its followers have acknowledged the removed records.
+    /// Records the epochs after a truncation. In a cluster, the leader must not serve again in the
+    /// same epoch, in which its followers have acknowledged the removed records.
     async fn announce(&self, change: SourceEpoch) -> Result<(), BrokerError> {
         if change.truncated_in.is_none() && change.leader_epoch <= self.source_epoch() {
             return Ok(());

@@ -157,7 +157,8 @@ impl Broker {
         all
     }
 
-    /// Returns this shard's report, and continues the takeover of partitions that are being promoted.
+    /// Returns this shard's report, and continues the takeover of partitions that are being
+    /// promoted.
     pub async fn shard_link_report(&self, link: &str) -> LinkReport {
         let image = self.image();
         let mut report = LinkReport::default();

@@ -120,11 +120,13 @@ impl LinkReport {
             let notes = Vec::from_iter(warnings.chain(self.topic_notes.remove(&*topic.name)));
             status.note = (!notes.is_empty()).then(|| notes.join("; "));
 
-            // Only a read-only topic keeps its reported problem, and a problem in the metadata takes precedence.
+            // Only a read-only topic keeps its reported problem, and a problem in the metadata
+            // takes precedence.
             if let Some(mut problem) = self.topic_problems.remove(&*topic.name)
                 && topic.is_read_only()
             {
-                // Append the link's own error. It is the likely cause, and says more than that the source has no known leader.
+                // Append the link's own error. It is the likely cause, and says more than that the
+                // source has no known leader.
                 if let Some(cause) = &self.problem
                     && status.state == TopicState::Following
                     && !problem.contains(cause)

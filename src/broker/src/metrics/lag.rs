@@ -44,7 +44,8 @@ pub struct LagQuery {
     pub tp: TopicPartition,
     /// The committed offset.
     pub offset: i64,
-    /// The result of an earlier query for the same offset, which saves a read while that batch exists.
+    /// The result of an earlier query for the same offset, which saves a read while that batch
+    /// exists.
     pub oldest: Option<BatchTime>,
 }
 
@@ -53,14 +54,17 @@ pub struct LagQuery {
 pub struct PartitionLag {
     /// The high watermark minus the committed offset, or 0 if that is negative.
     pub records: u64,
-    /// Whether the consumer has read all records. Transaction markers and deleted records may remain.
+    /// Whether the consumer has read all records. Transaction markers and deleted records may
+    /// remain.
     pub is_caught_up: bool,
-    /// The oldest unread batch. `None` if the consumer is caught up, or if the batch could not be read in time.
+    /// The oldest unread batch. `None` if the consumer is caught up, or if the batch could not be
+    /// read in time.
     pub oldest: Option<BatchTime>,
 }
 
 impl Broker {
-    /// Returns up to `offsets_max` committed offsets from the active group coordinators of all shards.
+    /// Returns up to `offsets_max` committed offsets from the active group coordinators of all
+    /// shards.
     pub async fn committed_offsets(&self, mut offsets_max: usize) -> CommittedOffsets {
         let broker = &self.inner;
         let mut all = CommittedOffsets::default();
@@ -75,8 +79,9 @@ impl Broker {
         all
     }
 
-    /// Returns the lag for each query, in order, or `None` if this broker does not serve the partition as its leader.
-    /// Each shard spends at most `read_time_max` on reading batches for their timestamps.
+    /// Returns the lag for each query, in order, or `None` if this broker does not serve the
+    /// partition as its leader. Each shard spends at most `read_time_max` on reading batches for
+    /// their timestamps.
     pub async fn partition_lags(
         &self,
         queries: Vec<LagQuery>,
@@ -109,7 +114,8 @@ async fn shard_lags(
         lags.push(partition_lag(broker, *query, deadline, &mut work).await);
     }
 
-    // Read from tiered storage last, so that a slow bucket takes no time from local reads. After a timeout, the remaining lags have no oldest batch.
+    // Read from tiered storage last, so that a slow bucket takes no time from local reads. After a
+    // timeout, the remaining lags have no oldest batch.
     if broker.bucket().is_some() && now() < deadline {
         let _ = timeout(
             deadline - now(),
@@ -125,7 +131,8 @@ async fn scan(broker: &BrokerShard, mut offsets_max: usize) -> (CommittedOffsets
     let mut found = CommittedOffsets::default();
     let mut work = ScrapePacer::default();
     for runtime in broker.groups.all() {
-        // Visit one group and topic at a time. `last` is the cursor, because the coordinator may change during each pause.
+        // Visit one group and topic at a time. `last` is the cursor, because the coordinator may
+        // change during each pause.
         let mut last = None;
         loop {
             let after = last.as_ref();

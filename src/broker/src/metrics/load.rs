@@ -21,8 +21,8 @@ use crate::{Broker, BrokerError};
 /// The length of one measuring window.
 const WINDOW: Duration = Duration::from_secs(30);
 
-/// The bytes written and read in the current window and in the previous one. Only partitions with traffic take memory,
-/// and an idle shard does no work.
+/// The bytes written and read in the current window and in the previous one. Only partitions with
+/// traffic take memory, and an idle shard does no work.
 #[derive(Default)]
 pub(super) struct RecentTraffic {
     /// The current window, then the previous window.
@@ -55,7 +55,8 @@ impl RecentTraffic {
             Some(end) if now < end => return end,
             Some(end) if now < end + WINDOW => end,
             _ => {
-                // More than a whole window has passed without traffic, so both windows are outdated.
+                // More than a whole window has passed without traffic, so both windows are
+                // outdated.
                 self.windows[0].clear();
                 now
             }
@@ -81,8 +82,9 @@ impl RecentTraffic {
 }
 
 impl Broker {
-    /// Returns the bytes per second that clients have written and read through this broker in the last 30 to 60 seconds,
-    /// by topic ID and partition index. Partitions without traffic are omitted.
+    /// Returns the bytes per second that clients have written and read through this broker in the
+    /// last 30 to 60 seconds, by topic ID and partition index. Partitions without traffic are
+    /// omitted.
     ///
     /// # Errors
     /// `ShuttingDown` if a shard has stopped.
@@ -145,7 +147,8 @@ impl Broker {
         Ok(report)
     }
 
-    /// Returns the balancer's status, or `None` unless this node is the active controller of a cluster.
+    /// Returns the balancer's status, or `None` unless this node is the active controller of a
+    /// cluster.
     pub async fn balancer_status(&self) -> Option<Arc<BalancerStatus>> {
         let read = async |broker: &Rc<BrokerShard>| broker.control_plane().ok()?.balancer_status();
         self.inner

@@ -1,6 +1,8 @@
-//! The broker's part of the metrics: client traffic per topic, log sizes and offsets, and the inputs of consumer lag.
+//! The broker's part of the metrics: client traffic per topic, log sizes and offsets, and the
+//! inputs of consumer lag.
 //!
-//! Only `TopicTraffic` is updated on the request path. Everything else is read on demand, in paced slices.
+//! Only `TopicTraffic` is updated on the request path. Everything else is read on demand, in paced
+//! slices.
 
 mod lag;
 mod load;

@@ -8,7 +8,8 @@ use tailwater_shards::{now, sleep, yield_now};
 const UNITS_PER_SLICE: usize = 128;
 /// The sleep after each slice of work.
 const PAUSE: Duration = Duration::from_micros(100);
-/// The total pause after which a loop only yields, so that a very large scrape still completes in time.
+/// The total pause after which a loop only yields, so that a very large scrape still completes in
+/// time.
 const PAUSED_MAX: Duration = Duration::from_millis(100);
 
 /// A counter that sleeps after each slice of work.

@@ -51,7 +51,8 @@ impl AddAssign for Traffic {
     }
 }
 
-/// One shard's counters, by topic ID. A topic has an entry from its first traffic until its deletion.
+/// One shard's counters, by topic ID. A topic has an entry from its first traffic until its
+/// deletion.
 #[derive(Default)]
 pub(crate) struct TopicTraffic {
     totals: RefCell<HashMap<Uuid, Traffic, FxBuildHasher>>,

@@ -40,7 +40,8 @@ pub(super) async fn handle_delete_records(
     results
 }
 
-/// Returns each partition's local size in bytes and, on its leader, its remote part; `None` if it is not on this shard.
+/// Returns each partition's local size in bytes and, on its leader, its remote part; `None` if it
+/// is not on this shard.
 pub(super) fn handle_log_sizes(
     partitions: &PartitionTable,
     tps: &[TopicPartition],
@@ -59,7 +60,8 @@ pub(super) async fn handle_describe_producers(
     tps: Vec<TopicPartition>,
     budget: &ResponseBudget,
 ) -> Vec<Result<Vec<ActiveProducer>, BrokerError>> {
-    /// The estimated memory in bytes for one producer, in the result and in the response built from it.
+    /// The estimated memory in bytes for one producer, in the result and in the response built from
+    /// it.
     const PRODUCER_BYTES: usize = 128;
 
     let active = |tp: TopicPartition| {

@@ -1,7 +1,7 @@
 //! ListOffsets for the partitions of one shard.
 //!
-//! Lookups that need the bucket are deferred to a second call with its own concurrency limit and a timeout, so that a
-//! slow bucket does not delay the local lookups of other requests.
+//! Lookups that need the bucket are deferred to a second call with its own concurrency limit and a
+//! timeout, so that a slow bucket does not delay the local lookups of other requests.
 
 use std::rc::Rc;
 
@@ -81,8 +81,8 @@ async fn list_local(
     let mut work = YieldBudget::default();
     for (index, (tp, query)) in queries.into_iter().enumerate() {
         match query.timestamp {
-            // Yield, because a timestamp lookup reads and decompresses batches, often without ever waiting for the
-            // disk.
+            // Yield, because a timestamp lookup reads and decompresses batches, often without ever
+            // waiting for the disk.
             MAX_TIMESTAMP | 0.. => yield_now().await,
             _ => work.spend(1).await,
         }

@@ -36,9 +36,10 @@ impl Broker {
             .await
     }
 
-    /// Like [`Self::list_offsets`]. Without `isolation`, it uses this broker's replicas whether they lead or follow, and
-    /// the latest offset is the log end offset. A lookup in the bucket fails with `RequestTimedOut` after
-    /// `remote_wait_max` (KIP-1075), and at the latest after `remote.list.offsets.request.timeout.ms`.
+    /// Like [`Self::list_offsets`]. Without `isolation`, it uses this broker's replicas whether
+    /// they lead or follow, and the latest offset is the log end offset. A lookup in the bucket
+    /// fails with `RequestTimedOut` after `remote_wait_max` (KIP-1075), and at the latest after
+    /// `remote.list.offsets.request.timeout.ms`.
     pub async fn list_offsets_within(
         &self,
         isolation: Option<Isolation>,
@@ -70,7 +71,8 @@ impl Broker {
         .await
     }
 
-    /// Durably advances log start offsets, on the leader and on all live followers. Returns one result per partition, in order.
+    /// Durably advances log start offsets, on the leader and on all live followers. Returns one
+    /// result per partition, in order.
     pub fn delete_records(
         &self,
         parts: Vec<DeleteRecords>,
@@ -100,8 +102,8 @@ impl Broker {
         })
     }
 
-    /// Returns partition sizes; only this shard's on a [`Broker::direct`] handle. As in Kafka, unknown partitions are
-    /// omitted.
+    /// Returns partition sizes; only this shard's on a [`Broker::direct`] handle. As in Kafka,
+    /// unknown partitions are omitted.
     pub fn describe_log_dirs(
         &self,
         query: LogDirQuery,
@@ -159,8 +161,8 @@ impl Broker {
         })
     }
 
-    /// Returns the active producers of each partition, in order. Results that do not fit in `budget` are replaced by
-    /// [`BrokerError::ResponseTooLarge`].
+    /// Returns the active producers of each partition, in order. Results that do not fit in
+    /// `budget` are replaced by [`BrokerError::ResponseTooLarge`].
     pub fn producers<'a>(
         &'a self,
         partitions: Vec<(TopicTarget, i32)>,

@@ -1,4 +1,5 @@
-//! The owning shard's side of a produce: queueing for WAL space, the append, and the wait for `acks`.
+//! The owning shard's side of a produce: queueing for WAL space, the append, and the wait for
+//! `acks`.
 
 use super::delayed_produce::DelayedProduce;
 use super::part::{PendingBatch, ProducePartition};
@@ -13,8 +14,8 @@ use tailwater_partition::{Acks, AppendParams, AppendedBatch, Partition, Partitio
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, Instant, ShardId, count, now, timeout, wall_clock_ms};
 
-/// The partitions of a Produce request: all of them, or those that one shard owns. The same value carries the batches
-/// to their owning shard and the results back.
+/// The partitions of a Produce request: all of them, or those that one shard owns. The same value
+/// carries the batches to their owning shard and the results back.
 #[derive(Debug)]
 pub(crate) struct ShardAppend {
     pub(super) acks: Acks,
@@ -35,7 +36,8 @@ impl ShardAppend {
             || self.may_overtake(broker)
     }
 
-    /// Returns whether this is a small append that would only wait for other partitions' large ones.
+    /// Returns whether this is a small append that would only wait for other partitions' large
+    /// ones.
     #[cold]
     fn may_overtake(&self, broker: &BrokerShard) -> bool {
         let parts = || self.open().filter(|part| part.owner == broker.shard);
@@ -92,8 +94,8 @@ impl ShardAppend {
         split
     }
 
-    /// Merges in the results of the partitions that were split off at `positions`; `None` means that their shard has
-    /// stopped. Keeps the timings of the shard that finished last.
+    /// Merges in the results of the partitions that were split off at `positions`; `None` means
+    /// that their shard has stopped. Keeps the timings of the shard that finished last.
     pub(super) fn merge(&mut self, positions: &[usize], mut results: Option<Box<ShardAppend>>) {
         for (index, position) in positions.iter().enumerate() {
             let part = &mut self.parts[*position];
@@ -109,8 +111,8 @@ impl ShardAppend {
         }
     }
 
-    /// Appends on the owning shard and waits until `acks` is satisfied. The first poll of the future fixes the order
-    /// relative to other appends.
+    /// Appends on the owning shard and waits until `acks` is satisfied. The first poll of the
+    /// future fixes the order relative to other appends.
     ///
     /// While the WAL is full, appends queue, each for at most its request's timeout.
     pub(crate) async fn append(mut self: Box<Self>, broker: Rc<BrokerShard>) -> Box<Self> {
@@ -149,7 +151,8 @@ impl ShardAppend {
         });
     }
 
-    /// Appends the pending partitions that this shard owns, and adds their waits for `acks` to `delayed`.
+    /// Appends the pending partitions that this shard owns, and adds their waits for `acks` to
+    /// `delayed`.
     ///
     /// Never inlined, because profiles count requests by the calls of this function.
     #[inline(never)]
@@ -213,8 +216,8 @@ impl ShardAppend {
         self.times.done_ns = self.times.appended_ns;
     }
 
-    /// Returns the level to wait for. A committed transaction must be durable, so its batches are fsynced regardless of
-    /// `acks` and of the topic's configuration.
+    /// Returns the level to wait for. A committed transaction must be durable, so its batches are
+    /// fsynced regardless of `acks` and of the topic's configuration.
     fn effective_acks(&self) -> Acks {
         let is_transactional = self.open().any(|part| part.transaction.is_some());
         match self.acks {
@@ -299,8 +302,9 @@ mod tests {
 
     use super::*;
 
-    /// The request decoder charges 512 bytes for each partition (`PartitionCost`). A partition of another shard has an
-    /// entry on both shards, a wait, and a position in a list that may be half empty.
+    /// The request decoder charges 512 bytes for each partition (`PartitionCost`). A partition of
+    /// another shard has an entry on both shards, a wait, and a position in a list that may be half
+    /// empty.
     #[test]
     fn partition_state_fits_its_memory_charge() {
         let bytes = 2 * size_of::<ProducePartition>()

@@ -1,8 +1,8 @@
 //! The order in which appends get storage capacity while there is too little for all.
 //!
-//! This is self-clocked fair queueing (Golestani, 1994) with one flow per partition, so a producer that saturates the disk
-//! queues behind its own batches. An append's tag is above those of all queued appends of its partitions, which keeps
-//! their order. Request memory bounds the queue.
+//! This is self-clocked fair queueing (Golestani, 1994) with one flow per partition, so a producer
+//! that saturates the disk queues behind its own batches. An append's tag is above those of all
+//! queued appends of its partitions, which keeps their order. Request memory bounds the queue.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -104,7 +104,8 @@ impl QueuedAppend<'_> {
         self.queue.waiters.borrow().keys().next() == Some(&self.tag)
     }
 
-    /// Waits until this append is the first and `storage` has capacity. The caller must append before its next await.
+    /// Waits until this append is the first and `storage` has capacity. The caller must append
+    /// before its next await.
     pub(crate) async fn admitted(self, storage: &Storage) {
         loop {
             while !self.is_first() {

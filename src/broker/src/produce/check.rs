@@ -26,7 +26,8 @@ pub(crate) struct ValidatedBatch {
 #[derive(Debug)]
 pub(crate) struct CheckFailure {
     pub(crate) rejection: Box<ProduceRejection>,
-    /// Whether the response includes the log start offset, as Kafka's does for errors found after partition lookup.
+    /// Whether the response includes the log start offset, as Kafka's does for errors found after
+    /// partition lookup.
     pub(crate) includes_log_start: bool,
     /// Whether Kafka detects this error before it validates `acks`.
     pub(crate) before_acks: bool,
@@ -150,7 +151,8 @@ fn compression(wanted: Compression) -> Option<RecordCompression> {
         Compression::Lz4(level) => (Codec::Lz4, level),
         Compression::Zstd(level) => (Codec::Zstd, level),
     };
-    // Fall back to the codec's default for a level that the configuration allows but the codec does not.
+    // Fall back to the codec's default for a level that the configuration allows but the codec does
+    // not.
     Some(
         RecordCompression::with_level(codec, level)
             .unwrap_or_else(|_| RecordCompression::of(codec)),

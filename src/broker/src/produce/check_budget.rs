@@ -1,8 +1,8 @@
 //! Limits the time and memory that validating the batches of one Produce request takes on a shard.
 //!
-//! A few kilobytes can decompress to 128 MiB, and a request can hold thousands of batches. Validation therefore
-//! runs in slices with a yield in between, and a batch that exceeds a whole slice goes to a worker thread. A batch
-//! that is slow to check also yields within its slice.
+//! A few kilobytes can decompress to 128 MiB, and a request can hold thousands of batches.
+//! Validation therefore runs in slices with a yield in between, and a batch that exceeds a whole
+//! slice goes to a worker thread. A batch that is slow to check also yields within its slice.
 
 use std::time::Duration;
 
@@ -20,11 +20,12 @@ const BATCH_BYTES_MIN: usize = 4 << 10;
 /// The compression ratio assumed in the first attempt to validate a batch.
 const EXPECTED_RATIO: usize = 16;
 
-/// The memory in bytes that validating one request may use beyond the request frame itself, for batches that grew when
-/// they were recompressed and for error messages.
+/// The memory in bytes that validating one request may use beyond the request frame itself, for
+/// batches that grew when they were recompressed and for error messages.
 const GROWTH_BYTES_MAX: usize = 16 << 20;
 
-/// The time limit for validating one request, which holds working memory that other large requests wait for.
+/// The time limit for validating one request, which holds working memory that other large requests
+/// wait for.
 const ELAPSED_MAX: Duration = Duration::from_secs(5);
 
 /// The copies of an error message that a request holds until its response has been sent.
@@ -34,7 +35,8 @@ const MESSAGE_COPIES: usize = 3;
 const SLOW_CODEC_QUICK_BYTES_MAX: usize = 8 << 10;
 const FAST_CODEC_QUICK_BYTES_MAX: usize = 32 << 10;
 
-/// How much of a slice (the work allowed between two yields) one attempt to validate a batch may use.
+/// How much of a slice (the work allowed between two yields) one attempt to validate a batch may
+/// use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Attempt {
     /// Like `Usual`, but only if that is unlikely to keep other tasks waiting.
@@ -45,7 +47,8 @@ pub(super) enum Attempt {
     WholeSlice,
 }
 
-/// The validation budget of one request: the work left before the next yield, and the extra memory used so far.
+/// The validation budget of one request: the work left before the next yield, and the extra memory
+/// used so far.
 #[derive(Debug)]
 pub(super) struct CheckBudget {
     /// The work left in the current slice.
@@ -67,14 +70,15 @@ impl Default for CheckBudget {
 }
 
 impl CheckBudget {
-    /// Starts a new slice of work after the caller has yielded. `elapsed` is the time since the first slice ended.
+    /// Starts a new slice of work after the caller has yielded. `elapsed` is the time since the
+    /// first slice ended.
     pub(super) fn next_slice(&mut self, elapsed: Duration) {
         self.is_overdue = elapsed > ELAPSED_MAX;
         self.left_bytes = SLICE_BYTES;
     }
 
-    /// Reserves work for validating `batch` and returns the limits that keep validation within the reservation. Returns
-    /// `None` if too little work is left before the next yield.
+    /// Reserves work for validating `batch` and returns the limits that keep validation within the
+    /// reservation. Returns `None` if too little work is left before the next yield.
     #[inline]
     pub(super) fn reserve(
         &mut self,
@@ -108,8 +112,8 @@ impl CheckBudget {
         })
     }
 
-    /// Returns whether the request has used up its memory or its time. Its remaining batches are then rejected
-    /// with a retriable error, unchecked.
+    /// Returns whether the request has used up its memory or its time. Its remaining batches are
+    /// then rejected with a retriable error, unchecked.
     pub(super) fn is_exhausted(&self) -> bool {
         self.is_overdue || self.grown_bytes > GROWTH_BYTES_MAX
     }
@@ -119,7 +123,8 @@ impl CheckBudget {
         self.grown_bytes += after_bytes.saturating_sub(before_bytes);
     }
 
-    /// Charges the memory of a rejected batch's error messages, including their copy in the response.
+    /// Charges the memory of a rejected batch's error messages, including their copy in the
+    /// response.
     pub(super) fn add_rejection(&mut self, rejection: &ProduceRejection) {
         let per_record = rejection.record_errors.iter().map(|(_, message)| message);
         let messages = per_record.chain([&rejection.message]).flatten();
@@ -147,8 +152,8 @@ pub(super) fn is_slow_to_check(batch: &[u8], config: &TopicConfig) -> bool {
     }
 }
 
-/// Returns the cost of processing one byte of a batch compressed with `codec`, including any recompression, relative to
-/// only reading that byte.
+/// Returns the cost of processing one byte of a batch compressed with `codec`, including any
+/// recompression, relative to only reading that byte.
 fn recompression_weight(codec: Codec, wanted: Compression) -> usize {
     match (wanted, codec) {
         // A batch that already has the topic's codec is not recompressed.

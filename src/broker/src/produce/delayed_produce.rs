@@ -10,7 +10,8 @@ use super::ProduceTimes;
 use super::part::ProducePartition;
 use crate::Parts;
 
-/// The partitions of a produce that have yet to commit their batch. Each succeeds, fails or times out separately.
+/// The partitions of a produce that have yet to commit their batch. Each succeeds, fails or times
+/// out separately.
 #[derive(Default)]
 pub(super) struct DelayedProduce {
     /// Each wait with the index of its partition in the request, in append order.

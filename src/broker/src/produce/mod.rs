@@ -66,7 +66,8 @@ impl ProduceParams {
     }
 }
 
-/// Monotonic timestamps of a produce's stages on the owning shard. All zero if nothing was appended.
+/// Monotonic timestamps of a produce's stages on the owning shard. All zero if nothing was
+/// appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ProduceTimes {
     /// When the batches were sent to another shard; 0 if they were appended locally.
@@ -114,7 +115,8 @@ pub struct ProduceRejection {
 impl From<BrokerError> for Box<ProduceRejection> {
     fn from(error: BrokerError) -> Self {
         // Kafka sends a message only for record-level errors. Add one for the errors that Kafka
-        // lacks, where the code alone would not tell the user which cluster, bucket or limit is meant.
+        // lacks, where the code alone would not tell the user which cluster, bucket or limit is
+        // meant.
         let needs_message = matches!(
             error,
             BrokerError::Metadata(

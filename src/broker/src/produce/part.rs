@@ -13,7 +13,8 @@ pub(super) enum ProducePartition {
     Open(PendingBatch),
     /// The batch was sent to its owning shard, which will return the result.
     Remote,
-    /// The batch was appended or rejected. An append may be acknowledged only after the wait for `acks` completes.
+    /// The batch was appended or rejected. An append may be acknowledged only after the wait for
+    /// `acks` completes.
     Done(PartOutcome),
 }
 
@@ -22,7 +23,8 @@ pub(super) enum ProducePartition {
 pub(super) struct PendingBatch {
     pub(super) owner: ShardId,
     pub(super) tp: TopicPartition,
-    /// Set for a transactional batch once the coordinator has confirmed that the partition is in the transaction.
+    /// Set for a transactional batch once the coordinator has confirmed that the partition is in
+    /// the transaction.
     pub(super) transaction: Option<TxnVerification>,
     /// The validated batch, or its rejection, to which the owning shard adds the log start offset.
     pub(super) batch: Result<ValidatedBatch, Box<ProduceRejection>>,

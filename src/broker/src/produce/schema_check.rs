@@ -129,7 +129,8 @@ fn scan(
     Ok(ids)
 }
 
-/// Adds the IDs in the prefix and the headers of one field. The error says what is wrong with the record.
+/// Adds the IDs in the prefix and the headers of one field. The error says what is wrong with the
+/// record.
 fn add_ids(
     ids: &mut UsedIds,
     record: &Record<'_>,

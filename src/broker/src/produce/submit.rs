@@ -1,4 +1,5 @@
-//! The connection shard's side of a produce: validates batches, sends them to their owners and collects the results.
+//! The connection shard's side of a produce: validates batches, sends them to their owners and
+//! collects the results.
 
 use super::append::ShardAppend;
 use super::delayed_produce::DelayedProduce;
@@ -21,8 +22,8 @@ use tailwater_shards::sync::Permit;
 use tailwater_shards::{PendingReply, now, spawn, wall_clock_ms};
 
 /// One Produce request in progress. The caller keeps it in place, [adds](Self::add) the batches,
-/// [submits](Self::submit) them without awaiting in between, [polls](Self::poll) it to completion (also with acks=0),
-/// and reads the [results](Self::outcomes).
+/// [submits](Self::submit) them without awaiting in between, [polls](Self::poll) it to completion
+/// (also with acks=0), and reads the [results](Self::outcomes).
 ///
 /// A request for one partition on this shard does not allocate.
 pub struct Produce {
@@ -34,7 +35,8 @@ pub struct Produce {
     delayed: DelayedProduce,
     /// The appends that are pending on other shards or queued for WAL space.
     pending: Parts<SplitAppend>,
-    /// Batches whose validation was deferred until after a yield. They follow `all.parts` in the request.
+    /// Batches whose validation was deferred until after a yield. They follow `all.parts` in the
+    /// request.
     deferred: Vec<UncheckedBatch>,
     /// The approximate request memory of all partitions.
     bytes: usize,
@@ -70,7 +72,8 @@ enum PendingAppend {
 }
 
 impl PendingAppend {
-    /// Keeps a diskless request's permits exactly until the append completes, even if its connection stalls or closes.
+    /// Keeps a diskless request's permits exactly until the append completes, even if its
+    /// connection stalls or closes.
     fn holding(mut self, admission: Option<&Admission<'_>>, credit: Option<Permit>) -> Self {
         let Some(admission) = admission else {
             return self;
@@ -95,7 +98,8 @@ impl PendingAppend {
 impl Produce {
     #[inline]
     pub(crate) fn new(broker: &Rc<BrokerShard>, routing: Routing, params: ProduceParams) -> Self {
-        // With an invalid `acks`, every partition is rejected before any wait, so the fallback is unused.
+        // With an invalid `acks`, every partition is rejected before any wait, so the fallback is
+        // unused.
         let acks = params.required_acks().unwrap_or(Acks::None);
         Self {
             broker: Rc::clone(broker),
@@ -108,7 +112,8 @@ impl Produce {
         }
     }
 
-    /// Makes room for exactly `partitions` partitions, so that a large request needs no more memory than it was charged.
+    /// Makes room for exactly `partitions` partitions, so that a large request needs no more memory
+    /// than it was charged.
     #[inline]
     pub fn reserve(&mut self, partitions: usize) {
         self.all.parts.reserve_exact(partitions);
@@ -134,8 +139,8 @@ impl Produce {
         }
     }
 
-    /// Fast path of [`Self::submit`] for requests that need no wait and no other shard. Returns false if it did
-    /// nothing.
+    /// Fast path of [`Self::submit`] for requests that need no wait and no other shard. Returns
+    /// false if it did nothing.
     pub fn try_submit(&mut self) -> bool {
         let broker = &self.broker;
         let is_plain = |part: &PendingBatch| {
@@ -151,9 +156,9 @@ impl Produce {
         at_once
     }
 
-    /// Submits the batches. Once this completes, later produces are ordered after this one in every partition. May wait
-    /// for schema IDs, for the transaction coordinator and for capacity in the cross-shard channels. Sends one message
-    /// to each other owning shard.
+    /// Submits the batches. Once this completes, later produces are ordered after this one in every
+    /// partition. May wait for schema IDs, for the transaction coordinator and for capacity in the
+    /// cross-shard channels. Sends one message to each other owning shard.
     pub async fn submit(&mut self) {
         let broker = Rc::clone(&self.broker);
         if !self.deferred.is_empty() {
@@ -203,7 +208,8 @@ impl Produce {
         }
     }
 
-    /// Completes when `acks` is satisfied; with acks=0, when every owning shard has appended or rejected its batches.
+    /// Completes when `acks` is satisfied; with acks=0, when every owning shard has appended or
+    /// rejected its batches.
     #[inline]
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         ready!(
@@ -252,8 +258,8 @@ impl Produce {
         self.all.append_now(&self.broker, &mut self.delayed, now_ms);
     }
 
-    /// Queues this shard's batches for WAL space. A separate task holds the queue position, because the caller may not
-    /// poll for a long time and would then block all later appends.
+    /// Queues this shard's batches for WAL space. A separate task holds the queue position, because
+    /// the caller may not poll for a long time and would then block all later appends.
     fn queue_here(&mut self, broker: &Rc<BrokerShard>, admission: Option<&Admission<'_>>) {
         let positions: Parts<usize> = self
             .all

@@ -1,6 +1,6 @@
-//! Adds the partitions of transactional batches to their transaction, or verifies that they are in it, before anything
-//! is appended (KIP-890). This happens while the produce is submitted, so that the producer's next request is ordered
-//! after it.
+//! Adds the partitions of transactional batches to their transaction, or verifies that they are in
+//! it, before anything is appended (KIP-890). This happens while the produce is submitted, so that
+//! the producer's next request is ordered after it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -16,8 +16,8 @@ use crate::cross_shard::CallKind;
 use crate::transaction::{ProducerTransaction, add_or_verify_partitions, not_in_transaction};
 use crate::{BrokerError, Parts};
 
-/// Asks the transaction coordinator to add or verify the partitions of all transactional batches, and fails the batches
-/// that it rejects.
+/// Asks the transaction coordinator to add or verify the partitions of all transactional batches,
+/// and fails the batches that it rejects.
 pub(super) async fn add_or_verify_first(
     broker: &Rc<BrokerShard>,
     transaction: Option<&ProducerTransaction>,

@@ -203,7 +203,8 @@ impl BatchValidator {
         self.conclude(broker, &topic, batch, checked)
     }
 
-    /// Lets the shard's other tasks run before `stage`, and starts a new slice if the stage needs one.
+    /// Lets the shard's other tasks run before `stage`, and starts a new slice if the stage needs
+    /// one.
     async fn yield_before(&mut self, stage: Stage, deferral: Deferral) {
         match stage {
             Stage::Inline(Attempt::Quick) => yield_if_due().await,
@@ -342,7 +343,8 @@ impl BatchValidator {
             let message = format!("Cannot append to internal topic {}", topic.name);
             return Err(BrokerError::Metadata(MetadataError::InvalidTopic(message)).into());
         }
-        // Reject a mirror topic here. The partition decides for one that is frozen or being promoted.
+        // Reject a mirror topic here. The partition decides for one that is frozen or being
+        // promoted.
         if topic.followed().is_some() {
             topic.check_writable().map_err(BrokerError::from)?;
         }

@@ -95,10 +95,11 @@ struct Claimant {
     is_established: bool,
 }
 
-/// Claims the bucket for this node, and keeps the claim until the generation ends. Returns `false` if the node may not
-/// write, for example because a running process has rejected the claim.
+/// Claims the bucket for this node, and keeps the claim until the generation ends. Returns `false`
+/// if the node may not write, for example because a running process has rejected the claim.
 ///
-/// `last_writer` is the node that wrote the newest metadata backup, unless that process is known to be in this cluster.
+/// `last_writer` is the node that wrote the newest metadata backup, unless that process is known to
+/// be in this cluster.
 pub(super) async fn acquire(
     broker: &Rc<BrokerShard>,
     bucket: &Bucket,
@@ -112,7 +113,8 @@ pub(super) async fn acquire(
         is_established: false,
     };
 
-    // Find out how long to wait: long enough for the process of the previous claim to notice the new claim. Without any previous claim, there is no rival to wait for.
+    // Find out how long to wait: long enough for the process of the previous claim to notice the
+    // new claim. Without any previous claim, there is no rival to wait for.
     let mut previous = claimant.load(broker.broker_id()).await?;
     if previous.is_none()
         && let Some(node_id) = last_writer
@@ -192,7 +194,8 @@ impl Claimant {
             return Ok(ClaimState::Held);
         }
 
-        // The object has a rival's claim. Only a process that still belongs to its cluster may contest it.
+        // The object has a rival's claim. Only a process that still belongs to its cluster may
+        // contest it.
         let rival_rejects_us = found.rejected == self.id;
         match self.is_registered().await {
             Some(true) => {
@@ -205,15 +208,17 @@ impl Claimant {
                     return Ok(ClaimState::Rejected);
                 }
             }
-            // Put the claim back without a rejection. That keeps the rival waiting until it is known which of the two processes belongs to the cluster.
+            // Put the claim back without a rejection. That keeps the rival waiting until it is
+            // known which of the two processes belongs to the cluster.
             None if !found.is_established => self.store(Uuid::nil()).await?,
             None | Some(false) => {}
         }
         Ok(ClaimState::Replaced)
     }
 
-    /// Returns whether the controller confirms this process's broker epoch, or `None` if it does not respond. A node
-    /// that was replaced while it was paused or cut off must not take its successor for a copy.
+    /// Returns whether the controller confirms this process's broker epoch, or `None` if it does
+    /// not respond. A node that was replaced while it was paused or cut off must not take its
+    /// successor for a copy.
     async fn is_registered(&self) -> Option<bool> {
         let broker = &self.broker;
         if !broker.is_cluster_node {
@@ -280,7 +285,8 @@ impl Claimant {
             .await
     }
 
-    /// Stops this node's uploads and deletions, and waits until the controller has recorded the conflict.
+    /// Stops this node's uploads and deletions, and waits until the controller has recorded the
+    /// conflict.
     async fn report_rejection(&self) {
         let broker = &self.broker;
         if !self.is_current() {

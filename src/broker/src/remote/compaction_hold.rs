@@ -30,7 +30,8 @@ pub(super) struct CompactionHold {
 }
 
 impl BrokerShard {
-    /// Holds the compaction of a newly opened partition, unless this node has already claimed the bucket.
+    /// Holds the compaction of a newly opened partition, unless this node has already claimed the
+    /// bucket.
     pub(crate) fn hold_compaction(&self, partition: &Rc<Partition>) {
         if let Some(remote) = &self.remote
             && !remote.config.is_read_only

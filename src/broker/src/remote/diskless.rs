@@ -38,7 +38,8 @@ use crate::cross_shard::CallKind;
 const GROUPS_MAX: u64 = 4;
 /// The most partitions in one group.
 const GROUP_PARTITIONS_MAX: usize = 2048;
-/// The time for which partitions are collected for a group. One metadata update elects them in several steps.
+/// The time for which partitions are collected for a group. One metadata update elects them in
+/// several steps.
 const GROUP_DELAY: Duration = Duration::from_millis(5);
 /// The longest pause after a transient failure. After any other failure, the pause is one task
 /// interval.
@@ -81,7 +82,8 @@ impl BrokerShard {
         partition.set_diskless_queues(takeovers, &remote.diskless.marks);
     }
 
-    /// Returns whether the cluster has a diskless topic. The topics are scanned once per metadata version.
+    /// Returns whether the cluster has a diskless topic. The topics are scanned once per metadata
+    /// version.
     pub(crate) fn has_diskless_topics(&self) -> bool {
         let Some(remote) = &self.remote else {
             return false;
@@ -97,7 +99,8 @@ impl BrokerShard {
         found
     }
 
-    /// Returns whether a diskless partition is unavailable although the metadata names this broker as its leader.
+    /// Returns whether a diskless partition is unavailable although the metadata names this broker
+    /// as its leader.
     pub(crate) fn has_pending_takeovers(&self) -> bool {
         let partitions = self.partitions.borrow();
         self.has_diskless_topics()
@@ -198,7 +201,8 @@ impl Takeovers {
                 .detach();
             }
 
-            // The other partitions may not write yet. Ask for a metadata backup, and try them again later.
+            // The other partitions may not write yet. Ask for a metadata backup, and try them again
+            // later.
             if !waiting.is_empty() {
                 self.release_after(self.retry_delay(), waiting);
                 let request = async |broker: &Rc<BrokerShard>| backup::request(broker);
@@ -211,7 +215,8 @@ impl Takeovers {
         }
     }
 
-    /// Returns whether a restore would find the partition, and this process is not known or suspected to be a copy.
+    /// Returns whether a restore would find the partition, and this process is not known or
+    /// suspected to be a copy.
     fn may_write(&self, partition: &Partition) -> bool {
         !self.broker.is_remote_halted()
             && backup::is_backed_up(&self.broker, partition.tp(), partition.leader_epoch())

@@ -108,7 +108,8 @@ async fn sweep(broker: &BrokerShard, bucket: &Bucket, journal: Uuid) -> bool {
         return false;
     }
 
-    // A backup named the topic before the topic's first journal section was written, so a later backup omits the topic only after its deletion.
+    // A backup named the topic before the topic's first journal section was written, so a later
+    // backup omits the topic only after its deletion.
     let is_deleted = async |topic: Uuid| {
         if broker.image().topic_by_id(topic).is_some() {
             return false;

@@ -126,7 +126,8 @@ impl JournalView {
         check_not_rolled_back(&self.partition, found)
     }
 
-    /// Loads the newest manifest, and attaches its segments if they have changed. Returns its number, or 0.
+    /// Loads the newest manifest, and attaches its segments if they have changed. Returns its
+    /// number, or 0.
     async fn load_manifest(&mut self, bucket: &Bucket) -> Result<u64, TieringError> {
         let partition = &self.partition;
         let attached = self.partition.remote_summary();

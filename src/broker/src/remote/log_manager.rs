@@ -93,8 +93,8 @@ pub(super) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
 }
 
 impl RemoteLogManager {
-    /// Periodically starts tasks for new tiered partitions, and rolls segments. Never waits for the bucket, so that the
-    /// upload lag also grows while requests hang.
+    /// Periodically starts tasks for new tiered partitions, and rolls segments. Never waits for the
+    /// bucket, so that the upload lag also grows while requests hang.
     async fn run(self: Rc<Self>) {
         let broker = &self.broker;
         let mut work = YieldBudget::default();
@@ -208,7 +208,8 @@ impl RemoteLogManager {
         Backoff::new(self.interval, max.max(self.interval))
     }
 
-    /// Does what is due for a partition, with at most one upload. Returns whether there was an upload.
+    /// Does what is due for a partition, with at most one upload. Returns whether there was an
+    /// upload.
     async fn step(&self, task: &mut TieringTask) -> Result<bool, TieringError> {
         let broker = &self.broker;
         let partition = &task.partition;
@@ -274,7 +275,8 @@ impl RemoteLogManager {
             &self.broker.replica_manager.context.unchecked_leaders
         };
 
-        // After one failure, a round skips the optional checks, so that an outage delays all leaders only once.
+        // After one failure, a round skips the optional checks, so that an outage delays all
+        // leaders only once.
         let is_unavailable = Cell::new(false);
         let must_retry = Cell::new(false);
         let check = async |tp| {
@@ -336,7 +338,8 @@ impl RemoteLogManager {
         }
     }
 
-    /// Counts and logs a failure. Returns `false` if it only reflects a concurrent change of the replica.
+    /// Counts and logs a failure. Returns `false` if it only reflects a concurrent change of the
+    /// replica.
     fn report(&self, partition: &Partition, error: &TieringError) -> bool {
         // Returns whether a rate-limited message may be logged now, and if so notes the time.
         let is_due = |last: &Cell<Option<Instant>>| {
@@ -383,7 +386,8 @@ impl RemoteLogManager {
         self.broker.partitions.borrow().find(tp).ok()
     }
 
-    /// Waits for one interval, or until a diskless partition needs its task. Returns `false` if the broker stops.
+    /// Waits for one interval, or until a diskless partition needs its task. Returns `false` if the
+    /// broker stops.
     async fn wait_for_scan(&self) -> bool {
         if let Some(remote) = &self.broker.remote {
             select(

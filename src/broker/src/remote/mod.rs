@@ -2,11 +2,13 @@
 //! [`BrokerShard::finish_disabling_tiering`] runs.
 //!
 //! - `log_manager` schedules the uploads and the retention of tiered partitions.
-//! - `diskless` runs the journal and takes over diskless partitions, and `journal_sweep` deletes journal objects.
+//! - `diskless` runs the journal and takes over diskless partitions, and `journal_sweep` deletes
+//!   journal objects.
 //! - `journal_marks` records in the metadata what the journal has committed.
 //! - `access_probe` finds out whether an outage of the bucket affects this node.
 //! - `backup` copies the cluster metadata, and `snapshot` the compacted partitions.
-//! - `startup_check` compares a standalone broker's logs with the bucket before anything is written there.
+//! - `startup_check` compares a standalone broker's logs with the bucket before anything is written
+//!   there.
 //! - `claim` and `compaction_hold` protect the bucket from a copy of the cluster's disks.
 //! - `topic_deletion` removes the objects of deleted topics.
 //! - `read_only` follows another cluster's bucket, instead of all of the above.
@@ -165,7 +167,8 @@ impl BrokerShard {
         }
     }
 
-    /// Returns whether another cluster was found to write to the bucket. Nothing may then be written or deleted.
+    /// Returns whether another cluster was found to write to the bucket. Nothing may then be
+    /// written or deleted.
     pub(crate) fn is_remote_halted(&self) -> bool {
         self.remote.as_ref().is_some_and(|remote| {
             remote.halted_in.get() == Some(self.bucket_generation())
@@ -184,7 +187,8 @@ impl BrokerShard {
         }
     }
 
-    /// Returns the generation of this broker's metadata backups. A cluster raises it when it takes the bucket over.
+    /// Returns the generation of this broker's metadata backups. A cluster raises it when it takes
+    /// the bucket over.
     fn bucket_generation(&self) -> u64 {
         if self.is_cluster_node {
             (self.image().next_producer_id() / PRODUCER_IDS_PER_GENERATION).unsigned_abs()
@@ -236,7 +240,8 @@ impl BrokerShard {
             .await;
     }
 
-    /// Counts and logs a [`TieringError::ForeignManifest`], and stops uploads and deletions on all shards.
+    /// Counts and logs a [`TieringError::ForeignManifest`], and stops uploads and deletions on all
+    /// shards.
     async fn report_foreign_manifest(self: &Rc<Self>, partition: &Partition, error: &TieringError) {
         count(Counter::RemoteManifestMismatches);
         tracing::error!(partition = %partition.name(), %error, help = "tailwater cluster bucket --help", "another cluster writes to this bucket prefix; uploads and deletions are stopped");
@@ -265,12 +270,14 @@ impl BrokerShard {
 }
 
 impl Broker {
-    /// Returns this shard's handle to the bucket, or `None` if there is none or the node has not joined its cluster yet.
+    /// Returns this shard's handle to the bucket, or `None` if there is none or the node has not
+    /// joined its cluster yet.
     pub fn bucket(&self) -> Option<Bucket> {
         self.inner.bucket()
     }
 
-    /// Returns the longest time for which one of this shard's snapshots has been due, or zero if all are complete.
+    /// Returns the longest time for which one of this shard's snapshots has been due, or zero if
+    /// all are complete.
     pub fn snapshot_lag(&self) -> Duration {
         let remote = self.inner.remote.as_ref();
         remote.map_or(Duration::ZERO, |remote| {

@@ -74,12 +74,13 @@ pub enum ReadOnlyError {
 }
 
 impl Broker {
-    /// Loads the bucket of a read-only broker, and follows it from then on. Does nothing on other brokers. Call it on
-    /// shard 0 before accepting clients, which would otherwise find no ACLs and empty partitions.
+    /// Loads the bucket of a read-only broker, and follows it from then on. Does nothing on other
+    /// brokers. Call it on shard 0 before accepting clients, which would otherwise find no ACLs and
+    /// empty partitions.
     ///
     /// # Errors
-    /// Fails if the metadata backup cannot be loaded or has ACLs that would not be enforced, or if the data directory has
-    /// other topics. A partition that fails is only logged, and retried.
+    /// Fails if the metadata backup cannot be loaded or has ACLs that would not be enforced, or if
+    /// the data directory has other topics. A partition that fails is only logged, and retried.
     pub fn follow_bucket(&self) -> LocalBoxFuture<'_, Result<(), ReadOnlyError>> {
         Box::pin(async move {
             let broker = &self.inner;
@@ -253,7 +254,8 @@ impl BucketFollower {
     }
 }
 
-/// Describes each topic of `backup` that has records in the bucket as the source of a mirror. `image` is the backup's decoded metadata.
+/// Describes each topic of `backup` that has records in the bucket as the source of a mirror.
+/// `image` is the backup's decoded metadata.
 fn source_topics(
     backup: &MetadataBackup,
     image: &MetadataImage,
@@ -332,7 +334,8 @@ pub(super) fn check_not_rolled_back(
     Ok(())
 }
 
-/// Attaches a partition to its newest manifest. Returns that manifest's number, or 0 if there is none.
+/// Attaches a partition to its newest manifest. Returns that manifest's number, or 0 if there is
+/// none.
 async fn refresh_partition(
     bucket: &Bucket,
     partition: &Rc<Partition>,

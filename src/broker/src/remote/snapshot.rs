@@ -51,7 +51,8 @@ impl PendingSnapshots {
         self.by_partition.get(&tp).copied()
     }
 
-    /// Adds a partition if it needs a snapshot. `previous` is the partition's entry from the last round, which stays in effect until a snapshot has reached it.
+    /// Adds a partition if it needs a snapshot. `previous` is the partition's entry from the last
+    /// round, which stays in effect until a snapshot has reached it.
     fn add(&mut self, partition: &Partition, previous: Option<PendingSnapshot>) {
         let topic = partition.topic();
         let end = partition.high_watermark().0;
@@ -67,7 +68,8 @@ impl PendingSnapshots {
         }
     }
 
-    /// Removes a partition's entry if its snapshot, which ends at `end_offset`, has reached the entry's offset.
+    /// Removes a partition's entry if its snapshot, which ends at `end_offset`, has reached the
+    /// entry's offset.
     fn complete(&mut self, tp: TopicPartition, end_offset: i64) {
         if self
             .get(tp)
@@ -78,7 +80,8 @@ impl PendingSnapshots {
     }
 }
 
-/// Marks all snapshots as due before a round, so that the lag also shows partitions that wait for their turn.
+/// Marks all snapshots as due before a round, so that the lag also shows partitions that wait for
+/// their turn.
 async fn mark_pending(broker: &BrokerShard) {
     let Some(remote) = &broker.remote else {
         return;
@@ -107,7 +110,8 @@ pub(super) fn start(broker: &Rc<BrokerShard>, config: &RemoteConfig) {
         while !broker.is_stopping() {
             mark_pending(&broker).await;
 
-            // Until the first metadata backup is known, only check again after the shorter startup pause.
+            // Until the first metadata backup is known, only check again after the shorter startup
+            // pause.
             let has_backup = broker.backup.borrow().is_some();
             let mut pause_ms = startup_ms;
             if let Some(bucket) = broker.bucket()
@@ -177,7 +181,8 @@ async fn update(
     let snapshot = snapshot
         .filter(|snapshot| snapshot.check_leader().is_ok() && partition.remote_summary().is_none());
 
-    // A partition that was tiered before it became compacted keeps its manifest until its remote segments are deleted.
+    // A partition that was tiered before it became compacted keeps its manifest until its remote
+    // segments are deleted.
     let may_write = partition.has_committed_epoch_start()
         && partition.log_end() > 0
         && partition.remote_summary().is_none()

@@ -33,8 +33,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const CONCURRENT_READS: usize = 32;
 
 impl Broker {
-    /// Compares a standalone broker's logs with its bucket, if it has one, and then lets it write there. Call it once, on
-    /// shard 0, after all shards have started. If the bucket is slow or unavailable, the work continues in the background.
+    /// Compares a standalone broker's logs with its bucket, if it has one, and then lets it write
+    /// there. Call it once, on shard 0, after all shards have started. If the bucket is slow or
+    /// unavailable, the work continues in the background.
     pub async fn check_bucket(&self) {
         let Some(remote) = &self.inner.remote else {
             return;

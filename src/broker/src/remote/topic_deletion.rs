@@ -23,7 +23,8 @@ use uuid::Uuid;
 use super::backup;
 use crate::broker::BrokerShard;
 
-/// The shortest time for which a prefix must stay empty. It outlasts the pauses between the retries of a put.
+/// The shortest time for which a prefix must stay empty. It outlasts the pauses between the retries
+/// of a put.
 const QUIET_PERIOD_MIN: Duration = Duration::from_millis(500);
 /// The longest time for which a prefix must stay empty. The wait starts again after a restart.
 const QUIET_PERIOD_MAX: Duration = Duration::from_secs(3600);
@@ -31,7 +32,8 @@ const QUIET_PERIOD_MAX: Duration = Duration::from_secs(3600);
 /// The maximum number of deletions that one pass finishes, which bounds the controller request.
 const FINISHED_PER_PASS_MAX: usize = 1000;
 
-/// The number of failures that ends a pass, so that an outage does not cost one request per deleted topic.
+/// The number of failures that ends a pass, so that an outage does not cost one request per deleted
+/// topic.
 const FAILURES_PER_PASS_MAX: usize = 3;
 
 /// Starts the deletion task if this is shard 0. `interval` is the time between two passes.
@@ -64,7 +66,8 @@ struct DeletionTask {
     /// The last time that a broker was seen to be fenced. A fenced broker's metadata may be
     /// arbitrarily old.
     fenced_at: Instant,
-    /// The topic whose deletion failed last. A pass starts after it, so that undeletable objects block no other topic.
+    /// The topic whose deletion failed last. A pass starts after it, so that undeletable objects
+    /// block no other topic.
     last_failed: Uuid,
 }
 
@@ -109,7 +112,8 @@ impl DeletionTask {
 
             if is_due && has_budget && self.may_delete(&image, id) {
                 match bucket.delete_topic(id).await {
-                    // The prefix has stayed empty for the quiet period, so the deletion is finished.
+                    // The prefix has stayed empty for the quiet period, so the deletion is
+                    // finished.
                     Ok(0) if emptied_at.is_some() => topic_ids.push(id),
                     Ok(objects) => {
                         if objects > 0 {
@@ -117,7 +121,8 @@ impl DeletionTask {
                         }
                         emptied_at = Some(now());
                     }
-                    // The bucket has counted and logged the error. Start over, because some late objects may have been found and deleted.
+                    // The bucket has counted and logged the error. Start over, because some late
+                    // objects may have been found and deleted.
                     Err(_) => {
                         failures += 1;
                         emptied_at = None;
@@ -151,7 +156,8 @@ impl DeletionTask {
 
     /// Returns whether the objects of the deleted topic `id` may be removed now.
     fn may_delete(&self, image: &MetadataImage, id: Uuid) -> bool {
-        // The topic still exists if a standalone broker crashed between the two records of its deletion.
+        // The topic still exists if a standalone broker crashed between the two records of its
+        // deletion.
         image.topic_by_id(id).is_none()
             && backup::is_deletion_backed_up(&self.broker, id)
             && !self.broker.is_remote_halted()

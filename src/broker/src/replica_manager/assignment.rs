@@ -30,7 +30,8 @@ use crate::{BrokerError, coordinator, state_log};
 /// The number of replicas that are updated between two chances to yield.
 const REPLICAS_PER_STEP: usize = 32;
 
-/// Whether the publication of metadata waits until the logs of the replicas that it closes are dropped.
+/// Whether the publication of metadata waits until the logs of the replicas that it closes are
+/// dropped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LogDrops {
     /// The publication waits, so that the next update can open the same partitions at once.
@@ -51,8 +52,8 @@ impl LogConfigs {
 }
 
 impl BrokerShard {
-    /// Opens the replicas of the metadata that the broker starts with. Drops no log, because a cluster node starts with
-    /// empty metadata.
+    /// Opens the replicas of the metadata that the broker starts with. Drops no log, because a
+    /// cluster node starts with empty metadata.
     pub(crate) fn open_recovered_replicas(self: &Rc<Self>) -> Result<(), PartitionError> {
         let mut configs = LogConfigs::default();
         for topic in self.image().topics() {
@@ -63,8 +64,9 @@ impl BrokerShard {
         Ok(())
     }
 
-    /// Applies committed metadata on every shard, and returns when all have. `changes` are the records since the
-    /// previous image, or `None` if anything may have changed. Must be called on shard 0, one call at a time.
+    /// Applies committed metadata on every shard, and returns when all have. `changes` are the
+    /// records since the previous image, or `None` if anything may have changed. Must be called on
+    /// shard 0, one call at a time.
     pub(crate) async fn publish_metadata(
         &self,
         image: Arc<MetadataImage>,
@@ -116,7 +118,9 @@ impl BrokerShard {
         let before = self.image.replace(Arc::clone(image));
         self.replica_manager.context.set_image(Arc::clone(image));
 
-        // Update the replicas of the internal topics at once. After a change of settings, do the same for all affected replicas: an election reads the settings from the image, so it must not see new settings with an old state.
+        // Update the replicas of the internal topics at once. After a change of settings, do the
+        // same for all affected replicas: an election reads the settings from the image, so it must
+        // not see new settings with an old state.
         let reconfigured = self.reconfigured_partitions(update);
         let has_new_settings = update.reconfigured_topics.is_none();
         let internal_ids = internal_topic_ids(&before, image);
@@ -154,7 +158,8 @@ impl BrokerShard {
             .collect()
     }
 
-    /// Returns this shard's partitions whose replica may have to be opened, dropped or given a new role.
+    /// Returns this shard's partitions whose replica may have to be opened, dropped or given a new
+    /// role.
     async fn affected_partitions(&self, update: &MetadataUpdate) -> BTreeSet<TopicPartition> {
         let mut affected = BTreeSet::new();
         let mut work = YieldBudget::default();
@@ -205,7 +210,8 @@ impl BrokerShard {
         Some((topic, state))
     }
 
-    /// Returns whether the replica is corrupt or an unusable partial copy, and may now be dropped and fetched again.
+    /// Returns whether the replica is corrupt or an unusable partial copy, and may now be dropped
+    /// and fetched again.
     pub(super) fn is_replaceable(&self, tp: TopicPartition) -> bool {
         let image = self.image.borrow();
         let lost = self.replica_manager.lost.borrow();
@@ -326,7 +332,8 @@ impl BrokerShard {
         }
     }
 
-    /// Opens a replica that is neither open nor being dropped. In a cluster, it serves nothing until it gets its state.
+    /// Opens a replica that is neither open nor being dropped. In a cluster, it serves nothing
+    /// until it gets its state.
     fn open_replica(
         self: &Rc<Self>,
         topic: &Arc<Topic>,

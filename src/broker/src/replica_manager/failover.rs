@@ -22,7 +22,8 @@ use tailwater_shards::{Instant, now, timeout};
 use crate::Broker;
 use crate::broker::BrokerShard;
 
-/// The longest that requests wait for a disconnected broker to be fenced. It allows for the election of a controller.
+/// The longest that requests wait for a disconnected broker to be fenced. It allows for the
+/// election of a controller.
 const FAILOVER_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The time for which a broker counts as recently fenced.
 const RECENTLY_FENCED_MAX: Duration = Duration::from_secs(3);
@@ -68,7 +69,8 @@ impl Broker {
         self.inner.broadcast(set).await;
     }
 
-    /// Waits, for at most a second, while a broker that has just disconnected is still active in the metadata.
+    /// Waits, for at most a second, while a broker that has just disconnected is still active in
+    /// the metadata.
     pub async fn wait_for_failover(&self) {
         let Some(deadline) = self.failover_deadline() else {
             return;

@@ -1,4 +1,5 @@
-//! A broker's health as its heartbeats report it, its contact with other brokers, and its controlled shutdown.
+//! A broker's health as its heartbeats report it, its contact with other brokers, and its
+//! controlled shutdown.
 
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
@@ -94,7 +95,8 @@ impl Broker {
                 .is_isolated_from(&state.isr)
     }
 
-    /// Returns this broker's ID if it serves a partition's reads because the quorum and the leader are lost.
+    /// Returns this broker's ID if it serves a partition's reads because the quorum and the leader
+    /// are lost.
     pub fn survivor(&self, state: &PartitionState) -> Option<i32> {
         self.inner
             .replica_manager
@@ -112,8 +114,8 @@ impl Broker {
             .is_quorum_down
     }
 
-    /// Prepares a controlled shutdown: stops accepting produce requests for partitions that can move, and waits briefly
-    /// for their followers to catch up.
+    /// Prepares a controlled shutdown: stops accepting produce requests for partitions that can
+    /// move, and waits briefly for their followers to catch up.
     pub async fn prepare_handover(&self) {
         let prepare = async |broker: &Rc<BrokerShard>| {
             broker.replica_manager.context.begin_handover();
@@ -180,7 +182,8 @@ impl BrokerShard {
         self.journal().is_some_and(|journal| journal.is_stalled())
     }
 
-    /// Returns whether a request to the bucket has failed recently, the journal has stalled, or the probes fail.
+    /// Returns whether a request to the bucket has failed recently, the journal has stalled, or the
+    /// probes fail.
     fn is_bucket_failing(&self) -> bool {
         self.bucket()
             .is_some_and(|bucket| bucket.has_failed_within(BUCKET_FAILURE_PERIOD))

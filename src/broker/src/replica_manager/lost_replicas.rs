@@ -36,7 +36,8 @@ impl LostReplica {
         }
     }
 
-    /// Returns whether an unclean election has made this replica the leader since its report, which must then be repeated.
+    /// Returns whether an unclean election has made this replica the leader since its report, which
+    /// must then be repeated.
     pub(super) fn is_elected_again(&self, state: &PartitionState, broker_id: i32) -> bool {
         self.is_reported
             && state.leader == broker_id
@@ -104,7 +105,8 @@ pub(super) async fn run(broker: Rc<BrokerShard>) {
     }
 }
 
-/// Registers a replica as lost if it is offline. Returns whether the controller has yet to learn of that.
+/// Registers a replica as lost if it is offline. Returns whether the controller has yet to learn of
+/// that.
 fn needs_report(broker: &BrokerShard, tp: TopicPartition) -> bool {
     let manager = &broker.replica_manager;
     let mut lost = manager.lost.borrow_mut();

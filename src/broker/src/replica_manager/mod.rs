@@ -9,7 +9,8 @@
 //! | `failover` | times what clients learn about a failed broker |
 //! | `health` | detects a degraded disk and the loss of contact, and prepares a controlled shutdown |
 //!
-//! A standalone broker has the only replica of every partition, so it needs only `update` and `assignment`.
+//! A standalone broker has the only replica of every partition, so it needs only `update` and
+//! `assignment`.
 
 mod alter_partition;
 mod assignment;
@@ -46,7 +47,8 @@ pub(crate) struct ReplicaManager {
     pub(crate) context: Rc<ReplicaContext>,
     /// The replicas that the fetchers must look at again.
     pub(crate) changed: PartitionQueue,
-    /// The replicas whose logs are being dropped. They cannot be opened again until that is durable.
+    /// The replicas whose logs are being dropped. They cannot be opened again until that is
+    /// durable.
     dropping: RefCell<BTreeSet<TopicPartition>>,
     /// Notified when replicas leave `dropping`.
     dropped: Notify,

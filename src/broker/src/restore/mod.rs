@@ -47,8 +47,8 @@ pub use self::topic::{BackupRecord, RecordSink, TopicBackup};
 use crate::remote::backup::format::{BackupContents, Provenance};
 use crate::remote::backup::{BackupError, MetadataBackup, choose_cluster};
 
-/// The distance from a backup's epoch bound to the restored generation. It covers the elections and restarts that
-/// clients may have seen while the old cluster could not reach the bucket.
+/// The distance from a backup's epoch bound to the restored generation. It covers the elections and
+/// restarts that clients may have seen while the old cluster could not reach the bucket.
 pub(crate) const GENERATION_MARGIN: i32 = 10_000;
 /// The margin if a restore wrote the newest backup. It is smaller, so that a failing restore that
 /// is retried automatically does not use up the generations. It suffices because no broker on that
@@ -76,16 +76,20 @@ pub struct RestoreConfig {
     pub topic: Option<String>,
     /// Whether the directory is for the first node of a cluster, instead of a standalone broker.
     pub is_cluster: bool,
-    /// Whether a diskless partition ends at a damaged journal object, instead of failing the restore.
+    /// Whether a diskless partition ends at a damaged journal object, instead of failing the
+    /// restore.
     pub accepts_journal_loss: bool,
-    /// Whether to report what the manifests describe, without writing to the directory or the bucket.
+    /// Whether to report what the manifests describe, without writing to the directory or the
+    /// bucket.
     pub is_dry_run: bool,
 }
 
-/// Restores a cluster. Run it on a shard that serves no clients. The directory stays locked until that shard exits.
+/// Restores a cluster. Run it on a shard that serves no clients. The directory stays locked until
+/// that shard exits.
 ///
 /// # Errors
-/// See [`RestoreError`]. After an error or a crash, no broker starts on the directory, and the call can be repeated.
+/// See [`RestoreError`]. After an error or a crash, no broker starts on the directory, and the call
+/// can be repeated.
 pub fn restore(
     config: RestoreConfig,
 ) -> LocalBoxFuture<'static, Result<RestoreReport, RestoreError>> {
@@ -244,7 +248,8 @@ fn find_topic<'a>(
     }
 }
 
-/// Returns the encoded metadata of a broker without a bucket, whose only topics are `topic` and the committed offsets.
+/// Returns the encoded metadata of a broker without a bucket, whose only topics are `topic` and the
+/// committed offsets.
 fn records_of_topic(image: &MetadataImage, topic: Uuid) -> Vec<Bytes> {
     let mut records = image.backup_records();
     records.retain_mut(|record| match record {
@@ -285,7 +290,8 @@ async fn create_directory(config: &RestoreConfig) -> Result<Storage, RestoreErro
     Ok(Storage::start(recovered.shard_states.remove(0), &config.storage).await?)
 }
 
-/// Writes a copy of the newest backup in the restored generation, which the old cluster cannot replace, and returns it.
+/// Writes a copy of the newest backup in the restored generation, which the old cluster cannot
+/// replace, and returns it.
 async fn fence_cluster(
     bucket: &Bucket,
     provenance: Provenance,

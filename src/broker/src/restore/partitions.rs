@@ -26,7 +26,8 @@ use super::{RestoreError, RestoreSource, RestoredPartition, retry};
 use crate::coordinator::replay_batches;
 use crate::remote::backup::format::BackupContents;
 
-/// The number of partitions that are restored at the same time. Each holds one read from the bucket.
+/// The number of partitions that are restored at the same time. Each holds one read from the
+/// bucket.
 const CONCURRENT_PARTITIONS: usize = 16;
 
 /// A partition whose segments have been restored, and that awaits the later stages.
@@ -200,7 +201,8 @@ impl PartitionRestorer {
             pending.groups = Some(GroupCoordinatorShard::new(config));
         }
 
-        // Tiered segments stay in a bucket that is taken over. Everything else is copied to the local log.
+        // Tiered segments stay in a bucket that is taken over. Everything else is copied to the
+        // local log.
         let is_tiered =
             manifest.kind == ManifestKind::Tiered && kind != Some(ManifestKind::Snapshot);
         if is_tiered && self.takes_over_bucket() {
@@ -338,7 +340,8 @@ impl PartitionRestorer {
         configured: Option<ManifestKind>,
     ) -> Result<Option<Rc<Manifest>>, RestoreError> {
         let latest = match configured {
-            // If a partition with segments were restored empty, the broker would sweep them as orphans.
+            // If a partition with segments were restored empty, the broker would sweep them as
+            // orphans.
             Some(_) => self.bucket.load_manifest_unless_empty(tp).await?,
             None => self.bucket.load_manifest(tp).await?,
         };
@@ -359,8 +362,8 @@ impl PartitionRestorer {
         Ok(Some(Rc::clone(writer.manifest())))
     }
 
-    /// Opens an empty partition that accepts the old cluster's batches unchanged. Retention and compaction are off,
-    /// because they depend on the broker's static settings.
+    /// Opens an empty partition that accepts the old cluster's batches unchanged. Retention and
+    /// compaction are off, because they depend on the broker's static settings.
     fn open(
         &self,
         storage: &Storage,
@@ -382,8 +385,9 @@ impl PartitionRestorer {
         )?)
     }
 
-    /// Attaches the remote records. The manifest must list the transactions that are open at their end as aborted,
-    /// because the remote indexes have the outcomes that they had in the old cluster.
+    /// Attaches the remote records. The manifest must list the transactions that are open at their
+    /// end as aborted, because the remote indexes have the outcomes that they had in the old
+    /// cluster.
     async fn attach(&self, partition: &Partition, manifest: &Manifest) -> Result<(), RestoreError> {
         let bucket = &self.bucket;
         let tp = partition.tp();
@@ -411,7 +415,8 @@ impl PartitionRestorer {
         Ok(partition.attach_remote(bucket, writer.manifest()).await?)
     }
 
-    /// Copies a manifest's batches to the local log with their offsets, and replays them into `groups`.
+    /// Copies a manifest's batches to the local log with their offsets, and replays them into
+    /// `groups`.
     async fn download(
         &self,
         storage: &Storage,
@@ -447,7 +452,8 @@ impl PartitionRestorer {
         Ok(partition.follow_log_start(log_start)?)
     }
 
-    /// Lowers the committed offsets that lie beyond the restored records, so that no group skips new records.
+    /// Lowers the committed offsets that lie beyond the restored records, so that no group skips
+    /// new records.
     async fn clamp_offsets(
         &self,
         storage: &Storage,

@@ -15,7 +15,8 @@ pub struct RestoreReport {
     pub cluster_id: Uuid,
     /// The time of the last metadata change that was backed up, in Unix ms.
     pub backup_time_ms: i64,
-    /// The number of committed offsets that were lowered to the end of their partition. Zero in a dry run.
+    /// The number of committed offsets that were lowered to the end of their partition. Zero in a
+    /// dry run.
     pub clamped_offsets: usize,
     /// All partitions, sorted by topic name and index.
     pub partitions: Vec<RestoredPartition>,
@@ -47,7 +48,8 @@ pub struct RestoredPartition {
     pub source: RestoreSource,
     /// The log start offset.
     pub start_offset: i64,
-    /// The offset after the last restored record. Abort markers and clamped offsets are appended from here on.
+    /// The offset after the last restored record. Abort markers and clamped offsets are appended
+    /// from here on.
     pub end_offset: i64,
     /// The largest record timestamp in Unix ms, if there is any.
     pub max_timestamp_ms: Option<i64>,
@@ -72,7 +74,8 @@ pub enum RestoreError {
     /// There is no usable metadata backup.
     #[error(transparent)]
     Backup(BackupError),
-    /// The newest metadata backup is corrupt. Using an older one undoes changes, so the operator must choose that.
+    /// The newest metadata backup is corrupt. Using an older one undoes changes, so the operator
+    /// must choose that.
     #[error(
         "{0}; to restore from the previous backup, move this object out of the prefix and try again. That loses the last changes to topics, retention, ACLs and credentials"
     )]

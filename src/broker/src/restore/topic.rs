@@ -73,7 +73,8 @@ impl Transactions {
         let producer = header.producer_id;
         let offset = header.base_offset;
 
-        // The batch is aborted if it lies within the transaction that ends at the producer's next abort marker.
+        // The batch is aborted if it lies within the transaction that ends at the producer's next
+        // abort marker.
         let next_abort = self.aborted.range((producer, offset)..).next();
         let is_aborted =
             next_abort.is_some_and(|(&(id, _), &first)| id == producer && first <= offset);
@@ -107,7 +108,8 @@ impl TopicBackup {
     /// Finds topic `name`. `cluster_id` is required if the bucket holds several clusters.
     ///
     /// # Errors
-    /// Fails if the bucket has no records of such a topic, or its metadata or manifests cannot be read.
+    /// Fails if the bucket has no records of such a topic, or its metadata or manifests cannot be
+    /// read.
     pub fn open(
         mut remote: RemoteConfig,
         cluster_id: Option<Uuid>,
@@ -144,9 +146,10 @@ impl TopicBackup {
         })
     }
 
-    /// Passes the committed records to `sink`, in order within each partition, and returns the number of transactions
-    /// that were left out because they have no marker. Everything is downloaded twice: the first pass finds the outcomes
-    /// of the transactions, and any damage, before `sink` is called.
+    /// Passes the committed records to `sink`, in order within each partition, and returns the
+    /// number of transactions that were left out because they have no marker. Everything is
+    /// downloaded twice: the first pass finds the outcomes of the transactions, and any damage,
+    /// before `sink` is called.
     ///
     /// # Errors
     /// Fails if an object is missing or corrupt, or if `sink` fails.

@@ -50,8 +50,9 @@ struct RecordValue {
 }
 
 impl SchemaChange {
-    /// Parses a record in Confluent's format. Returns `None` if it is malformed or cannot affect validation. That
-    /// includes CLEAR_SUBJECT, which removes only versions that are soft-deleted already.
+    /// Parses a record in Confluent's format. Returns `None` if it is malformed or cannot affect
+    /// validation. That includes CLEAR_SUBJECT, which removes only versions that are soft-deleted
+    /// already.
     pub(super) fn parse(key: &[u8], value: Option<&[u8]>) -> Option<Self> {
         let key: RecordKey = serde_json::from_slice(key).ok()?;
         let value: Option<RecordValue> = value.map(serde_json::from_slice).transpose().ok()?;

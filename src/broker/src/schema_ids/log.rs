@@ -31,7 +31,8 @@ const CHANGES_MAX: usize = 4096;
 pub struct SchemaLogPosition {
     /// The next offset to read, or 0 for the log start offset.
     pub(super) offset: i64,
-    /// The leader epoch of the record before `offset`, with which the leader detects a truncation, or -1.
+    /// The leader epoch of the record before `offset`, with which the leader detects a truncation,
+    /// or -1.
     last_epoch: i32,
 }
 
@@ -81,17 +82,19 @@ pub trait SchemaLogClient {
 }
 
 impl Broker {
-    /// Lets this shard read `_schemas` from other brokers. Must be called once on each shard of a cluster node.
+    /// Lets this shard read `_schemas` from other brokers. Must be called once on each shard of a
+    /// cluster node.
     pub fn set_schema_log_client(&self, client: Rc<dyn SchemaLogClient>) {
         let is_first = self.inner.schema_ids.client.set(client).is_ok();
         assert!(is_first, "a shard has one schema log client");
     }
 
-    /// Reads the next changes from `_schemas`, with `read_committed` isolation. Returns `None` if the log no longer has
-    /// the reader's position, so that the reader must start again.
+    /// Reads the next changes from `_schemas`, with `read_committed` isolation. Returns `None` if
+    /// the log no longer has the reader's position, so that the reader must start again.
     ///
     /// # Errors
-    /// Fails if the request names another topic, this broker is not the leader in that epoch, or the read fails.
+    /// Fails if the request names another topic, this broker is not the leader in that epoch, or
+    /// the read fails.
     pub async fn read_schema_log(
         &self,
         request: SchemaLogRead,
@@ -164,7 +167,8 @@ async fn read(
 }
 
 impl SchemaLogChunk {
-    /// Adds the changes in `bytes`, which are the log's batches up to offset `end`, until the chunk is full.
+    /// Adds the changes in `bytes`, which are the log's batches up to offset `end`, until the chunk
+    /// is full.
     fn add_batches(
         &mut self,
         bytes: &[u8],

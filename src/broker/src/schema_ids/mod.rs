@@ -35,7 +35,8 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 const PASS_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// The pause after a pass that failed or asked the controller.
 const BACKOFF: Duration = Duration::from_millis(100);
-/// The additional pause while no request is waiting. A deletion takes about this long to take effect.
+/// The additional pause while no request is waiting. A deletion takes about this long to take
+/// effect.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The most reads in one pass. The next pass continues from there.
 const PASS_READS_MAX: usize = 256;
@@ -68,7 +69,8 @@ struct LogState {
     /// `None` if there is no such topic.
     topic_id: Option<Uuid>,
     position: SchemaLogPosition,
-    /// Whether the last stable offset has been reached. Until then the index may have IDs that were deleted later.
+    /// Whether the last stable offset has been reached. Until then the index may have IDs that were
+    /// deleted later.
     is_loaded: bool,
     index: SchemaIndex,
 }
@@ -142,7 +144,8 @@ pub(crate) async fn unregistered<'a, T: Copy>(
     }
 
     loop {
-        // Look the IDs up, if the index reflects the current topic. The block ends the borrow before the wait.
+        // Look the IDs up, if the index reflects the current topic. The block ends the borrow
+        // before the wait.
         {
             let state = ids.state.borrow();
             let topic_id = broker
@@ -223,7 +226,8 @@ async fn follow(broker: Rc<BrokerShard>) {
     ids.is_following.set(false);
 }
 
-/// Returns a topic that has validation enabled. Tries `previous` first, which usually saves the search.
+/// Returns a topic that has validation enabled. Tries `previous` first, which usually saves the
+/// search.
 fn validated_topic(image: &MetadataImage, previous: Option<Uuid>) -> Option<Uuid> {
     let previous = previous.and_then(|id| image.topic_by_id(id));
     let mut topics = previous.into_iter().chain(image.topics());
@@ -231,14 +235,15 @@ fn validated_topic(image: &MetadataImage, previous: Option<Uuid>) -> Option<Uuid
     found.map(|topic| topic.id)
 }
 
-/// Runs one pass. Returns whether the index now has every registration that was acknowledged before the call.
+/// Runs one pass. Returns whether the index now has every registration that was acknowledged before
+/// the call.
 async fn run_pass(broker: &Rc<BrokerShard>) -> Result<bool, String> {
     let ids = &broker.schema_ids;
     let find_topic = || broker.image().topic(SCHEMAS_TOPIC).cloned();
     let mut is_metadata_current = !broker.is_cluster_node;
     if !is_metadata_current && ids.progress.waiters() > 0 && find_topic().is_none() {
-        // The topic may just have been created through another node. A controller request, even one without effect,
-        // waits for this node to apply the metadata that is committed.
+        // The topic may just have been created through another node. A controller request, even one
+        // without effect, waits for this node to apply the metadata that is committed.
         let request = CreateTopicsRequest {
             topics: Vec::new(),
             validate_only: true,

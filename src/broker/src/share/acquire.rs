@@ -51,7 +51,8 @@ pub(super) struct AcquireRequest {
     pub(super) gap_check: Option<GapCheck>,
 }
 
-/// The check that keeps a fetch from moving its group past deleted records until the member has reported them.
+/// The check that keeps a fetch from moving its group past deleted records until the member has
+/// reported them.
 #[derive(Clone, Copy)]
 pub(super) struct GapCheck {
     tp: TopicPartition,
@@ -180,7 +181,8 @@ pub(super) async fn acquire(
     let Some(from) = share.window.borrow().next_available(&settings.rules) else {
         return Ok(result);
     };
-    // Only a gateway's fetch waives the delivery limit. A gateway's users may not configure the group, and must not see aborted records.
+    // Only a gateway's fetch waives the delivery limit. A gateway's users may not configure the
+    // group, and must not see aborted records.
     let isolation = if result.fetch.waives_limit {
         Isolation::ReadCommitted
     } else {
@@ -243,7 +245,8 @@ fn lock_batches(
 ) -> Option<Range<i64>> {
     let fetch = &mut result.fetch;
 
-    // Checks offsets from which compaction has removed records. Returns the gap if the member must report it first, and otherwise adds the offsets to `compacted`.
+    // Checks offsets from which compaction has removed records. Returns the gap if the member must
+    // report it first, and otherwise adds the offsets to `compacted`.
     let mut compacted = None::<Range<i64>>;
     let mut find_gap = |window: &DeliveryWindow, sparse: Range<i64>| {
         let first = window.first_available(sparse.clone())?;
@@ -255,7 +258,8 @@ fn lock_batches(
         gap
     };
 
-    // The offsets below `checked_end` have been checked for gaps, and the offsets below `from` have been offered to the window.
+    // The offsets below `checked_end` have been checked for gaps, and the offsets below `from` have
+    // been offered to the window.
     let mut checked_end = from;
     let mut gap = None;
     let mut cursor = BatchCursor::new(&read.records);
@@ -270,7 +274,8 @@ fn lock_batches(
                         .contains(&header.base_offset)
             });
 
-        // Records are missing between batches, and within a data batch that has fewer records than offsets.
+        // Records are missing between batches, and within a data batch that has fewer records than
+        // offsets.
         let is_intact = header.base_offset + i64::from(header.record_count) == header.next_offset();
         let sparse_end = if is_intact || is_aborted || header.attributes.is_control() {
             header.base_offset
@@ -310,7 +315,8 @@ fn lock_batches(
         }
     }
     if gap.is_some() {
-        // Skip the checked offsets now, because the member's next report replaces the report that covered them.
+        // Skip the checked offsets now, because the member's next report replaces the report that
+        // covered them.
         window.skip(from..checked_end);
     }
 
@@ -332,7 +338,8 @@ fn slices_in(slices: &[Bytes], mut range: Range<usize>) -> impl Iterator<Item = 
     })
 }
 
-/// An iterator over the headers and positions of batches, in slices that need not end at batch boundaries.
+/// An iterator over the headers and positions of batches, in slices that need not end at batch
+/// boundaries.
 struct BatchCursor<'a> {
     rest: VecDeque<&'a [u8]>,
     position: usize,

@@ -159,7 +159,8 @@ pub(super) async fn write_all(broker: Rc<BrokerShard>, share: Rc<SharePartition>
             }
         }
 
-        // Nothing can be written now. Force a write of the state before pausing: that write fails if the group has been deleted or reset, which ends this task.
+        // Nothing can be written now. Force a write of the state before pausing: that write fails
+        // if the group has been deleted or reset, which ends this task.
         share.change(&broker, |window, _| window.touch());
         sleep(RETRY_PAUSE).await;
 
@@ -192,7 +193,8 @@ async fn write(
 ) -> Result<usize, ShareError> {
     let _permit = broker.shares.dead_letter_batches.acquire(1).await;
 
-    // Find and check the dead-letter topic. If the group no longer has one, the records count as written.
+    // Find and check the dead-letter topic. If the group no longer has one, the records count as
+    // written.
     let image = broker.image();
     let ShareKey { group, tp } = &share.key;
     let source = share.log.topic().name.clone();
@@ -206,7 +208,8 @@ async fn write(
         .ok_or_else(|| BrokerError::from(MetadataError::NoSuchTopic(name.clone())))?;
     check_target(&name, &source, target.config.compact)?;
 
-    // Read the records, unless the group does not copy them or they have been deleted. The batch covers the letters below `end`.
+    // Read the records, unless the group does not copy them or they have been deleted. The batch
+    // covers the letters below `end`.
     let mut slices = Vec::new();
     let mut end = share.log.log_start();
     if !group_value::<bool>(&image, group, DEAD_LETTER_COPY_CONFIG) {
@@ -321,7 +324,8 @@ impl LetterBatch {
         self.builder.uncompressed_bytes() >= BATCH_BYTES_MAX
     }
 
-    /// Adds a letter with the key, value and headers of its `record`, followed by headers with its origin.
+    /// Adds a letter with the key, value and headers of its `record`, followed by headers with its
+    /// origin.
     fn push(&mut self, letter: &DeadLetter, record: Option<&Record<'_>>) {
         let partition = self.partition.to_string();
         let offset = letter.offset.to_string();

@@ -196,7 +196,8 @@ impl ShareMemory {
         }
     }
 
-    /// Records the current size in the shard's total, the principal's usage and the coordinators' budget.
+    /// Records the current size in the shard's total, the principal's usage and the coordinators'
+    /// budget.
     fn set(&self, bytes: usize) {
         let old_bytes = self.reservation.bytes();
         let new_bytes = bytes as u64;

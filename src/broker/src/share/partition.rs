@@ -99,7 +99,8 @@ pub(super) struct SharePartition {
 }
 
 impl SharePartition {
-    /// Returns the share partition of a partition that this shard leads, and starts it if necessary.
+    /// Returns the share partition of a partition that this shard leads, and starts it if
+    /// necessary.
     pub(super) fn open(
         broker: &Rc<BrokerShard>,
         key: &ShareKey,
@@ -230,7 +231,8 @@ impl SharePartition {
         Ok(self.is_ready_for(id))
     }
 
-    /// Makes the task write the state even if it is unchanged, to learn whether it has been fenced. Returns that write's version.
+    /// Makes the task write the state even if it is unchanged, to learn whether it has been fenced.
+    /// Returns that write's version.
     pub(super) fn request_write(&self, broker: &BrokerShard) -> u64 {
         self.change(broker, |window, _| match self.state_epoch.get() {
             Some(_) => window.touch(),
@@ -274,7 +276,8 @@ impl SharePartition {
         });
     }
 
-    /// Wakes the sessions that wait for version `from_version` or a later one. Version 0 wakes all sessions.
+    /// Wakes the sessions that wait for version `from_version` or a later one. Version 0 wakes all
+    /// sessions.
     fn wake_holders(&self, from_version: u64) {
         for holder in self.holders.borrow().values() {
             if holder.version >= from_version {
@@ -308,7 +311,8 @@ impl SharePartition {
         result
     }
 
-    /// Applies acknowledgements, and waits until they are committed. After a timeout they may still take effect.
+    /// Applies acknowledgements, and waits until they are committed. After a timeout they may still
+    /// take effect.
     pub(super) async fn acknowledge(
         &self,
         broker: &BrokerShard,
@@ -318,7 +322,8 @@ impl SharePartition {
     ) -> Result<(), ShareError> {
         let may_renew = is_renewal && self.settings(broker).allows_renewal;
         let version = self.change(broker, |window, rules| {
-            // When no memory is left, accept only an acknowledgement that cannot split a range of the window.
+            // When no memory is left, accept only an acknowledgement that cannot split a range of
+            // the window.
             let may_split = match batches {
                 [batch] => {
                     batch.acknowledge_types.len() != 1 || batch.first_offset > window.start()
@@ -371,7 +376,8 @@ impl SharePartition {
                 spawn("dead letters", Box::pin(write_all)).detach();
             }
 
-            // Store changes, stop, load the state or wait, in that order of priority. The first round never stops, so the state is loaded even if no session has attached.
+            // Store changes, stop, load the state or wait, in that order of priority. The first
+            // round never stops, so the state is loaded even if no session has attached.
             let is_dirty = self.window.borrow().version() > self.stored_version.get();
             let is_unused = !is_first_round
                 && self.holders.borrow().is_empty()
@@ -526,7 +532,8 @@ impl SharePartition {
         Ok(())
     }
 
-    /// Returns the start offset that `share.auto.offset.reset` selects. `latest` is the result of looking up the latest offset.
+    /// Returns the start offset that `share.auto.offset.reset` selects. `latest` is the result of
+    /// looking up the latest offset.
     async fn initial_offset(
         &self,
         broker: &Rc<BrokerShard>,

@@ -30,7 +30,8 @@ use crate::cross_shard::CallKind;
 use crate::produce::ProduceParams;
 use crate::{Broker, BrokerError};
 
-// The kinds of call. The first three go to the group's coordinator, and the others to a partition's leader.
+// The kinds of call. The first three go to the group's coordinator, and the others to a partition's
+// leader.
 
 /// Reads the stored state of a share partition.
 pub(super) const READ_STATE: i8 = 0;
@@ -110,7 +111,8 @@ pub enum ShareLane {
 
 /// A shard's connections to [`Broker::handle_share_calls`] on other nodes.
 pub trait ShareChannel {
-    /// Sends a request and returns its response. There is one call at a time for each node and lane.
+    /// Sends a request and returns its response. There is one call at a time for each node and
+    /// lane.
     fn call(
         &self,
         node_id: i32,
@@ -144,7 +146,8 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    /// Takes the calls of the next request from a queue. Returns them with their callers' handles, in the same order.
+    /// Takes the calls of the next request from a queue. Returns them with their callers' handles,
+    /// in the same order.
     fn take_request(&self, destination: Destination) -> (Vec<PeerCall>, Vec<Rc<PendingCall>>) {
         let mut calls = Vec::new();
         let mut waiting = Vec::new();
@@ -266,7 +269,8 @@ pub(super) async fn call(
     }
 }
 
-/// Adds a call to the queue of `destination`, and starts the queue's task if the queue is new. Fails if the queue is full.
+/// Adds a call to the queue of `destination`, and starts the queue's task if the queue is new.
+/// Fails if the queue is full.
 fn enqueue(
     broker: &Rc<BrokerShard>,
     destination: Destination,
@@ -289,12 +293,14 @@ fn enqueue(
     Ok(())
 }
 
-/// Sends the queued calls of one destination, a request at a time, and removes the queue once it is empty.
+/// Sends the queued calls of one destination, a request at a time, and removes the queue once it is
+/// empty.
 async fn send_queued(broker: Rc<BrokerShard>, destination: Destination) {
     let peers = &broker.shares.peers;
     let Destination { node, lane } = destination;
 
-    // Yield first, because some engines run a new task at once, while `enqueue` still borrows the queues.
+    // Yield first, because some engines run a new task at once, while `enqueue` still borrows the
+    // queues.
     tailwater_shards::yield_now().await;
 
     loop {

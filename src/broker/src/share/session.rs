@@ -95,7 +95,8 @@ impl ShareOutcome {
 /// One partition of a session.
 struct Slot {
     tp: TopicPartition,
-    /// Whether the member still fetches the partition. A forgotten partition keeps its slot, because the member may still hold locks in it.
+    /// Whether the member still fetches the partition. A forgotten partition keeps its slot,
+    /// because the member may still hold locks in it.
     is_fetched: bool,
 }
 
@@ -291,7 +292,8 @@ impl ShareSession {
         }))
     }
 
-    /// Adds and forgets partitions as `request` says. A request that opens the session replaces all its partitions.
+    /// Adds and forgets partitions as `request` says. A request that opens the session replaces all
+    /// its partitions.
     fn update(&mut self, request: &ShareFetchRequest) -> Result<(), GroupError> {
         if request.share_session_epoch == INITIAL_EPOCH {
             for slot in &mut self.slots {
@@ -366,7 +368,8 @@ impl ShareSession {
         authorize: Authorize<'_>,
         outcome: &mut ShareOutcome,
     ) {
-        // Collect the acknowledgements by partition. Every partition that the request names gets a response.
+        // Collect the acknowledgements by partition. Every partition that the request names gets a
+        // response.
         let mut all = BTreeMap::<_, Vec<_>>::new();
         let mut work = YieldBudget::default();
         for topic in topics {
@@ -471,7 +474,8 @@ impl ShareSession {
                 }
             }
 
-            // There are no records. Respond anyway at the deadline, or if there is a gap or an error to report.
+            // There are no records. Respond anyway at the deadline, or if there is a gap or an
+            // error to report.
             let deadline = match self.renewing_since {
                 Some(_) => deadline.max(self.request_start + COMMIT_WAIT_MAX),
                 None => deadline,

@@ -119,8 +119,9 @@ impl Broker {
             .await
     }
 
-    /// Tells the leaders that a group's offsets have been replaced, in case a removed member still has its session. A leader that
-    /// does not respond finds out when it next has a record to deliver.
+    /// Tells the leaders that a group's offsets have been replaced, in case a removed member still
+    /// has its session. A leader that does not respond finds out when it next has a record to
+    /// deliver.
     pub async fn refresh_share_partitions(&self, group: &Arc<str>, partitions: Vec<(Uuid, i32)>) {
         let calls = stream::iter(partitions).for_each_concurrent(
             CONCURRENT_CALLS_MAX,

@@ -103,7 +103,8 @@ fn enabling_compaction_compacts_existing_records() {
     set(&mut machine, &[("cleanup.policy", "compact")]);
     machine.sim.run_for(Duration::from_secs(60));
     let kept = left(&mut machine);
-    // The newest record of each of the three keys in two closed segments remains, and the active segment is untouched.
+    // The newest record of each of the three keys in two closed segments remains, and the active
+    // segment is untouched.
     assert_eq!(kept, (31..44).collect::<Vec<_>>());
     assert_eq!(machine.list_offset("t", 0, -2).unwrap().offset, 0);
     assert_eq!(machine.list_offset("t", 0, -1).unwrap().offset, 44);

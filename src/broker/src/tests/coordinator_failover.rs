@@ -1,4 +1,5 @@
-//! Tests of coordinators and transactions on one node of a cluster. The test plays the controller and the other broker.
+//! Tests of coordinators and transactions on one node of a cluster. The test plays the controller
+//! and the other broker.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -90,7 +91,8 @@ impl TransactionChannel for FakeCluster {
     }
 }
 
-/// A node with one shard. The topic `t` and both internal topics have one partition, which it leads alone at first.
+/// A node with one shard. The topic `t` and both internal topics have one partition, which it leads
+/// alone at first.
 struct Node {
     machine: SimMachine,
     metadata: MetadataState,

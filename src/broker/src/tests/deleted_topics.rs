@@ -111,7 +111,8 @@ fn committed_offset_is_dropped_even_if_the_broker_is_killed_after_the_delete() {
     }
 }
 
-/// As in Kafka, the transaction marker is written to whichever topic has the name when the transaction ends.
+/// As in Kafka, the transaction marker is written to whichever topic has the name when the
+/// transaction ends.
 #[test]
 fn open_transaction_ends_in_the_recreated_topic() {
     for commits in [true, false] {

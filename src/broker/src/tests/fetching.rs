@@ -72,7 +72,8 @@ fn waiting_fetches_do_not_poll() {
     }
     machine.sim.run_for(SECOND);
     let without_fetches = steps(&mut machine);
-    // One wakeup per fetch in these ten seconds would add 100 steps; storage timers vary by only a few.
+    // One wakeup per fetch in these ten seconds would add 100 steps; storage timers vary by only a
+    // few.
     assert!(
         with_fetches <= without_fetches + 50,
         "{with_fetches} steps against {without_fetches}"
@@ -121,7 +122,8 @@ fn fetch_returns_available_data_at_deadline() {
 fn topic_deletion_completes_waiting_fetch() {
     let mut machine = SimMachine::new(5, 2);
     machine.create("t", 2, &[]);
-    // Use one fetch per shard, because a fetch of both partitions completes as soon as either shard sees the deletion.
+    // Use one fetch per shard, because a fetch of both partitions completes as soon as either shard
+    // sees the deletion.
     let calls = [0, 1].map(|index| machine.begin_fetch(0, parked(&[("t", index, 0)], 1)));
     machine.sim.run_for(SECOND);
     machine.delete("t").unwrap();
@@ -300,7 +302,8 @@ fn disk_read_waits_for_response_memory() {
     let mut machine = SimMachine::new(9, 2);
     machine.create("t", 2, &[]);
     machine.produce(0, "t", 0, -1, batch(&["x"])).unwrap();
-    // Write more than the tail cache (the cache of recent batches) can hold within the shard's 8 MiB.
+    // Write more than the tail cache (the cache of recent batches) can hold within the shard's 8
+    // MiB.
     let large = "x".repeat(400_000);
     for _ in 0..18 {
         machine.produce(0, "t", 0, -1, batch(&[&large])).unwrap();
@@ -316,7 +319,8 @@ fn disk_read_waits_for_response_memory() {
         !waits.is_done(),
         "a disk read must wait for response memory"
     );
-    // Cached data is served without reserving response memory, unless an uncached partition comes first in the fetch.
+    // Cached data is served without reserving response memory, unless an uncached partition comes
+    // first in the fetch.
     let outcome = machine.fetch(0, fetch_request(&[("t", 1, 0), ("t", 0, 0)]));
     let read: Vec<_> = outcome.partitions.iter().map(|p| p.bytes() > 0).collect();
     assert_eq!(read, [true, false]);
@@ -445,8 +449,8 @@ fn delete_records_waits_for_earlier_advance_to_be_durable() {
     machine.sim.faults().slow(syncs, 100, SECOND / 2);
     let first = delete(&mut machine, 3);
     machine.sim.run_for(SECOND / 100);
-    // This request has nothing left to delete, but the earlier deletion is not durable yet: a power loss now would
-    // restore the records.
+    // This request has nothing left to delete, but the earlier deletion is not durable yet: a power
+    // loss now would restore the records.
     let second = delete(&mut machine, 2);
     machine.sim.run_for(SECOND / 10);
     assert_eq!((first.is_done(), second.is_done()), (false, false));

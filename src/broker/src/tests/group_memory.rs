@@ -114,7 +114,8 @@ fn offset_scan_yields_between_steps() {
         let key = TopicKey::Name("wide".into());
         let deleted = broker.delete_topics(vec![key], Duration::from_secs(1));
         deleted.await.remove(0).result.unwrap();
-        // Sample the memory usage once per event loop iteration. The first steps ran while the replicas were closed.
+        // Sample the memory usage once per event loop iteration. The first steps ran while the
+        // replicas were closed.
         let mut seen = vec![full];
         for _ in 0..10_000 {
             let bytes = broker.coordinator_bytes();

@@ -1,4 +1,5 @@
-//! Tests of group coordinator snapshots: a load reads the snapshot and the log after it, and ignores an invalid one.
+//! Tests of group coordinator snapshots: a load reads the snapshot and the log after it, and
+//! ignores an invalid one.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -19,7 +20,8 @@ use tailwater_shards::sleep;
 /// The number of groups in a [`History`].
 const GROUPS: usize = 5;
 
-/// Starts a broker with one group coordinator, which takes a snapshot after at least `bytes_min` bytes.
+/// Starts a broker with one group coordinator, which takes a snapshot after at least `bytes_min`
+/// bytes.
 fn with_snapshots(seed: u64, shards: u16, bytes_min: u64) -> SimMachine {
     let mut machine = SimMachine::with_settings(seed, shards, settings(bytes_min));
     machine.create("t", 1, &[]);
@@ -118,7 +120,8 @@ fn snapshot_bounds_load_after_many_commits() {
     });
 }
 
-/// A workload that commits to groups round-robin and tracks each group's last sent and last acknowledged offset.
+/// A workload that commits to groups round-robin and tracks each group's last sent and last
+/// acknowledged offset.
 struct History {
     machine: SimMachine,
     acknowledged: Vec<i64>,
@@ -185,17 +188,18 @@ impl History {
     }
 }
 
-/// The number of crash scenarios: four variants for each disk operation, from the twentieth commit until a snapshot has
-/// been written and used.
+/// The number of crash scenarios: four variants for each disk operation, from the twentieth commit
+/// until a snapshot has been written and used.
 const HISTORIES: u64 = 320;
 
-/// Runs a workload that crashes at a disk operation chosen by `seed`. Returns the snapshot bytes read by recovery.
+/// Runs a workload that crashes at a disk operation chosen by `seed`. Returns the snapshot bytes
+/// read by recovery.
 fn cut(seed: u64) -> u64 {
     let shards = 1 + (seed % 3) as u16;
     let mut history = History::new(seed, shards);
     history.commit(20);
-    // Slow down WAL writes so that one commit outlasts a whole snapshot, or snapshot writes so that several commits
-    // happen during one snapshot.
+    // Slow down WAL writes so that one commit outlasts a whole snapshot, or snapshot writes so that
+    // several commits happen during one snapshot.
     let slow = [Some(("/wal/", 20)), Some(("/snapshot", 2)), None];
     if let Some((path, ms)) = slow[seed as usize % 3] {
         let matching = Matching::kind(IoKind::Write).on(path);

@@ -1,4 +1,5 @@
-//! Tests of groups on a full disk: reads are served, writes are rejected, and no coordinator is reloaded.
+//! Tests of groups on a full disk: reads are served, writes are rejected, and no coordinator is
+//! reloaded.
 
 use super::groups::{ask, commit, fetch, join, joined, settled, with_coordinators};
 use super::harness::{DISK_RESERVE_BYTES, SimMachine};

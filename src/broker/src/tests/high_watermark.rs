@@ -1,5 +1,5 @@
-//! Each partition decides what is committed. These tests give one partition a follower that does not report, which
-//! holds back its high watermark although the shard's WAL is durable.
+//! Each partition decides what is committed. These tests give one partition a follower that does
+//! not report, which holds back its high watermark although the shard's WAL is durable.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -250,8 +250,8 @@ fn open_transaction(machine: &mut SimMachine) -> Producer {
     producer
 }
 
-/// Commits a transaction while the coordinator's partition is held back. Returns the number of markers that were
-/// appended before the decision was committed.
+/// Commits a transaction while the coordinator's partition is held back. Returns the number of
+/// markers that were appended before the decision was committed.
 fn markers_before_decision(seed: u64) -> i64 {
     let mut machine = machine(seed);
     let producer = open_transaction(&mut machine);
@@ -299,7 +299,8 @@ fn only_unreplicated_partition_gets_marker_with_the_decision() {
     let [replicated, unreplicated] = local[..] else {
         panic!("each shard owns two partitions, not {local:?}");
     };
-    // Its follower could copy a marker, and survive a leader that loses the decision with its unsynced WAL.
+    // Its follower could copy a marker, and survive a leader that loses the decision with its
+    // unsynced WAL.
     hold_back(&mut machine, "t", replicated);
     machine
         .sim

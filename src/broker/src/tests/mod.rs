@@ -1,4 +1,5 @@
-//! Broker tests in the deterministic simulator. Each tests one property, usually across two or more shards.
+//! Broker tests in the deterministic simulator. Each tests one property, usually across two or more
+//! shards.
 
 mod cluster_node;
 mod cold_fetching;

@@ -42,7 +42,8 @@ const RACK_AWARE: (&str, &str) = (
     "org.apache.kafka.common.replica.RackAwareReplicaSelector",
 );
 
-/// Broker 1 of two, with topic `t`, whose two partitions are on different shards. Fetches arrive on shard 0.
+/// Broker 1 of two, with topic `t`, whose two partitions are on different shards. Fetches arrive on
+/// shard 0.
 struct Node {
     machine: SimMachine,
     metadata: MetadataState,

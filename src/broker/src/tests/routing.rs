@@ -52,7 +52,8 @@ fn sent_by(machine: &mut SimMachine, call: impl FnOnce(&mut SimMachine)) -> (Vec
     (messages.collect(), after.1 - before.1)
 }
 
-/// Starts a broker with a topic, and with loaded coordinators that hold a committed offset per group.
+/// Starts a broker with a topic, and with loaded coordinators that hold a committed offset per
+/// group.
 fn prepared(seed: u64) -> SimMachine {
     let mut machine = SimMachine::with(seed, SHARDS, &[("offsets.topic.num.partitions", "6")]);
     machine.create("t", PARTITIONS, &[]);

@@ -1,4 +1,5 @@
-//! The cost of a request depends on the shards that own its partitions, not on the shard count (docs/scaling.md).
+//! The cost of a request depends on the shards that own its partitions, not on the shard count
+//! (docs/scaling.md).
 
 use super::harness::{SECOND, SimMachine, batch, fetch_request};
 use crate::fetch::{FetchOutcome, FetchRequest, FetchedPartition};
@@ -29,7 +30,8 @@ fn cost_so_far(machine: &mut SimMachine, shards: u16) -> Cost {
     cost
 }
 
-/// Asserts the messages and WAL fsyncs of `request`, and that its wakeups and ring polls are proportional to the messages.
+/// Asserts the messages and WAL fsyncs of `request`, and that its wakeups and ring polls are
+/// proportional to the messages.
 #[track_caller]
 fn assert_cost(
     machine: &mut SimMachine,
@@ -85,7 +87,8 @@ fn request_cost_does_not_grow_with_shard_count() {
                 assert!(bytes_of(&machine.fetch(from, fetch_of(partitions, 0))) > 0);
             });
         }
-        // Round trips: the first read, the read that registers the watch, the produce, and the read after the wakeup.
+        // Round trips: the first read, the read that registers the watch, the produce, and the read
+        // after the wakeup.
         assert_cost(machine, shards, (8, 1), |machine| {
             let request = FetchRequest {
                 max_wait: 10 * SECOND,

@@ -6,8 +6,8 @@ use crate::transaction::State;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sim::{IoKind, Matching};
 
-/// Cuts the power right after a transaction's first produce is acknowledged, with slow writes on shard 0. Returns
-/// whether the coordinator still has the transaction open after the restart.
+/// Cuts the power right after a transaction's first produce is acknowledged, with slow writes on
+/// shard 0. Returns whether the coordinator still has the transaction open after the restart.
 fn is_remembered(seed: u64, id: &str, partition: i32) -> bool {
     let mut machine = machine(seed);
     let mut producer = Producer::new(&mut machine, id);

@@ -1,4 +1,5 @@
-//! Tests of power loss at each point of a transaction commit, and of the number of writes that a commit waits for.
+//! Tests of power loss at each point of a transaction commit, and of the number of writes that a
+//! commit waits for.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -10,8 +11,8 @@ use super::harness::SimMachine;
 use super::high_watermark::log_ends;
 use super::transactions::{Producer, committed, machine};
 
-/// Cuts the power at a delay of `after` from sending EndTxn, and checks that the transaction ends atomically after the
-/// restart. Returns whether EndTxn had been acknowledged.
+/// Cuts the power at a delay of `after` from sending EndTxn, and checks that the transaction ends
+/// atomically after the restart. Returns whether EndTxn had been acknowledged.
 fn cut(seed: u64, after: Duration) -> bool {
     let mut machine = machine(seed);
     let mut producer = Producer::new(&mut machine, "a");
@@ -23,7 +24,8 @@ fn cut(seed: u64, after: Duration) -> bool {
     let is_reported = ending.is_done();
     machine.restart_after_power_cut(if seed.is_multiple_of(3) { 3 } else { 2 });
     if !is_reported {
-        // The commit may or may not be durable. A new producer with the same ID ends the transaction either way.
+        // The commit may or may not be durable. A new producer with the same ID ends the
+        // transaction either way.
         Producer::new(&mut machine, "a");
     }
     machine.sim.run_for(Duration::from_secs(1));
@@ -55,8 +57,8 @@ fn markers_are_written_after_crash_following_decision() {
     );
 }
 
-/// Verifies that the power loss test detects a deliberately injected bug: writing transaction markers before the
-/// decision is durable.
+/// Verifies that the power loss test detects a deliberately injected bug: writing transaction
+/// markers before the decision is durable.
 #[test]
 fn markers_before_decision_mutant_is_detected() {
     mutant::set(Some(Mutant::MarkersBeforeDecision));
@@ -95,8 +97,8 @@ fn end_txn_takes_one_write_and_is_visible_within_two() {
     );
 }
 
-/// Returns how many records of a transaction, and how many of its markers, are appended while the coordinator's record
-/// that they depend on is still being written to its segment.
+/// Returns how many records of a transaction, and how many of its markers, are appended while the
+/// coordinator's record that they depend on is still being written to its segment.
 fn appends_before_bypassing_coordinator() -> (i64, i64) {
     let mut machine = machine(2);
     // The coordinator's records contain the ID, so they are large enough to bypass the WAL.

@@ -133,7 +133,8 @@ impl Producer {
     }
 }
 
-/// Returns the values that a `read_committed` consumer reads from a partition, and its last stable offset.
+/// Returns the values that a `read_committed` consumer reads from a partition, and its last stable
+/// offset.
 pub(super) fn committed(machine: &mut SimMachine, partition: i32) -> (Vec<String>, i64) {
     let mut values = Vec::new();
     let mut from = machine.list_offset("t", partition, -2).unwrap().offset;
@@ -280,7 +281,8 @@ fn timed_out_transaction_is_aborted() {
     assert_eq!(committed(&mut machine, 0), (vec!["x".into()], 4));
     assert_eq!(dead.state(&mut machine), State::CompleteAbort);
     let late = dead.begin_end(&mut machine, true);
-    // As in Kafka, this looks like a retried EndTxn whose transaction ended with the opposite result.
+    // As in Kafka, this looks like a retried EndTxn whose transaction ended with the opposite
+    // result.
     assert_eq!(machine.finish(late), Err(TransactionError::InvalidTxnState));
 }
 

@@ -1,4 +1,5 @@
-//! Operations that would keep a transaction from completing or becoming visible are rejected or have no effect.
+//! Operations that would keep a transaction from completing or becoming visible are rejected or
+//! have no effect.
 
 use std::time::Duration;
 

@@ -1,8 +1,10 @@
-//! Confirms with the coordinator that partitions belong to a transaction before their batches are appended (KIP-890).
+//! Confirms with the coordinator that partitions belong to a transaction before their batches are
+//! appended (KIP-890).
 //!
-//! With `transaction.version` 2, the first produce adds the partition implicitly. Older clients must have added it
-//! already, which is only verified. Either way the batches get a [`VerificationGuard`], with which a partition detects
-//! batches that arrive after their transaction has ended.
+//! With `transaction.version` 2, the first produce adds the partition implicitly. Older clients
+//! must have added it already, which is only verified. Either way the batches get a
+//! [`VerificationGuard`], with which a partition detects batches that arrive after their
+//! transaction has ended.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -43,14 +45,15 @@ pub(crate) struct Verified {
 pub struct ProducerTransaction {
     /// The transactional id.
     pub id: Arc<str>,
-    /// Whether the request adds its partitions to the transaction implicitly (Produce version 12 and above).
+    /// Whether the request adds its partitions to the transaction implicitly (Produce version 12
+    /// and above).
     pub adds: bool,
     /// Whether the client understands TRANSACTION_ABORTABLE (Produce version 11 and above).
     pub can_abort: bool,
 }
 
-/// Adds `partitions` to the transaction or verifies them; `tps` are the same partitions by topic ID. The batches may be
-/// appended once this returns.
+/// Adds `partitions` to the transaction or verifies them; `tps` are the same partitions by topic
+/// ID. The batches may be appended once this returns.
 pub(crate) async fn add_or_verify_partitions(
     broker: &Rc<BrokerShard>,
     transaction: &ProducerTransaction,
@@ -103,8 +106,8 @@ pub(crate) async fn add_or_verify_partitions(
     Ok(Verified { missing, guard })
 }
 
-/// Calls the coordinator on broker `leader`, unless the transaction is open in all of `tps` already. Returns the
-/// partitions that are not in the transaction.
+/// Calls the coordinator on broker `leader`, unless the transaction is open in all of `tps`
+/// already. Returns the partitions that are not in the transaction.
 async fn call_remote_coordinator(
     broker: &Rc<BrokerShard>,
     leader: i32,
@@ -166,8 +169,8 @@ async fn call_coordinator(
 ) -> Result<Added, TransactionError> {
     let (partition, owner) = coordinator_of::<TransactionCoordinatorShard>(broker, id)?;
     if owner != broker.shard {
-        // Forward to the coordinator's shard even if the request came on a shard's own port, because clients send
-        // batches to the partition leader, not to the coordinator.
+        // Forward to the coordinator's shard even if the request came on a shard's own port,
+        // because clients send batches to the partition leader, not to the coordinator.
         let reply = call_parked::<TransactionCoordinatorShard>(
             broker,
             Routing::AnyShard,

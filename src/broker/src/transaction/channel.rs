@@ -31,15 +31,16 @@ pub struct MarkerTarget {
     pub topic: Arc<str>,
     /// The partition index.
     pub partition: i32,
-    /// The leader epoch that the sender knows, or -1 for none. A leader in a later epoch rejects the marker, because it
-    /// cannot tell whether an earlier leader got a retry of it.
+    /// The leader epoch that the sender knows, or -1 for none. A leader in a later epoch rejects
+    /// the marker, because it cannot tell whether an earlier leader got a retry of it.
     pub leader_epoch: i32,
 }
 
-/// One shard's connections to the other brokers. Every call ends within a few seconds, and may have taken effect even if
-/// it fails.
+/// One shard's connections to the other brokers. Every call ends within a few seconds, and may have
+/// taken effect even if it fails.
 pub trait TransactionChannel {
-    /// Sends WriteTxnMarkers to broker `broker_id`. Returns one Kafka error code per target, in order.
+    /// Sends WriteTxnMarkers to broker `broker_id`. Returns one Kafka error code per target, in
+    /// order.
     fn write_marker(
         &self,
         broker_id: i32,
@@ -48,12 +49,12 @@ pub trait TransactionChannel {
         targets: Vec<MarkerTarget>,
     ) -> LocalBoxFuture<'_, Vec<i16>>;
 
-    /// Sends AddPartitionsToTxn to broker `broker_id`. With `verify_only`, returns the partitions that are not in the
-    /// transaction.
+    /// Sends AddPartitionsToTxn to broker `broker_id`. With `verify_only`, returns the partitions
+    /// that are not in the transaction.
     ///
     /// # Errors
-    /// `ConcurrentTransactions` if the coordinator needs more than [`PEER_WAIT_MAX`], `CoordinatorNotAvailable` if it
-    /// cannot be reached, or the coordinator's error.
+    /// `ConcurrentTransactions` if the coordinator needs more than [`PEER_WAIT_MAX`],
+    /// `CoordinatorNotAvailable` if it cannot be reached, or the coordinator's error.
     fn add_partitions(
         &self,
         broker_id: i32,
@@ -64,8 +65,8 @@ pub trait TransactionChannel {
 }
 
 impl Broker {
-    /// Connects this shard to the other brokers, and starts to fetch producer IDs ahead. Must be called once on each
-    /// shard of a cluster node.
+    /// Connects this shard to the other brokers, and starts to fetch producer IDs ahead. Must be
+    /// called once on each shard of a cluster node.
     pub fn set_transaction_channel(&self, channel: Rc<dyn TransactionChannel>) {
         let is_first = self.inner.transaction_channel.set(channel).is_ok();
         assert!(is_first, "a shard has one transaction channel");

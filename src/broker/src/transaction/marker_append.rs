@@ -40,8 +40,8 @@ pub(super) struct LocalTarget {
 pub(super) type MarkerResults = Vec<Result<(), BrokerError>>;
 
 impl Broker {
-    /// Writes an administrator's transaction marker to partitions, given by topic name. Returns one result per
-    /// partition, in order, once the markers are committed.
+    /// Writes an administrator's transaction marker to partitions, given by topic name. Returns one
+    /// result per partition, in order, once the markers are committed.
     pub async fn write_txn_marker(
         &self,
         marker: TxnMarker,
@@ -61,8 +61,8 @@ impl Broker {
         append_by_name(&self.inner, marker, targets, deadline).await
     }
 
-    /// Like [`Self::write_txn_marker`], for the marker of another broker's coordinator. A marker that is not committed at
-    /// `deadline` fails with `RequestTimedOut`.
+    /// Like [`Self::write_txn_marker`], for the marker of another broker's coordinator. A marker
+    /// that is not committed at `deadline` fails with `RequestTimedOut`.
     pub async fn write_peer_txn_marker(
         &self,
         marker: TxnMarker,

@@ -60,7 +60,8 @@ impl Unwritten {
     }
 }
 
-/// Writes the markers of a decided transaction. The decision is in the coordinator's log below `decision_end`.
+/// Writes the markers of a decided transaction. The decision is in the coordinator's log below
+/// `decision_end`.
 pub(super) fn write_markers(
     broker: &Rc<BrokerShard>,
     runtime: &Rc<CoordinatorRuntime<TransactionCoordinatorShard>>,
@@ -78,7 +79,8 @@ pub(super) fn write_markers(
             let tp = unwritten.local_target().tp;
             commits_after(&broker.partitions.borrow(), runtime.partition(), tp)
         });
-    // These markers are appended while the decision may be uncommitted, so that one fsync covers both.
+    // These markers are appended while the decision may be uncommitted, so that one fsync covers
+    // both.
     let early_waits =
         append_markers_local(broker, marker, early.iter().map(Unwritten::local_target));
 
@@ -169,7 +171,8 @@ async fn write_once(
 
     // Write to this broker's partitions and to all other leaders concurrently.
     let write_local = async {
-        // The wait holds a mesh credit, so it must end even if the partition's followers or the bucket never respond.
+        // The wait holds a mesh credit, so it must end even if the partition's followers or the
+        // bucket never respond.
         let deadline =
             (broker.is_cluster_node || has_diskless(&local)).then(|| now() + PEER_WAIT_MAX);
         let targets = local.iter().map(Unwritten::local_target);

@@ -56,7 +56,8 @@ impl CoordinatorKind for TransactionCoordinatorShard {
         ],
     };
     const NAME: &'static str = "transactions";
-    // Transactional IDs are kept for days after their last use, so leave half of the budget for groups.
+    // Transactional IDs are kept for days after their last use, so leave half of the budget for
+    // groups.
     const MEMORY_DIVISOR: u64 = 2;
 
     fn coordinators(broker: &BrokerShard) -> &Coordinators<Self> {
@@ -133,8 +134,9 @@ fn described(reply: Result<Reply, CoordinatorError>) -> TxnResult<Described> {
     }
 }
 
-/// Returns whether a record appended to `tp` now can be committed only after everything in `coordinator`'s log. If so,
-/// the append need not wait for the coordinator's records, which saves an fsync. See [`Partition::commits_before`].
+/// Returns whether a record appended to `tp` now can be committed only after everything in
+/// `coordinator`'s log. If so, the append need not wait for the coordinator's records, which saves
+/// an fsync. See [`Partition::commits_before`].
 fn commits_after(partitions: &PartitionTable, coordinator: &Partition, tp: TopicPartition) -> bool {
     let partition = partitions.find(tp);
     partition.is_ok_and(|partition| coordinator.commits_before(&partition))
@@ -142,14 +144,14 @@ fn commits_after(partitions: &PartitionTable, coordinator: &Partition, tp: Topic
 
 /// Transaction requests.
 impl Broker {
-    /// Returns the ID of the broker that leads a transactional ID's `__transaction_state` partition, or
-    /// `None` if there is none.
+    /// Returns the ID of the broker that leads a transactional ID's `__transaction_state`
+    /// partition, or `None` if there is none.
     pub fn transaction_coordinator_node(&self, id: &str) -> Option<i32> {
         node_of::<TransactionCoordinatorShard>(&self.inner, id)
     }
 
-    /// Handles InitProducerId with a transactional ID and returns the producer ID and epoch. `expected` is the current
-    /// ID and epoch of a producer that is recovering from an error.
+    /// Handles InitProducerId with a transactional ID and returns the producer ID and epoch.
+    /// `expected` is the current ID and epoch of a producer that is recovering from an error.
     pub async fn init_transactional_id(
         &self,
         id: Arc<str>,
@@ -268,7 +270,8 @@ impl Broker {
         })
     }
 
-    /// Sends a request that may wait until the ID's previous transaction has completed. Dropping the future cancels it.
+    /// Sends a request that may wait until the ID's previous transaction has completed. Dropping
+    /// the future cancels it.
     async fn call_txn_coordinator(
         &self,
         id: &str,

@@ -1,5 +1,5 @@
-//! Transactional offset commits. The group's `__consumer_offsets` partition is added to the transaction like any
-//! partition that the producer writes to.
+//! Transactional offset commits. The group's `__consumer_offsets` partition is added to the
+//! transaction like any partition that the producer writes to.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,15 +16,16 @@ use crate::broker::Broker;
 use crate::coordinator::{CoordinatorKind, coordinator_of};
 
 impl Broker {
-    /// Returns the group's `__consumer_offsets` partition, for adding it to a transaction; `None` until that topic
-    /// exists.
+    /// Returns the group's `__consumer_offsets` partition, for adding it to a transaction; `None`
+    /// until that topic exists.
     pub fn partition_of_group(&self, group: &str) -> Option<Partitions> {
         let (partition, _) = coordinator_of::<GroupCoordinatorShard>(&self.inner, group).ok()?;
         Some(of_groups(partition))
     }
 
-    /// Handles TxnOffsetCommit: adds or verifies the group's partition in the transaction, then writes offsets that
-    /// take effect when the transaction commits. Returns one result per offset, in order.
+    /// Handles TxnOffsetCommit: adds or verifies the group's partition in the transaction, then
+    /// writes offsets that take effect when the transaction commits. Returns one result per offset,
+    /// in order.
     pub async fn commit_offsets_in_transaction(
         &self,
         transaction: &ProducerTransaction,
@@ -57,7 +58,8 @@ impl Broker {
             return Err(not_in_transaction(transaction));
         }
 
-        // Commit the offsets with the guard, which lets the group coordinator reject them if the transaction has ended meanwhile.
+        // Commit the offsets with the guard, which lets the group coordinator reject them if the
+        // transaction has ended meanwhile.
         let (producer_id, epoch) = producer;
         commit.transaction = Some(CommitTransaction {
             producer_id,

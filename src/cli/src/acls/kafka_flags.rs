@@ -49,10 +49,12 @@ pub(super) struct EntryFlags {
     /// Client IP address of --deny-principal [default: *]
     #[arg(long, value_name = "ADDRESS", requires = "deny_principal", help_heading = HEADING)]
     deny_host: Vec<String>,
-    /// Operation; may be repeated [default with --allow-principal or --deny-principal: the operation `all`]
+    /// Operation; may be repeated [default with --allow-principal or --deny-principal: the
+    /// operation `all`]
     #[arg(long, value_delimiter = ',', help_heading = HEADING)]
     operation: Vec<String>,
-    /// The operations of a producer: write, describe and create on topics, write and describe on transactional IDs
+    /// The operations of a producer: write, describe and create on topics, write and describe on
+    /// transactional IDs
     #[arg(long, requires = "topic", conflicts_with = "operation", help_heading = HEADING)]
     producer: bool,
     /// The operations of a consumer: read and describe on topics, read on groups
@@ -163,7 +165,8 @@ impl EntryFlags {
         }
     }
 
-    /// Returns the operations and resources that narrow down the ACLs of a principal given as an argument.
+    /// Returns the operations and resources that narrow down the ACLs of a principal given as an
+    /// argument.
     pub(super) fn filters(&self) -> Result<(Vec<Operation>, Vec<Resource>), Usage> {
         let has_principal = !self.allow_principal.is_empty() || !self.deny_principal.is_empty();
         if has_principal || self.producer || self.consumer {

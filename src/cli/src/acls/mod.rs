@@ -59,7 +59,8 @@ pub(crate) struct Entry {
     principal_name: String,
     /// Comma-separated operations: read, write, create, delete, alter, describe, all, ...
     operations: String,
-    /// Resource: topic:orders, topic:orders-*, group:*, cluster, transactional-id:NAME, or user:User:NAME for delegation tokens
+    /// Resource: topic:orders, topic:orders-*, group:*, cluster, transactional-id:NAME, or
+    /// user:User:NAME for delegation tokens
     resource: String,
     /// Client IP address that the ACLs apply to
     #[arg(long, default_value = "*")]

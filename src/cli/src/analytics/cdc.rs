@@ -39,7 +39,8 @@ pub(crate) struct CdcOptions {
     /// File in the service's secrets directory with the database user's password
     #[arg(long, value_name = "NAME")]
     password_secret: Option<String>,
-    /// File in the service's secrets directory with the CA of the database's certificate [default: the system's CAs]
+    /// File in the service's secrets directory with the CA of the database's certificate [default:
+    /// the system's CAs]
     #[arg(long, value_name = "NAME")]
     ca_secret: Option<String>,
     /// Columns to capture in the database's text form, separated by commas
@@ -52,7 +53,8 @@ pub(crate) struct CdcOptions {
     /// changes
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     ignore_cascades: Option<bool>,
-    /// Let a snapshot of busy tables take MySQL's global read lock, which can stall queries of other tables
+    /// Let a snapshot of busy tables take MySQL's global read lock, which can stall queries of
+    /// other tables
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     global_lock: Option<bool>,
     /// Whether to read a table again after DDL or an unlogged write changes its rows, which repeats
@@ -67,12 +69,14 @@ pub(crate) struct CdcOptions {
     /// Policy for a change that is too large or cannot be converted [default: stop]
     #[arg(long, value_name = "POLICY", value_parser = ["stop", "skip"])]
     on_error: Option<String>,
-    /// File in the service's secrets directory with the job's Kafka credentials [default: the owner's permissions]
+    /// File in the service's secrets directory with the job's Kafka credentials [default: the
+    /// owner's permissions]
     #[arg(long, value_name = "NAME")]
     credentials_secret: Option<String>,
 }
 
-/// Returns a parser of a switch whose default is neither value. The empty value removes the setting.
+/// Returns a parser of a switch whose default is neither value. The empty value removes the
+/// setting.
 fn bool_or_empty() -> impl TypedValueParser<Value = Value> {
     let values = ["true", "false", ""].map(|text| PossibleValue::new(text).hide(text.is_empty()));
     PossibleValuesParser::new(values).map(|text| text.parse().map_or(text.into(), Value::Bool))
@@ -171,7 +175,8 @@ impl CdcAction {
     }
 }
 
-/// Moves the SQL after an error's first line to standard output, from where it can be copied or piped.
+/// Moves the SQL after an error's first line to standard output, from where it can be copied or
+/// piped.
 pub(super) fn print_statements(error: anyhow::Error) -> anyhow::Error {
     let text = error.to_string();
     let mut out = TerminalSafe::stdout(std::io::stdout().lock());

@@ -1,4 +1,5 @@
-//! The flags with the settings of all jobs, and of sinks and indexes. Each struct serializes to the keys of [`JobSettings`].
+//! The flags with the settings of all jobs, and of sinks and indexes. Each struct serializes to the
+//! keys of [`JobSettings`].
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -59,7 +60,8 @@ pub(super) struct CommonOptions {
     /// Topic for records that cannot be processed; implies --on-error dead-letter
     #[arg(long, value_name = "TOPIC", required_if_eq("on_error", "dead-letter"))]
     dead_letter_topic: Option<String>,
-    /// File in the service's secrets directory with the job's Kafka credentials [default: the owner's permissions]
+    /// File in the service's secrets directory with the job's Kafka credentials [default: the
+    /// owner's permissions]
     #[arg(long, value_name = "NAME")]
     credentials_secret: Option<String>,
 }
@@ -84,7 +86,8 @@ pub(crate) struct TableOptions {
     /// Write an Iceberg table in the REST catalog at this URL, without /v1
     #[arg(long, value_name = "URL", group = "destination", requires = "table")]
     iceberg: Option<String>,
-    /// Write a Delta Lake table to a directory on the service's host, or to an s3://, gs:// or az:// URL
+    /// Write a Delta Lake table to a directory on the service's host, or to an s3://, gs:// or
+    /// az:// URL
     #[arg(long, value_name = "LOCATION", group = "destination")]
     delta: Option<String>,
     /// Write plain Parquet files to a directory or URL, as with --delta
@@ -96,7 +99,8 @@ pub(crate) struct TableOptions {
     /// Warehouse to request from the Iceberg catalog
     #[arg(long, conflicts_with_all = ["delta", "parquet"])]
     warehouse: Option<String>,
-    /// Partition by the record's timestamp (hour, day or month), the time in a field ('day(FIELD)'), or a column's value (COLUMN)
+    /// Partition by the record's timestamp (hour, day or month), the time in a field
+    /// ('day(FIELD)'), or a column's value (COLUMN)
     #[arg(long, value_name = "FIELD,...")]
     partition_by: Option<String>,
     /// Store _key as text, decoded with its schema if it has one, and its bytes in _raw_key
@@ -116,7 +120,8 @@ pub(crate) struct SinkOptions {
     /// Time between commits [default: 1m]
     #[arg(long = "commit-interval", value_name = "DURATION", value_parser = parse_duration_ms)]
     commit_interval_ms: Option<u64>,
-    /// Type of a field's column when it is created, such as price=decimal(10,2) or user.born=date; may be repeated
+    /// Type of a field's column when it is created, such as price=decimal(10,2) or user.born=date;
+    /// may be repeated
     #[arg(long = "type", value_name = "FIELD=TYPE")]
     types: Option<Vec<String>>,
     /// Fields to leave out of the table, such as user.password
@@ -129,13 +134,15 @@ pub(crate) struct SinkOptions {
     /// Combine the small files of an Iceberg or Delta Lake table, as --mode merge always does
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     compact: Option<bool>,
-    /// With --mode merge, let keys move between partitions and trust their timestamps, instead of failing
+    /// With --mode merge, let keys move between partitions and trust their timestamps, instead of
+    /// failing
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     order_by_timestamp: Option<bool>,
     /// File in the service's secrets directory with the Iceberg catalog's credentials
     #[arg(long, value_name = "NAME")]
     catalog_secret: Option<String>,
-    /// File in the service's secrets directory with the bucket's settings [default: the service's environment]
+    /// File in the service's secrets directory with the bucket's settings [default: the service's
+    /// environment]
     #[arg(long, value_name = "NAME")]
     storage_secret: Option<String>,
     #[command(flatten)]
@@ -152,7 +159,8 @@ pub(crate) struct IndexOptions {
     #[arg(long, value_name = "FIELD")]
     #[serde(rename = "vectors.field")]
     vector_field: Option<String>,
-    /// Embedding model: a Hugging Face ID, a folder on the service's host (/PATH or ./PATH), or a name at --endpoint
+    /// Embedding model: a Hugging Face ID, a folder on the service's host (/PATH or ./PATH), or a
+    /// name at --endpoint
     #[arg(long)]
     #[serde(rename = "vectors.model")]
     model: Option<String>,

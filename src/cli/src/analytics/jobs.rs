@@ -67,7 +67,8 @@ enum Action<O: JobOptions> {
         #[arg(long)]
         wait: bool,
     },
-    /// Change the given settings, which also restarts a failed job. An empty value removes a setting
+    /// Change the given settings, which also restarts a failed job. An empty value removes a
+    /// setting
     ///
     /// To change a setting that only `create` has, delete the job and create it again.
     Alter {
@@ -85,7 +86,8 @@ enum Action<O: JobOptions> {
     Resume {
         /// Job name
         name: String,
-        /// Accept the loss of records that were deleted or replaced so far, and dismiss the warning about an unverified position
+        /// Accept the loss of records that were deleted or replaced so far, and dismiss the warning
+        /// about an unverified position
         #[arg(long)]
         skip_deleted: bool,
     },
@@ -260,7 +262,8 @@ impl<O: JobOptions> Jobs<O> {
         }
     }
 
-    /// Creates a job, and with `wait` waits until the job has committed its source's current records.
+    /// Creates a job, and with `wait` waits until the job has committed its source's current
+    /// records.
     fn create(
         &self,
         name: &str,
@@ -294,7 +297,8 @@ impl<O: JobOptions> Jobs<O> {
         Ok(())
     }
 
-    /// Deletes a job, or only describes the deletion in a dry run. Returns whether the job was deleted.
+    /// Deletes a job, or only describes the deletion in a dry run. Returns whether the job was
+    /// deleted.
     fn delete(&self, name: &str, execute: Execute) -> anyhow::Result<bool> {
         let kind = O::KIND;
         let client = self.client()?;

@@ -1,4 +1,5 @@
-//! The commands that use the analytics service. They are HTTP clients, so they need none of its engines.
+//! The commands that use the analytics service. They are HTTP clients, so they need none of its
+//! engines.
 
 mod cdc;
 mod connectors;
@@ -35,7 +36,8 @@ use tailwater_client::block_on;
 use tailwater_settings::client::Target;
 use tailwater_terminal::Usage;
 
-/// The time limit of a request other than a query. Creating a job may involve a catalog, a bucket or a model.
+/// The time limit of a request other than a query. Creating a job may involve a catalog, a bucket
+/// or a model.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The argument that selects an analytics service.
@@ -59,7 +61,8 @@ impl AnalyticsArgs {
         }
     }
 
-    /// Returns a client, or `None` if no service is named and the broker is not at the default address.
+    /// Returns a client, or `None` if no service is named and the broker is not at the default
+    /// address.
     pub(super) fn client_if_known(
         &self,
         target: &Target,
@@ -72,8 +75,8 @@ impl AnalyticsArgs {
             .map_err(|error| Usage(error.to_string()))?
             .with_timeout(Some(REQUEST_TIMEOUT));
 
-        // If the user has not selected a broker, the service alone determines the cluster, and there
-        // is nothing to verify.
+        // If the user has not selected a broker, the service alone determines the cluster, and
+        // there is nothing to verify.
         if target.is_explicit() || !is_default_broker(&target.resolved()?.0)? {
             self.verify(&client, target)?;
         }

@@ -170,7 +170,8 @@ fn copy_result(
             }
             QueryEvent::Data(data) => bytes = STANDARD.decode(data)?,
             QueryEvent::Progress(current) => {
-                // A followed query has no final statistics, so report skipped records as they occur.
+                // A followed query has no final statistics, so report skipped records as they
+                // occur.
                 if request.follow {
                     if current.records_skipped > statistics.records_skipped {
                         notice!(

@@ -23,7 +23,8 @@ pub(crate) struct Search {
     /// Topic, which needs an index (see `tailwater indexes`)
     #[arg(add = completions::topics())]
     topic: String,
-    /// Words and fields, such as 'customer:alice AND price:>10', or natural language in the other modes
+    /// Words and fields, such as 'customer:alice AND price:>10', or natural language in the other
+    /// modes
     #[arg(required_unless_present = "vector")]
     query: Option<String>,
     /// Match all words (text), any word of a question (any-word), the meaning (semantic), or both
@@ -110,7 +111,8 @@ impl Search {
         if self.output.is_non_default() {
             self.output.print(&COLUMNS, rows)?;
         } else {
-            // Values are usually wider than the terminal, so let them wrap instead of fitting the table.
+            // Values are usually wider than the terminal, so let them wrap instead of fitting the
+            // table.
             let text = table::table(&COLUMNS[..TABLE_COLUMNS], &rows, None);
             std::io::stdout().write_all(text.as_bytes())?;
         }

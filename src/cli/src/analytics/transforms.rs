@@ -62,7 +62,8 @@ pub(crate) struct InputOptions {
 
 #[derive(Debug, Args, Serialize)]
 pub(crate) struct ProgramOptions {
-    /// jq expression from a record to any number of records, such as 'select(.value.paid) | del(.value.card)'
+    /// jq expression from a record to any number of records, such as 'select(.value.paid) |
+    /// del(.value.card)'
     #[arg(long, value_name = "EXPR")]
     jq: Option<String>,
     /// Topics to write to. Records that do not name a topic go to the first one
@@ -103,7 +104,8 @@ pub(crate) enum TransformAction {
         #[arg(long, value_enum)]
         language: Language,
     },
-    /// Run a transform on the lines of standard input, without a cluster, and print its records as JSON
+    /// Run a transform on the lines of standard input, without a cluster, and print its records as
+    /// JSON
     Test(Test),
     /// Print what a transform has written to standard output and standard error
     Logs {
@@ -120,7 +122,8 @@ pub(crate) struct Test {
     /// WebAssembly module
     #[arg(required_unless_present = "jq", conflicts_with = "jq")]
     module: Option<PathBuf>,
-    /// Read whole records with keys and headers, as `consume --format jsonl` prints them [default: each line is a value]
+    /// Read whole records with keys and headers, as `consume --format jsonl` prints them [default:
+    /// each line is a value]
     #[arg(long)]
     records: bool,
     #[command(flatten)]

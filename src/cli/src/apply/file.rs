@@ -62,7 +62,8 @@ pub(super) type ConnectorEntries = BTreeMap<String, Values>;
 /// Jobs of one kind by name. A setting that is absent has its default.
 pub(super) type JobEntries = BTreeMap<String, JobSettings>;
 
-/// A schema that a subject must have, as text or in a file. A compatibility level that is absent is not managed.
+/// A schema that a subject must have, as text or in a file. A compatibility level that is absent is
+/// not managed.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(
     deny_unknown_fields,
@@ -137,7 +138,8 @@ pub(super) enum Pattern {
     Prefixed,
 }
 
-/// The quotas of one entity. A name is [`DEFAULT`], or a literal name with an optional `=` before it.
+/// The quotas of one entity. A name is [`DEFAULT`], or a literal name with an optional `=` before
+/// it.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(
     deny_unknown_fields,

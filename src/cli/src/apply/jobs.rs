@@ -70,8 +70,8 @@ pub(super) fn parse(
     specs
 }
 
-/// Adds the changes that make the jobs of one kind match `specs`. Deletions come first in the plan, and the other
-/// changes last, because a job needs its topic and its owner's ACLs.
+/// Adds the changes that make the jobs of one kind match `specs`. Deletions come first in the plan,
+/// and the other changes last, because a job needs its topic and its owner's ACLs.
 pub(super) fn plan(
     client: &AnalyticsClient,
     kind: JobKind,
@@ -139,7 +139,8 @@ pub(super) fn plan(
     Ok(())
 }
 
-/// Returns whether `reader` names a topic that `writer` writes to. In a query, any word may be such a name.
+/// Returns whether `reader` names a topic that `writer` writes to. In a query, any word may be such
+/// a name.
 fn reads(reader: &JobSpec, writer: &JobSpec) -> bool {
     let text = match &reader.output {
         JobOutput::View(view) if reader.topic.is_empty() => &view.sql,

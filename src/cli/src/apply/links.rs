@@ -1,4 +1,5 @@
-//! The section `links`. Mirrors belong to their link, so the section `topics` neither exports nor prunes them.
+//! The section `links`. Mirrors belong to their link, so the section `topics` neither exports nor
+//! prunes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,7 @@
 //! Finds the line of an entry in a YAML document.
 //!
-//! The YAML library reports positions only in errors, so the search deserializes the document and fails at the entry.
+//! The YAML library reports positions only in errors, so the search deserializes the document and
+//! fails at the entry.
 
 use std::fmt;
 

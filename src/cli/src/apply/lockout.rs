@@ -1,14 +1,15 @@
 //! Recognizes ACL changes after which the caller could no longer list and change ACLs.
 //!
-//! A client cannot ask a broker for its principal, address or roles, or whether it is a super user. The check
-//! therefore considers every identity that the caller may have.
+//! A client cannot ask a broker for its principal, address or roles, or whether it is a super user.
+//! The check therefore considers every identity that the caller may have.
 
 use std::collections::BTreeSet;
 
 use tailwater_client::security::{Acl, AclDecision, Operation, Permission, ResourceType};
 use tailwater_client::{Config, SaslCredentials};
 
-/// Returns the principal of a client with this configuration, unless the broker derives it from a token or certificate.
+/// Returns the principal of a client with this configuration, unless the broker derives it from a
+/// token or certificate.
 pub(super) fn caller(config: &Config) -> Option<String> {
     let has_certificate = config
         .tls
@@ -76,7 +77,8 @@ pub(super) fn may_lock_out(
         hosts.iter().any(|host| {
             let old = decide(&before, principal, host);
             let new = decide(&after, principal, host);
-            // Without any ACL on the cluster, `allow.everyone.if.no.acl.found` may be what allows the caller.
+            // Without any ACL on the cluster, `allow.everyone.if.no.acl.found` may be what allows
+            // the caller.
             old != AclDecision::Denied && new != AclDecision::Allowed && new != old
         })
     };

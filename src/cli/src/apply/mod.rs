@@ -57,22 +57,26 @@ const PROBLEMS_SHOWN_MAX: usize = 20;
 pub(crate) struct Apply {
     #[command(subcommand)]
     export: Option<Export>,
-    /// YAML file with topics, brokers, users, acls, quotas, links, schemas and jobs, or - for standard input
+    /// YAML file with topics, brokers, users, acls, quotas, links, schemas and jobs, or - for
+    /// standard input
     #[arg(short, long = "file", value_name = "FILE", required = true)]
     filename: Option<PathBuf>,
     /// Only show and validate the changes. Exits with 4 if there are any
     #[arg(long, alias = "dry-run")]
     diff: bool,
-    /// Also remove what the file's sections do not list. Internal topics and secrets are never removed
+    /// Also remove what the file's sections do not list. Internal topics and secrets are never
+    /// removed
     #[arg(long)]
     prune: bool,
-    /// Allow changes that delete topics, users, ACLs, subjects or jobs, lower retention or the minimum compaction lag, or change a cleanup policy
+    /// Allow changes that delete topics, users, ACLs, subjects or jobs, lower retention or the
+    /// minimum compaction lag, or change a cleanup policy
     #[arg(long)]
     allow_destructive: bool,
     /// Allow changes that delete your own user, or may take away your permission to change ACLs
     #[arg(long)]
     allow_lockout: bool,
-    /// Reject a file that refers to this host's files or environment variables, or to a broker's files
+    /// Reject a file that refers to this host's files or environment variables, or to a broker's
+    /// files
     #[arg(long)]
     untrusted: bool,
     #[command(flatten)]
@@ -85,7 +89,8 @@ pub(crate) struct Apply {
 
 #[derive(Debug, Subcommand)]
 enum Export {
-    /// Print the cluster's topics, broker configurations, users, ACLs, quotas, links, schemas and jobs as a file for `apply`, without secrets
+    /// Print the cluster's topics, broker configurations, users, ACLs, quotas, links, schemas and
+    /// jobs as a file for `apply`, without secrets
     Export,
 }
 

@@ -34,7 +34,8 @@ pub(super) struct Plan {
     prunes: bool,
 }
 
-/// Returns whether two configuration values are equal. Brokers normalize lists, fractions and booleans.
+/// Returns whether two configuration values are equal. Brokers normalize lists, fractions and
+/// booleans.
 pub(super) fn is_same_value(a: &str, b: &str) -> bool {
     let is_same_item = |(a, b): (&str, &str)| match (a.trim(), b.trim()) {
         (a, b) if a == b => true,
@@ -96,7 +97,8 @@ impl Plan {
         }
 
         if prunes && let Some(topics) = &spec.topics {
-            // By convention, other programs' internal topics start with an underscore, like `_schemas`.
+            // By convention, other programs' internal topics start with an underscore, like
+            // `_schemas`.
             for name in state
                 .topics
                 .keys()

@@ -82,8 +82,8 @@ impl Reconciler<'_> {
             users::plan(client, desired, prunes, caller, &mut plan)?;
         }
 
-        // A view's topic is deleted only together with the view. If the service is not available, the
-        // plan shows that topic like any other deletion.
+        // A view's topic is deleted only together with the view. If the service is not available,
+        // the plan shows that topic like any other deletion.
         let deletes_topics = plan
             .changes
             .iter()
@@ -97,7 +97,8 @@ impl Reconciler<'_> {
         Ok(plan)
     }
 
-    /// Adds a problem for each change that is not allowed, or that the cluster would reject. Returns warnings.
+    /// Adds a problem for each change that is not allowed, or that the cluster would reject.
+    /// Returns warnings.
     pub(super) fn check(
         &self,
         client: &mut BlockingClient,
@@ -136,8 +137,8 @@ impl Reconciler<'_> {
                 plan.problems.push(change.problem(message));
             }
 
-            // A remote caller must not make a broker open a file. Skip the validation too, because even
-            // that would open the file.
+            // A remote caller must not make a broker open a file. Skip the validation too, because
+            // even that would open the file.
             if self.spec.is_remote
                 && let Some(key) = origin::broker_file_key(change)
             {
@@ -228,7 +229,8 @@ pub(super) fn is_rejection(error: &anyhow::Error) -> bool {
     }
 }
 
-/// Applies the changes in order, and reports the outcome of each with its index. Stops at the first failure.
+/// Applies the changes in order, and reports the outcome of each with its index. Stops at the first
+/// failure.
 pub(super) fn execute(
     client: &mut BlockingClient,
     changes: &[Change],

@@ -34,7 +34,8 @@ fn missing(service: &str) -> Usage {
     ))
 }
 
-/// Applies a file from another host. This is the implementation of [`tailwater_apply_api::ApplyFile`].
+/// Applies a file from another host. This is the implementation of
+/// [`tailwater_apply_api::ApplyFile`].
 pub fn apply_remote_file(
     request: &ApplyRequest,
     options: ApplyOptions,

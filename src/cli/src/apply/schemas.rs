@@ -172,7 +172,8 @@ pub(super) fn plan(
     let existing = registry.subjects()?;
     let mut changes = Vec::new();
 
-    // The version that has each listed subject's schema, or `None` if the plan registers the schema.
+    // The version that has each listed subject's schema, or `None` if the plan registers the
+    // schema.
     let mut versions: BTreeMap<&str, Option<i32>> = BTreeMap::new();
     for spec in subjects {
         let subject = spec.subject.as_str();

@@ -21,7 +21,8 @@ use crate::{acls, configs, quotas};
 /// A reason why the file cannot be applied.
 #[derive(Debug)]
 pub(super) struct Problem {
-    /// The keys and indexes that lead to the entry in the file. Empty if the file has no such entry.
+    /// The keys and indexes that lead to the entry in the file. Empty if the file has no such
+    /// entry.
     pub(super) path: Vec<String>,
     pub(super) message: String,
 }

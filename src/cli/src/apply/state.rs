@@ -40,8 +40,8 @@ pub(super) fn is_secret(resource: &ConfigResource, key: &str, entry: &DescribedC
     entry.is_sensitive || (!matches!(resource, ConfigResource::Topic(_)) && configs::is_secret(key))
 }
 
-/// Returns the values set on a resource that are exported and pruned. That excludes secrets, and the keys that
-/// reassignments and maintenance set while they run.
+/// Returns the values set on a resource that are exported and pruned. That excludes secrets, and
+/// the keys that reassignments and maintenance set while they run.
 pub(super) fn managed_values<'a>(
     resource: &ConfigResource,
     entries: &'a DescribedConfigs,
@@ -58,7 +58,8 @@ pub(super) fn managed_values<'a>(
         .collect()
 }
 
-/// Returns a warning for each fenced broker, because only a running broker can describe its own configuration.
+/// Returns a warning for each fenced broker, because only a running broker can describe its own
+/// configuration.
 pub(super) fn fenced_broker_warnings(client: &mut BlockingClient) -> anyhow::Result<Vec<String>> {
     let warning = |id| format!("broker {id} is not running, so its own configuration is unknown");
     Ok(block_on(client.fenced_brokers())?

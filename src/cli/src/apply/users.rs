@@ -112,8 +112,8 @@ fn parse_entry(name: &str, entry: Value, origin: Origin<'_>) -> Result<Option<Us
     }))
 }
 
-/// Returns whether `fleet enroll` or `--secure` has created the user. Such users are neither exported nor pruned, and
-/// keep their permissions.
+/// Returns whether `fleet enroll` or `--secure` has created the user. Such users are neither
+/// exported nor pruned, and keep their permissions.
 pub(super) fn is_generated(name: &str) -> bool {
     site_of_user(name).is_some() || name == "tailwater-services"
 }

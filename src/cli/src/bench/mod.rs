@@ -38,7 +38,8 @@ use workers::{Run, STAMP_BYTES};
 
 const TOPIC_PREFIX: &str = "tailwater-bench-";
 
-/// The topic's retention, which frees the disk if the command is killed before it can delete the topic.
+/// The topic's retention, which frees the disk if the command is killed before it can delete the
+/// topic.
 const RETENTION: Duration = Duration::from_hours(1);
 
 /// How long after the measured time the outstanding records may take to complete.
@@ -239,7 +240,8 @@ fn describe(load: &Load) -> String {
     )
 }
 
-/// Runs the load until its records have completed, the drain timeout has passed, or a signal arrives.
+/// Runs the load until its records have completed, the drain timeout has passed, or a signal
+/// arrives.
 ///
 /// The threads are not joined, because one may be blocked on a broker that does not respond.
 fn measure(run: &Arc<Run>, interrupt: &Interrupt) -> anyhow::Result<Vec<Measurement>> {
@@ -281,7 +283,8 @@ fn measure(run: &Arc<Run>, interrupt: &Interrupt) -> anyhow::Result<Vec<Measurem
     Ok(Measurement::all(run))
 }
 
-/// Starts the producers and consumers, and waits until all have connected or a signal arrives. Returns the producers.
+/// Starts the producers and consumers, and waits until all have connected or a signal arrives.
+/// Returns the producers.
 fn start_threads(run: &Arc<Run>, interrupt: &Interrupt) -> anyhow::Result<Vec<JoinHandle<()>>> {
     let progress = Progress::waiting("connecting");
     let mut threads = run.load.producers as usize;

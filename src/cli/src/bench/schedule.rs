@@ -1,11 +1,12 @@
-//! When records are due, and which of them are measured. Times are nanoseconds since the start of the warm-up.
+//! When records are due, and which of them are measured. Times are nanoseconds since the start of
+//! the warm-up.
 
 use std::ops::Range;
 
 const SECOND_NS: u128 = 1_000_000_000;
 
-/// One producer's part of an open loop: record `k` of the load is due at `k / rate`, regardless of earlier records,
-/// and the producers take turns.
+/// One producer's part of an open loop: record `k` of the load is due at `k / rate`, regardless of
+/// earlier records, and the producers take turns.
 #[derive(Debug, Clone)]
 pub(super) struct Schedule {
     /// Records per second over all producers.
@@ -30,7 +31,8 @@ impl Schedule {
         (u128::from(self.next) * SECOND_NS / u128::from(self.rate)) as u64
     }
 
-    /// Removes at most `limit` records that are due before `before_ns`, and returns their due times.
+    /// Removes at most `limit` records that are due before `before_ns`, and returns their due
+    /// times.
     pub(super) fn take_due(&mut self, before_ns: u64, limit: usize) -> Vec<u64> {
         let mut due = Vec::new();
         while due.len() < limit && self.next_due_ns() < before_ns {

@@ -1,4 +1,5 @@
-//! The counts and latencies of one measurement. Times are nanoseconds since the start of the warm-up.
+//! The counts and latencies of one measurement. Times are nanoseconds since the start of the
+//! warm-up.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -47,8 +48,8 @@ impl Tally {
         due_ns.iter().filter(|ns| self.window.contains(ns)).count() as u64
     }
 
-    /// Counts records that completed at `now_ns`. Latency starts when a record was due, not when it was sent, so the
-    /// time that it waited behind a slow request is included.
+    /// Counts records that completed at `now_ns`. Latency starts when a record was due, not when it
+    /// was sent, so the time that it waited behind a slow request is included.
     pub(super) fn complete(&mut self, due_ns: &[u64], now_ns: u64) {
         if self.window.contains(&now_ns) {
             self.completed_in_window += due_ns.len() as u64;

@@ -26,7 +26,8 @@ use super::schedule::Schedule;
 use super::tally::Tally;
 use crate::{NoResponse, TOPIC_UNKNOWN};
 
-/// The size limit of a batch, well below Kafka's default `max.message.bytes`. A larger record is sent alone.
+/// The size limit of a batch, well below Kafka's default `max.message.bytes`. A larger record is
+/// sent alone.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 /// An upper bound on what a record adds to a batch besides its value.
 const RECORD_OVERHEAD_BYTES: usize = 24;
@@ -167,8 +168,8 @@ impl Run {
         let mut producer = Producer::new(client, config);
         let mut partition = index.cast_signed() % partitions;
 
-        // Send one unmeasured record before the clock starts. It obtains a producer ID, and reveals a
-        // missing permission or an oversized record.
+        // Send one unmeasured record before the clock starts. It obtains a producer ID, and reveals
+        // a missing permission or an oversized record.
         self.send(&mut producer, partition, &[NOT_MEASURED])?;
         self.ready.fetch_add(1, Ordering::SeqCst);
 
@@ -196,8 +197,8 @@ impl Run {
         Ok(())
     }
 
-    /// Waits until records are due and returns their due times, or `None` at the end. Without a schedule, a full batch
-    /// is always due.
+    /// Waits until records are due and returns their due times, or `None` at the end. Without a
+    /// schedule, a full batch is always due.
     fn next_batch(&self, schedule: Option<&mut Schedule>) -> Option<Vec<u64>> {
         let limit = (BATCH_BYTES_MAX / (self.load.record_bytes + RECORD_OVERHEAD_BYTES)).max(1);
         let now_ns = self.now_ns();
@@ -225,7 +226,8 @@ impl Run {
         partition: i32,
         due_ns: &[u64],
     ) -> Result<(), Error> {
-        // Without cached metadata, `Producer::send` could auto-create the topic again after its deletion.
+        // Without cached metadata, `Producer::send` could auto-create the topic again after its
+        // deletion.
         block_on(producer.client().topic(&self.topic))?;
 
         let mut record = Record {
@@ -243,8 +245,9 @@ impl Run {
         block_on(producer.flush()).map(drop)
     }
 
-    /// Consumes the partitions that broker `leader` leads now, until the benchmark stops. Each broker has its own
-    /// consumer, because a fetch that waits at one broker would delay the records of the others.
+    /// Consumes the partitions that broker `leader` leads now, until the benchmark stops. Each
+    /// broker has its own consumer, because a fetch that waits at one broker would delay the
+    /// records of the others.
     pub(super) fn consume(&self, leaders: &[i32], leader: i32) -> anyhow::Result<()> {
         let (client, _) = self.connect()?;
         let mut consumer = Consumer::new(client);

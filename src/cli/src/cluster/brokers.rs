@@ -1,4 +1,5 @@
-//! The commands that change one node: `decommission`, `maintenance`, `add-voter` and `remove-voter`.
+//! The commands that change one node: `decommission`, `maintenance`, `add-voter` and
+//! `remove-voter`.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! `cluster bucket`: resolves a conflict with another copy of the cluster that has written to the bucket.
+//! `cluster bucket`: resolves a conflict with another copy of the cluster that has written to the
+//! bucket.
 
 use clap::{Args, ValueEnum};
 use tailwater_client::{ConfigChange, block_on};
@@ -24,7 +25,8 @@ enum Resolution {
 /// Arguments of `cluster bucket`.
 #[derive(Debug, Args)]
 pub(crate) struct ResolveConflict {
-    /// What to do with the bucket. A standalone broker can only detach, until it is converted to a cluster
+    /// What to do with the bucket. A standalone broker can only detach, until it is converted to a
+    /// cluster
     resolution: Resolution,
     #[command(flatten)]
     confirmation: Confirmation,

@@ -54,7 +54,8 @@ impl Finding {
     }
 }
 
-/// Returns the exit code and the description of the cluster's health. It is `OK` only if every broker has responded.
+/// Returns the exit code and the description of the cluster's health. It is `OK` only if every
+/// broker has responded.
 ///
 /// # Errors
 /// Fails if the client settings are invalid, or the bootstrap servers reject them.
@@ -105,7 +106,8 @@ pub(crate) fn check_health(target: &Target) -> anyhow::Result<(u8, String)> {
     ))
 }
 
-/// Returns whether an error means that no broker responded, and not that the client's settings are wrong.
+/// Returns whether an error means that no broker responded, and not that the client's settings are
+/// wrong.
 fn is_outage(error: &Error) -> bool {
     let mut attempts = error.attempts();
     attempts.all(|attempt| attempt.is_retriable() || matches!(attempt, Error::Unreachable { .. }))

@@ -76,7 +76,8 @@ pub struct Confirmation {
 }
 
 impl Confirmation {
-    /// Prints the steps of a plan, and returns whether to run them. Without a terminal, only `--yes` confirms.
+    /// Prints the steps of a plan, and returns whether to run them. Without a terminal, only
+    /// `--yes` confirms.
     ///
     /// # Errors
     /// The terminal cannot be used.

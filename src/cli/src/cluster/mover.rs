@@ -27,7 +27,8 @@ use super::planner_input::PlannerInput;
 use super::snapshot::{self, Snapshot, without};
 use super::throttle::Throttle;
 
-/// The most partitions that move at a time. This limits the extra disk space, and the size of the throttle's lists.
+/// The most partitions that move at a time. This limits the extra disk space, and the size of the
+/// throttle's lists.
 const BATCH_PARTITIONS_MAX: usize = 200;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a broker's metadata may take to show a change.
@@ -117,8 +118,8 @@ impl Moves {
             let ongoing = snapshot.reassignments.get(&name);
             let is_moved = ongoing.is_some() || changed.contains_key(&name);
 
-            // Elect the preferred leader unless it leads already or is in maintenance. Draining a broker
-            // leaves the leaders of unmoved partitions alone.
+            // Elect the preferred leader unless it leads already or is in maintenance. Draining a
+            // broker leaves the leaders of unmoved partitions alone.
             let needs_election = to.first().is_some_and(|preferred| {
                 partition.leader != Some(*preferred) && !input.in_maintenance.contains(preferred)
             });

@@ -17,7 +17,8 @@ const DISK_LIMIT: &str = "balancer.disk.max.percent";
 /// The limit for brokers that lack [`DISK_LIMIT`].
 const DISK_PERCENT_MAX: f64 = 85.0;
 
-/// The brokers and partitions of a cluster, as they are once the ongoing reassignments are complete.
+/// The brokers and partitions of a cluster, as they are once the ongoing reassignments are
+/// complete.
 #[derive(Default)]
 pub(super) struct PlannerInput {
     brokers: BTreeMap<i32, PlannedBroker>,
@@ -64,7 +65,8 @@ impl PlannerInput {
                     .is_some_and(|value| value == "true")
                 {
                     input.in_maintenance.insert(id);
-                    // The controller would reject a diskless partition, whose only replica must lead.
+                    // The controller would reject a diskless partition, whose only replica must
+                    // lead.
                     planned.is_usable &= !modes.values().any(|mode| mode == "diskless");
                 }
 
@@ -106,7 +108,8 @@ impl PlannerInput {
         }
     }
 
-    /// Returns the new replicas of the partitions that must change, or the first partition that cannot be placed.
+    /// Returns the new replicas of the partitions that must change, or the first partition that
+    /// cannot be placed.
     pub(super) fn plan(&self, goal: Goal<'_>) -> Result<Assignment, Unplaced> {
         let plan = planner::plan(&self.brokers, &self.partitions, goal);
         for id in plan.overloaded {
@@ -122,8 +125,8 @@ impl PlannerInput {
     }
 }
 
-/// Returns a broker's disk, if it reports one. Balancing by load stays within `percent_max`. The other goals may be
-/// urgent, and only need the free space.
+/// Returns a broker's disk, if it reports one. Balancing by load stays within `percent_max`. The
+/// other goals may be urgent, and only need the free space.
 fn disk(usage: &BrokerUsage, goal: Goal<'_>, percent_max: f64) -> Option<PlannedDisk> {
     let total = usage.total_bytes as f64;
     let free = usage.free_bytes as f64;

@@ -19,7 +19,8 @@ use tailwater_terminal::table::{Column, Row};
 use super::snapshot::{CORDONED, MAINTENANCE, Snapshot, without};
 use crate::output::Output;
 
-/// The default timeout of each request, which is short because brokers or the controller may be down.
+/// The default timeout of each request, which is short because brokers or the controller may be
+/// down.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The most brokers that are queried at a time, each by its own thread.
 const PROBES_MAX: usize = 64;
@@ -455,8 +456,8 @@ impl Report {
     /// Returns the worst problem of a partition, or `None` if the partition is healthy.
     fn problem(&self, name: &Position, partition: &Partition) -> Option<Problem> {
         // Replicas that a reassignment is adding do not count towards the replication factor. The
-        // exception is a replica on an unregistered broker, as after `cluster recover`, which counts as
-        // missing.
+        // exception is a replica on an unregistered broker, as after `cluster recover`, which
+        // counts as missing.
         let ongoing = self.snapshot.reassignments.get(name);
         let adding = ongoing
             .iter()
@@ -516,7 +517,8 @@ impl Report {
         replicas.iter().map(lag).collect()
     }
 
-    /// Returns the summary's numbers of unhealthy partitions, by column. As in Kafka, one partition can count in several.
+    /// Returns the summary's numbers of unhealthy partitions, by column. As in Kafka, one partition
+    /// can count in several.
     pub(super) fn counts(&self) -> [(&'static str, usize); 4] {
         let problems = self.problems();
         let count = |problem| {

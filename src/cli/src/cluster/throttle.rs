@@ -73,8 +73,8 @@ impl Throttle {
             return Ok(());
         }
 
-        // Set the lists before the rates, and remove them after the rates. `find` looks only for lists,
-        // so it then never misses a rate.
+        // Set the lists before the rates, and remove them after the rates. `find` looks only for
+        // lists, so it then never misses a rate.
         for (topic, ReplicaLists { leaders, followers }) in &lists {
             self.topics.insert(Arc::clone(topic));
             let changes = [(LEADERS, leaders), (FOLLOWERS, followers)]

@@ -83,8 +83,8 @@ fn program(code: &str) -> Result<Program, Usage> {
 }
 
 impl Filter {
-    /// Applies the regular expressions, the sampling percentage and the jq expression, in that order.
-    /// Fails if the jq expression fails.
+    /// Applies the regular expressions, the sampling percentage and the jq expression, in that
+    /// order. Fails if the jq expression fails.
     pub(super) fn apply(
         &self,
         topic: &str,

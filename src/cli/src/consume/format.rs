@@ -1,4 +1,5 @@
-//! The kcat-compatible format strings of `consume -f`, and the Kafka-compatible output of `consume --property`.
+//! The kcat-compatible format strings of `consume -f`, and the Kafka-compatible output of
+//! `consume --property`.
 
 use std::io::{self, Write};
 
@@ -78,8 +79,8 @@ impl Template {
         Ok(Self(parts))
     }
 
-    /// Builds the line that Kafka's `DefaultMessageFormatter` prints with these `KEY=VALUE` properties. Calls
-    /// `timestamp_type` only if timestamps are printed.
+    /// Builds the line that Kafka's `DefaultMessageFormatter` prints with these `KEY=VALUE`
+    /// properties. Calls `timestamp_type` only if timestamps are printed.
     pub(super) fn from_properties(
         arguments: &[String],
         timestamp_type: impl FnOnce() -> anyhow::Result<&'static str>,

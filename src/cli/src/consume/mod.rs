@@ -71,7 +71,8 @@ const FIELDS: [Column; 7] = [
     Column("headers", "array of objects with a key and a value"),
 ];
 
-/// Interval at which a group member commits the offsets of printed records. It also commits on exit.
+/// Interval at which a group member commits the offsets of printed records. It also commits on
+/// exit.
 const COMMIT_EVERY: Duration = Duration::from_secs(1);
 
 /// Arguments of `consume`.
@@ -80,7 +81,8 @@ pub(crate) struct Consume {
     /// Topic name
     #[arg(add = completions::topics())]
     topic: String,
-    /// Start offset or range: start, end, -5 (last five), +5 (skip five), 100:200, @-1m:end, @2026-01-15T14:30
+    /// Start offset or range: start, end, -5 (last five), +5 (skip five), 100:200, @-1m:end,
+    /// @2026-01-15T14:30
     #[arg(
         short,
         long,
@@ -119,7 +121,8 @@ pub(crate) struct Consume {
     /// Join this consumer group and commit the offsets of printed records
     #[arg(short = 'G', short_alias = 'g', long, value_name = "GROUP", add = completions::groups(), conflicts_with = "partition")]
     group: Option<String>,
-    /// Take records from a queue as a member of this share group, and accept each once it is printed
+    /// Take records from a queue as a member of this share group, and accept each once it is
+    /// printed
     #[arg(long, value_name = "GROUP", add = completions::groups(), conflicts_with_all = ["group", "partition", "offsets", "last", "at", "tail", "grep", "grep_key", "sample", "jq"])]
     share_group: Option<String>,
     /// Release the records on exit instead of accepting them. This counts as one delivery attempt,
@@ -135,12 +138,12 @@ pub(crate) struct Consume {
     /// Output format
     #[arg(long, value_enum, default_value = "text")]
     format: Format,
-    /// kcat format string: %s value, %k key, %o offset, %p partition, %t topic, %T timestamp, %h headers, %S value
-    /// length, %K key length
+    /// kcat format string: %s value, %k key, %o offset, %p partition, %t topic, %T timestamp, %h
+    /// headers, %S value length, %K key length
     #[arg(short = 'f', value_name = "FORMAT", conflicts_with = "format")]
     template: Option<String>,
-    /// kafka-console-consumer property: print.key, print.value, print.timestamp, print.offset, print.partition,
-    /// print.headers or key.separator; may be repeated
+    /// kafka-console-consumer property: print.key, print.value, print.timestamp, print.offset,
+    /// print.partition, print.headers or key.separator; may be repeated
     #[arg(long, alias = "formatter-property", value_name = "KEY=VALUE", conflicts_with_all = ["format", "template", "jq"])]
     property: Vec<String>,
     /// Convert Avro, Protobuf and JSON Schema records to JSON, through the schema registry
@@ -177,8 +180,8 @@ impl Printer {
         self.stops_at_failure && self.failed > 0
     }
 
-    /// Prints a record if it passes the filters. Returns `false` once the `--count` limit is reached, or to stop at a
-    /// failure.
+    /// Prints a record if it passes the filters. Returns `false` once the `--count` limit is
+    /// reached, or to stop at a failure.
     fn print(&mut self, topic: &str, partition: i32, record: &Record) -> anyhow::Result<bool> {
         if self.left == Some(0) {
             return Ok(false);
@@ -251,8 +254,8 @@ impl Printer {
         Ok(self.out.flush()?)
     }
 
-    /// Prints the fetched records below offset `below`. If printing must stop, returns the first offset that was not
-    /// consumed.
+    /// Prints the fetched records below offset `below`. If printing must stop, returns the first
+    /// offset that was not consumed.
     fn print_all(&mut self, fetched: &Fetched, below: i64) -> anyhow::Result<Option<i64>> {
         let records = fetched.records.iter();
         for record in records.take_while(|record| record.offset < below) {
@@ -364,8 +367,9 @@ impl Consume {
         Template::from_properties(&self.property, || self.timestamp_type()).map(Some)
     }
 
-    /// Returns the topic's timestamp type, since a [`Record`] does not carry its own. Assumes Kafka's default if the
-    /// configuration cannot be read, because consumers often lack that permission.
+    /// Returns the topic's timestamp type, since a [`Record`] does not carry its own. Assumes
+    /// Kafka's default if the configuration cannot be read, because consumers often lack that
+    /// permission.
     fn timestamp_type(&self) -> anyhow::Result<&'static str> {
         let mut client = self.target.connect()?;
         let configs = block_on(client.configs(&self.topic)).unwrap_or_default();
@@ -480,7 +484,8 @@ impl Consume {
         Ok(())
     }
 
-    /// Consumes as a group member. On exit, also by SIGINT or SIGTERM, commits the offsets of everything printed.
+    /// Consumes as a group member. On exit, also by SIGINT or SIGTERM, commits the offsets of
+    /// everything printed.
     fn read_as_member(
         &self,
         group: &str,
@@ -508,7 +513,8 @@ impl Consume {
         let interrupt = Interrupt::catch_termination()?;
         let read = self.poll_as_member(&mut member, &reader, &interrupt, printer);
         if let Err(error) = read {
-            // The last output may have been lost, so leave without committing; those records are consumed again.
+            // The last output may have been lost, so leave without committing; those records are
+            // consumed again.
             let _ = block_on(member.abandon());
             return Err(error);
         }

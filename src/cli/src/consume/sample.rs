@@ -1,4 +1,5 @@
-//! `consume --sample`: selects records by a hash of their position, so that every run selects the same ones.
+//! `consume --sample`: selects records by a hash of their position, so that every run selects the
+//! same ones.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +43,8 @@ pub(super) struct SampledRecord {
     pub(super) jq_output: Option<Vec<u8>>,
 }
 
-/// The records with the lowest hashes so far (bottom-k sampling). The order of their arrival does not matter.
+/// The records with the lowest hashes so far (bottom-k sampling). The order of their arrival does
+/// not matter.
 pub(super) struct Reservoir {
     capacity: usize,
     /// The records by hash, partition and offset.

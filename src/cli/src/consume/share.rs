@@ -66,7 +66,8 @@ impl Consume {
             );
         }
 
-        // The start position is a setting of the group, and matters only until the group has offsets.
+        // The start position is a setting of the group, and matters only until the group has
+        // offsets.
         let topic = &self.topic;
         let reset = format!("tailwater groups reset {group} --topic {topic} --to start --yes");
         let start = configs

@@ -85,8 +85,9 @@ impl Failover {
         };
         report_promotion(&before, self.dry_run);
 
-        // Pause the link once it has no mirrors left, so that a returning source cannot add topics or
-        // move group offsets. A failure is only a warning, because the report cannot be repeated later.
+        // Pause the link once it has no mirrors left, so that a returning source cannot add topics
+        // or move group offsets. A failure is only a warning, because the report cannot be repeated
+        // later.
         if !self.dry_run
             && !status.paused
             && status.mirrors().all(|mirror| names.contains(&mirror.topic))

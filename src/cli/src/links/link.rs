@@ -143,7 +143,8 @@ impl<'a> Link<'a> {
         self.perform(&LinkAction::Fence(Vec::new()))
     }
 
-    /// Waits until the link has copied the source's current topics, configurations and group offsets.
+    /// Waits until the link has copied the source's current topics, configurations and group
+    /// offsets.
     pub(super) fn sync(&mut self, deadline: Instant) -> anyhow::Result<()> {
         wait_until(
             "synchronizing topics and group offsets",
@@ -229,7 +230,8 @@ fn require_state(topic: &TopicStatus, state: TopicState) -> Attempt<()> {
 
 /// Checks that a mirror has committed exactly the records below the source's `ends`.
 pub(super) fn require_ends(mirror: &TopicStatus, ends: &[i64]) -> Attempt<()> {
-    // Equal offsets mean equal records only once the leaders have checked their logs against the source.
+    // Equal offsets mean equal records only once the leaders have checked their logs against the
+    // source.
     let is_checked = mirror.problem.is_none() && mirror.lag_records().is_some();
     if is_checked && mirror.settled_ends().as_deref() == Some(ends) {
         Ok(())

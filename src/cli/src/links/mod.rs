@@ -85,7 +85,8 @@ pub(crate) struct LinkArgs {
 /// The option that limits a command to some topics of a link.
 #[derive(Debug, Args)]
 struct TopicSelection {
-    /// Only these topics: comma-separated names, or a regular expression that matches whole names [default: all]
+    /// Only these topics: comma-separated names, or a regular expression that matches whole names
+    /// [default: all]
     #[arg(long, value_name = "REGEX")]
     topics: Option<Pattern>,
 }

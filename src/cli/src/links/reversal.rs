@@ -36,7 +36,8 @@ use super::link::{Attempt, FOLLOWING, Link, names_in, require_ends};
 use super::report_promotion;
 use crate::NoResponse;
 
-/// The source is frozen only once each mirror is within one of these limits, so that writes are unavailable only briefly.
+/// The source is frozen only once each mirror is within one of these limits, so that writes are
+/// unavailable only briefly.
 const FREEZE_LAG_MAX_MS: u64 = 1000;
 const FREEZE_LAG_MAX_OFFSETS: i64 = 10_000;
 /// How long the source may take to reach the destination.
@@ -49,7 +50,8 @@ const INCOMPLETE: &str =
 /// The settings of the reverse link that differ from those of the link.
 #[derive(Debug, Args)]
 pub(super) struct ReverseArgs {
-    /// Name of the reverse link on the source, which is created unless it exists [default: the same name]
+    /// Name of the reverse link on the source, which is created unless it exists [default: the same
+    /// name]
     #[arg(long, value_name = "LINK")]
     reverse_link: Option<String>,
     /// Bootstrap servers of this cluster for a new reverse link [default: its advertised addresses]
@@ -144,10 +146,12 @@ impl<'a> Reversal<'a> {
         }
     }
 
-    /// Undoes another command's switchover to this cluster. Returns whether any of `topics` was frozen.
+    /// Undoes another command's switchover to this cluster. Returns whether any of `topics` was
+    /// frozen.
     pub(super) fn cancel(&mut self, topics: &[String]) -> anyhow::Result<bool> {
         if self.source.exists()? {
-            // The link may belong to a switchover to a third cluster, which this command cannot fence.
+            // The link may belong to a switchover to a third cluster, which this command cannot
+            // fence.
             let cluster = block_on(self.destination.client.describe(Some(&[])))?;
             let status = self.source.status()?;
             let own = self.own_bootstrap(&cluster);
@@ -315,8 +319,8 @@ impl<'a> Reversal<'a> {
         )?;
         self.destination.sync(deadline)?;
 
-        // Check the source's end offsets again. `links unfreeze` does not fence the mirrors, so it may
-        // have made the source writable in the meantime.
+        // Check the source's end offsets again. `links unfreeze` does not fence the mirrors, so it
+        // may have made the source writable in the meantime.
         ensure!(
             self.frozen_ends(mirrors, deadline)? == ends,
             "the source has accepted more records"

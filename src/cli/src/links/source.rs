@@ -1,4 +1,5 @@
-//! The command's own connection to the source of a link. The link's credentials never leave the brokers.
+//! The command's own connection to the source of a link. The link's credentials never leave the
+//! brokers.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -12,10 +13,12 @@ use tailwater_settings::client::{BlockingClient, Target};
 /// The client properties for the source.
 #[derive(Debug, Args)]
 pub(super) struct SourceProperties {
-    /// Client properties file with which this command connects to the source (-F applies to the destination)
+    /// Client properties file with which this command connects to the source (-F applies to the
+    /// destination)
     #[arg(long, value_name = "FILE")]
     from_config: Option<PathBuf>,
-    /// Client property with which this command connects to the source (-X applies to the destination)
+    /// Client property with which this command connects to the source (-X applies to the
+    /// destination)
     #[arg(long, value_name = "KEY=VALUE")]
     from_setting: Vec<String>,
 }
@@ -47,7 +50,8 @@ impl SourceArgs {
     }
 }
 
-/// The context of a failure to connect to the source, to which hints about `-b`, `-F` and `-X` do not apply.
+/// The context of a failure to connect to the source, to which hints about `-b`, `-F` and `-X` do
+/// not apply.
 #[derive(Debug)]
 pub(crate) struct SourceUnreachable;
 
@@ -69,7 +73,8 @@ pub(super) fn connect(source: &Target) -> anyhow::Result<BlockingClient> {
     Ok(client)
 }
 
-/// Checks that `source` is the cluster that the link reads, and still has the originals of `topics`.
+/// Checks that `source` is the cluster that the link reads, and still has the originals of
+/// `topics`.
 pub(super) fn check_identity(
     source: &mut BlockingClient,
     status: &LinkStatus,

@@ -79,8 +79,8 @@ impl Switchover {
         let mut status = link.status()?;
         let mut source = source::connect(&self.source.target(&status))?;
 
-        // Synchronize first, to find the source's newest topics. Skip that once all mirrors are promoted,
-        // because groups that have moved here could make it fail.
+        // Synchronize first, to find the source's newest topics. Skip that once all mirrors are
+        // promoted, because groups that have moved here could make it fail.
         if !status.paused && (status.topics.is_empty() || status.mirrors().next().is_some()) {
             link.sync(Instant::now() + self.timeout)
                 .context("nothing was promoted")?;

@@ -1,8 +1,9 @@
-//! `links verify`: reads each mirrored topic and its original in the source cluster, and compares every batch by
-//! header and recomputed checksum.
+//! `links verify`: reads each mirrored topic and its original in the source cluster, and compares
+//! every batch by header and recomputed checksum.
 //!
-//! The two clusters compact independently. If the batches of a compacted topic differ, the last committed record of
-//! each key is compared instead. That comparison keeps all keys of one partition in memory.
+//! The two clusters compact independently. If the batches of a compacted topic differ, the last
+//! committed record of each key is compared instead. That comparison keeps all keys of one
+//! partition in memory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -241,8 +242,8 @@ fn compare_batches(
     Ok((equal, None))
 }
 
-/// Compares the last committed record of each key. Returns the offset up to which records were compared, and the lowest
-/// offset at which the sides differ.
+/// Compares the last committed record of each key. Returns the offset up to which records were
+/// compared, and the lowest offset at which the sides differ.
 fn compare_keys(
     mirror_side: &Side,
     source_side: &Side,
@@ -264,7 +265,8 @@ fn compare_keys(
             return None;
         }
 
-        // A tombstone equals an absent key, because one side may already have removed the tombstone.
+        // A tombstone equals an absent key, because one side may already have removed the
+        // tombstone.
         let in_mirror = in_mirror.filter(|last| last.hash.is_some());
         let in_source = in_source.filter(|last| last.hash.is_some());
         if in_mirror == in_source {
@@ -325,7 +327,8 @@ impl Side {
             .collect())
     }
 
-    /// Reads the committed records starting at `from`. Returns the last record of each key, and the last stable offset.
+    /// Reads the committed records starting at `from`. Returns the last record of each key, and the
+    /// last stable offset.
     fn keys(&self, index: i32, from: i64) -> anyhow::Result<(Keys, i64)> {
         let config = Config {
             reads_uncommitted: false,

@@ -20,7 +20,8 @@ use crate::json;
 use crate::tool_properties::ToolProperties;
 use tailwater_analytics_api::ValueTemplate;
 
-/// Maximum line length: above the largest record that fits a broker's default `socket.request.max.bytes`.
+/// Maximum line length: above the largest record that fits a broker's default
+/// `socket.request.max.bytes`.
 const LINE_BYTES_MAX: usize = 128 << 20;
 
 /// A record to send.
@@ -127,7 +128,8 @@ pub(super) struct Lines {
     consumed_bytes: u64,
     /// The 1-based number of the last line read.
     number: u64,
-    /// Buffered input. Bytes before `at` are consumed, and there is no newline between `at` and `seen`.
+    /// Buffered input. Bytes before `at` are consumed, and there is no newline between `at` and
+    /// `seen`.
     buffer: Vec<u8>,
     at: usize,
     seen: usize,
@@ -280,7 +282,8 @@ pub(super) struct LineFormat {
 }
 
 impl LineFormat {
-    /// Returns the format for the `KEY=VALUE` properties of Kafka's `LineMessageReader`, or `None` without `parse.key`.
+    /// Returns the format for the `KEY=VALUE` properties of Kafka's `LineMessageReader`, or `None`
+    /// without `parse.key`.
     pub(super) fn from_properties(arguments: &[String]) -> Result<Option<Self>, Usage> {
         let properties = ToolProperties::parse(arguments, &["parse.key", "key.separator"])?;
         if !properties.flag("parse.key", false)? {

@@ -74,8 +74,8 @@ pub(crate) struct Produce {
     /// kafka-console-producer property: parse.key or key.separator; may be repeated
     #[arg(long, alias = "reader-property", value_name = "KEY=VALUE", conflicts_with_all = ["line_format", "input", "value", "template", "null"])]
     property: Vec<String>,
-    /// Generate values from a template with `{{i}}`, `{{uuid}}`, `{{timestamp}}`, `{{time}}`, `{{now:%Y-%m-%d}}`,
-    /// `{{random:1:9}}` and `{{choice:a:b}}`
+    /// Generate values from a template with `{{i}}`, `{{uuid}}`, `{{timestamp}}`, `{{time}}`,
+    /// `{{now:%Y-%m-%d}}`, `{{random:1:9}}` and `{{choice:a:b}}`
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["value", "file", "input"])]
     template: Option<String>,
     /// Send a null value (a tombstone, which deletes the key in a compacted topic)
@@ -113,7 +113,8 @@ pub(crate) struct Produce {
         allow_negative_numbers = true
     )]
     acks: String,
-    /// Show the latency of the last request by stage (requires a Tailwater broker started with --admin)
+    /// Show the latency of the last request by stage (requires a Tailwater broker started with
+    /// --admin)
     #[arg(long)]
     explain: bool,
     #[command(flatten)]
@@ -220,8 +221,8 @@ impl Produce {
             });
         }
 
-        // The input consists of lines. Other tools use `--format` for the format of the input, so reject
-        // that flag unless the input format is given too.
+        // The input consists of lines. Other tools use `--format` for the format of the input, so
+        // reject that flag unless the input format is given too.
         let has_input_format =
             self.input.is_some() || self.line_format.is_some() || !self.property.is_empty();
         if !has_input_format && self.prints_summary() {
@@ -307,7 +308,8 @@ impl Produce {
                 std::thread::sleep(wait);
             }
 
-            // After invalid input, deliver the earlier records, so that the reported count is exact.
+            // After invalid input, deliver the earlier records, so that the reported count is
+            // exact.
             let InputRecord { partition, record } = match next_encoded(&mut input, common, encoder)
             {
                 Ok(Some(next)) => next,

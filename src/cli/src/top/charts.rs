@@ -102,8 +102,8 @@ impl TimeChart {
     }
 }
 
-/// Returns the points of a line as seconds from now and value, split wherever the broker did not respond or there is no
-/// value, so that an outage appears as a gap.
+/// Returns the points of a line as seconds from now and value, split wherever the broker did not
+/// respond or there is no value, so that an outage appears as a gap.
 fn segments(app: &App, now: Duration, value: fn(&Totals) -> Option<u64>) -> Vec<Vec<(f64, f64)>> {
     let recent = app.history.iter().filter(|(at, _)| *at + HISTORY >= now);
     let points = recent.filter_map(|(at, totals)| {

@@ -1,7 +1,7 @@
 //! `top`: live broker activity, as a full-screen UI on a terminal and as repeated tables otherwise.
 //!
-//! `views` queries the brokers, `app` holds the UI's state, `render` draws it, and `session` connects the three to a
-//! terminal.
+//! `views` queries the brokers, `app` holds the UI's state, `render` draws it, and `session`
+//! connects the three to a terminal.
 
 mod app;
 mod charts;
@@ -29,7 +29,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Arguments of `top`.
 #[derive(Debug, Args)]
 pub(crate) struct Top {
-    /// What each row describes; on a terminal, the first tab shown [default: the overview on a terminal, else shard]
+    /// What each row describes; on a terminal, the first tab shown [default: the overview on a
+    /// terminal, else shard]
     #[arg(long, value_enum)]
     by: Option<View>,
     /// Kafka API whose latency is shown

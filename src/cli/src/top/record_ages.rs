@@ -30,8 +30,8 @@ struct Lookup {
 pub(super) struct RecordAges(BTreeMap<Position, Lookup>);
 
 impl RecordAges {
-    /// Returns the highest age in seconds among the `lagging` partitions. Calls `fetch` for the timestamps that are due.
-    /// Until then, a partition whose offset has moved keeps its last age.
+    /// Returns the highest age in seconds among the `lagging` partitions. Calls `fetch` for the
+    /// timestamps that are due. Until then, a partition whose offset has moved keeps its last age.
     pub(super) fn oldest(
         &mut self,
         lagging: &Committed,

@@ -1,7 +1,7 @@
 //! Runs the UI on a terminal.
 //!
-//! Each query and the keyboard have their own thread, so a broker that does not respond never blocks drawing or `q`.
-//! The threads are not joined: they end with the process.
+//! Each query and the keyboard have their own thread, so a broker that does not respond never
+//! blocks drawing or `q`. The threads are not joined: they end with the process.
 
 use std::io::{self, Stdout};
 use std::mem::ManuallyDrop;
@@ -76,7 +76,8 @@ fn restore_terminal() {
     let _ = execute!(io::stdout(), LeaveAlternateScreen, cursor::Show);
 }
 
-/// Shows the UI, starting with `view` or else the overview, until the user quits or a signal arrives.
+/// Shows the UI, starting with `view` or else the overview, until the user quits or a signal
+/// arrives.
 pub(super) fn run(source: &Source, view: Option<View>) -> anyhow::Result<()> {
     // Report wrong arguments and warnings on the normal screen, with the usual exit status.
     source.target.config()?;
@@ -150,7 +151,8 @@ fn spawn_threads(
         ))
     })?;
 
-    // The topics and partitions are part of each sample. Query the other views only while they are shown.
+    // The topics and partitions are part of each sample. Query the other views only while they are
+    // shown.
     for view in [View::Shard, View::Stage, View::Client, View::Group] {
         let source = source.clone();
         let current_view = Arc::clone(current_view);
@@ -169,7 +171,8 @@ fn spawn_threads(
     Ok(())
 }
 
-/// Sends the result of `query` at most once per refresh interval. `query` returns `None` while it is not needed.
+/// Sends the result of `query` at most once per refresh interval. `query` returns `None` while it
+/// is not needed.
 fn spawn_poller(
     events: SyncSender<Event>,
     query: impl Fn() -> Option<Update> + Send + 'static,

@@ -69,7 +69,8 @@ impl DataTable {
         self.scroll(pages * self.page_rows.cast_signed());
     }
 
-    /// Sorts by the column `step` places to the right. Between the last column and the first is the view's own order.
+    /// Sorts by the column `step` places to the right. Between the last column and the first is the
+    /// view's own order.
     pub(super) fn move_sort_column(&mut self, step: isize) {
         let count = self.columns.len();
         let next = self.sort_column.unwrap_or(count).cast_signed() + step;
@@ -225,7 +226,8 @@ fn cell(name: &str, value: &Value) -> String {
     }
 }
 
-/// Orders missing values before numbers, and numbers before names. `orders-2` comes before `orders-10`.
+/// Orders missing values before numbers, and numbers before names. `orders-2` comes before
+/// `orders-10`.
 fn compare(a: &Value, b: &Value) -> Ordering {
     /// Returns the sort key of a name: its text without trailing digits, then its length, then the
     /// whole name.

@@ -170,7 +170,8 @@ pub(super) struct Totals {
     pub(super) bytes_out_per_s: u64,
     /// The request rate of the selected API.
     pub(super) requests_per_s: u64,
-    /// The median and 99th percentile latency of that API on the slowest broker, unless it had no requests.
+    /// The median and 99th percentile latency of that API on the slowest broker, unless it had no
+    /// requests.
     pub(super) p50_us: Option<u64>,
     pub(super) p99_us: Option<u64>,
     pub(super) is_unoptimized: bool,

@@ -51,7 +51,8 @@ struct Sendable<'a> {
     due: Duration,
 }
 
-/// The buffered and in-flight batches of a producer. Each record has a waiter `W`, which is returned with its outcome.
+/// The buffered and in-flight batches of a producer. Each record has a waiter `W`, which is
+/// returned with its outcome.
 pub(super) struct Accumulator<W> {
     batch_bytes_max: usize,
     is_idempotent: bool,
@@ -140,7 +141,8 @@ impl<W> Accumulator<W> {
         open.is_some_and(|open| open + record.bytes() > self.batch_bytes_max)
     }
 
-    /// Buffers a record. Returns whether a batch was created or filled, which changes what is due to be sent.
+    /// Buffers a record. Returns whether a batch was created or filled, which changes what is due
+    /// to be sent.
     pub(super) fn append(
         &mut self,
         partition: Position,
@@ -159,7 +161,8 @@ impl<W> Accumulator<W> {
         is_new || queue.open_bytes() >= Some(self.batch_bytes_max)
     }
 
-    /// Ends the linger time of all existing batches. Returns a mark for [`Accumulator::is_flushed`].
+    /// Ends the linger time of all existing batches. Returns a mark for
+    /// [`Accumulator::is_flushed`].
     pub(super) fn flush(&mut self) -> u64 {
         self.flushed_below = self.batches_created;
         self.flushed_below
@@ -183,7 +186,8 @@ impl<W> Accumulator<W> {
         self.queues.values().any(PartitionQueue::awaits_response)
     }
 
-    /// Returns whether there is no usable producer ID, at first or because a failed batch left a gap in a sequence.
+    /// Returns whether there is no usable producer ID, at first or because a failed batch left a
+    /// gap in a sequence.
     pub(super) fn lacks_producer_id(&self) -> bool {
         self.is_idempotent && self.encoder.producer_id.is_none()
     }
@@ -198,7 +202,8 @@ impl<W> Accumulator<W> {
         self.encoder.producer_id = None;
     }
 
-    /// Sets the ID for new sequences. Intact sequences continue under their own ID, except in transactions.
+    /// Sets the ID for new sequences. Intact sequences continue under their own ID, except in
+    /// transactions.
     pub(super) fn set_producer_id(&mut self, id: ProducerId) {
         self.encoder.producer_id = Some(id);
         if self.encoder.is_transactional {
@@ -221,7 +226,8 @@ impl<W> Accumulator<W> {
         self.waiting(|queue| queue.leader.is_none())
     }
 
-    /// Returns the partitions that have batches and have yet to be added to the transaction, in order.
+    /// Returns the partitions that have batches and have yet to be added to the transaction, in
+    /// order.
     pub(super) fn outside_transaction(&self) -> Vec<Position> {
         self.waiting(|queue| self.encoder.is_transactional && !queue.is_in_transaction)
     }
@@ -290,8 +296,8 @@ impl<W> Accumulator<W> {
         self.sendable(leader, linger).map(|batch| batch.due).min()
     }
 
-    /// Takes the batches of one request to `leader`, oldest first, until they exceed `bytes_max`. Each then needs a
-    /// call of [`Accumulator::handle_response`].
+    /// Takes the batches of one request to `leader`, oldest first, until they exceed `bytes_max`.
+    /// Each then needs a call of [`Accumulator::handle_response`].
     pub(super) fn take_request(&mut self, leader: i32, bytes_max: usize) -> Batches {
         let sendable = self.sendable(leader, Duration::ZERO);
         let mut sendable: Vec<_> = sendable
@@ -351,14 +357,16 @@ impl<W> Accumulator<W> {
         queue.last_error = Some(error.clone());
     }
 
-    /// Handles the loss of the connection to `leader`, after its requests in flight have been given their outcome.
+    /// Handles the loss of the connection to `leader`, after its requests in flight have been given
+    /// their outcome.
     pub(super) fn handle_disconnect(&mut self, leader: i32, error: &Error) {
         for partition in self.waiting(|queue| queue.leader == Some(leader)) {
             self.handle_error(&partition, error);
         }
     }
 
-    /// Handles an error that blocks every partition without a sequence, such as a failure to get a producer ID.
+    /// Handles an error that blocks every partition without a sequence, such as a failure to get a
+    /// producer ID.
     pub(super) fn handle_producer_id_error(&mut self, error: &Error) {
         for partition in self.waiting(|queue| queue.sequence.is_none()) {
             self.handle_error(&partition, error);
@@ -421,8 +429,8 @@ impl<W> Accumulator<W> {
         queue.rewind();
         let failed: Vec<_> = queue.batches.drain(..count).collect();
 
-        // End the sequence if a failed batch was sent, because the broker may or may not have that batch. A new sequence
-        // needs a new producer ID.
+        // End the sequence if a failed batch was sent, because the broker may or may not have that
+        // batch. A new sequence needs a new producer ID.
         let was_sent = failed.first().is_some_and(Batch::is_sealed);
         if was_sent
             && let Some(sequence) = queue.sequence.take()

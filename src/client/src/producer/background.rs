@@ -32,11 +32,12 @@ const BUFFER_BYTES_MAX: usize = 1 << 30;
 pub struct PipelineConfig {
     /// How long a batch that is not full waits for more records (`linger.ms`). The default is 5 ms.
     pub linger: Duration,
-    /// The memory for unacknowledged records, at most 1 GiB (`buffer.memory`). When it is used up, `send` waits. The
-    /// default is 32 MiB.
+    /// The memory for unacknowledged records, at most 1 GiB (`buffer.memory`). When it is used up,
+    /// `send` waits. The default is 32 MiB.
     pub buffer_bytes_max: usize,
-    /// The number of requests in flight per broker (`max.in.flight.requests.per.connection`). The default is 5. To
-    /// preserve order, one partition has at most five batches in flight, and only one without idempotence.
+    /// The number of requests in flight per broker (`max.in.flight.requests.per.connection`). The
+    /// default is 5. To preserve order, one partition has at most five batches in flight, and only
+    /// one without idempotence.
     pub in_flight_max: usize,
 }
 
@@ -82,8 +83,9 @@ pub struct RecordMetadata {
 
 /// The future outcome of a buffered record. Dropping it does not cancel the record.
 ///
-/// After an error the record may still have been written. When a batch fails, the batches of the same partition that
-/// were in flight behind it fail with the same error; later ones are sent as usual.
+/// After an error the record may still have been written. When a batch fails, the batches of the
+/// same partition that were in flight behind it fail with the same error; later ones are sent as
+/// usual.
 #[derive(Debug)]
 pub struct Delivery(oneshot::Receiver<Result<RecordMetadata, Error>>);
 
@@ -96,14 +98,16 @@ impl Future for Delivery {
     }
 }
 
-/// A producer that batches and sends records in background tasks, with several requests in flight per broker.
+/// A producer that batches and sends records in background tasks, with several requests in flight
+/// per broker.
 ///
-/// Records for one partition are written in the order in which their `send` calls returned. An idempotent producer,
-/// which is the default, writes each once, also across retries and leader changes. A record is retried for
-/// [`Config::timeout`](crate::Config::timeout).
+/// Records for one partition are written in the order in which their `send` calls returned. An
+/// idempotent producer, which is the default, writes each once, also across retries and leader
+/// changes. A record is retried for [`Config::timeout`](crate::Config::timeout).
 ///
-/// Clones share the buffer and the connections. When the last is dropped, the tasks deliver what is buffered and end.
-/// Call [`BackgroundProducer::flush`] before the runtime shuts down. The [crate documentation](crate) has an example.
+/// Clones share the buffer and the connections. When the last is dropped, the tasks deliver what is
+/// buffered and end. Call [`BackgroundProducer::flush`] before the runtime shuts down. The
+/// [crate documentation](crate) has an example.
 pub struct BackgroundProducer {
     handle: Arc<Handle>,
     /// The number of failed batches that this clone no longer has to report.
@@ -196,14 +200,15 @@ impl BackgroundProducer {
         &self.handle.0
     }
 
-    /// Buffers a record for the given partition, or else its key's partition, or else the sticky partition. A timestamp
-    /// of 0, the default, is replaced with the current time.
+    /// Buffers a record for the given partition, or else its key's partition, or else the sticky
+    /// partition. A timestamp of 0, the default, is replaced with the current time.
     ///
-    /// Waits while the buffer is full, and for the metadata of a topic on its first use. If the call is cancelled or
-    /// fails, the record has not been buffered.
+    /// Waits while the buffer is full, and for the metadata of a topic on its first use. If the
+    /// call is cancelled or fails, the record has not been buffered.
     ///
     /// # Errors
-    /// Fails if the topic or partition does not exist, the user is not authorized, or the record exceeds the buffer.
+    /// Fails if the topic or partition does not exist, the user is not authorized, or the record
+    /// exceeds the buffer.
     pub async fn send(
         &self,
         topic: &Arc<str>,
@@ -237,8 +242,9 @@ impl BackgroundProducer {
         Ok(Delivery(delivery))
     }
 
-    /// Buffers records for one partition in a single step, so that no request takes only some of them if they fit into
-    /// a batch. Unlike [`send`](Self::send), it neither looks up nor creates the topic: a missing partition is retried.
+    /// Buffers records for one partition in a single step, so that no request takes only some of
+    /// them if they fit into a batch. Unlike [`send`](Self::send), it neither looks up nor creates
+    /// the topic: a missing partition is retried.
     ///
     /// # Errors
     /// Fails if the records together exceed the buffer, and has then buffered none.
@@ -311,11 +317,13 @@ impl BackgroundProducer {
         flushed
     }
 
-    /// Sends the buffered records without lingering, and waits until each has been acknowledged or has failed.
+    /// Sends the buffered records without lingering, and waits until each has been acknowledged or
+    /// has failed.
     ///
     /// # Errors
-    /// Returns the latest failure if a record of any clone has failed since this clone's previous flush, so every clone
-    /// learns of a failure. A new clone does not repeat failures that a flush reported before it was created.
+    /// Returns the latest failure if a record of any clone has failed since this clone's previous
+    /// flush, so every clone learns of a failure. A new clone does not repeat failures that a flush
+    /// reported before it was created.
     pub async fn flush(&self) -> Result<(), Error> {
         // Read the count before waiting, so that concurrent flushes of one clone all report a
         // failure.

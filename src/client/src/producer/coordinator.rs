@@ -105,8 +105,8 @@ impl TransactionSession {
         })
     }
 
-    /// Gets the next epoch. Without a producer ID this fences the previous owner; with one, it fails if this session
-    /// has been fenced itself (KIP-360).
+    /// Gets the next epoch. Without a producer ID this fences the previous owner; with one, it
+    /// fails if this session has been fenced itself (KIP-360).
     pub(super) async fn next_epoch<R: Runtime>(
         &self,
         client: &mut Client<R>,

@@ -1,8 +1,8 @@
 //! The producers.
 //!
-//! `accumulator.rs` and `queue.rs` hold the protocol state without I/O: batching, sequence numbers and retries.
-//! [`Producer`] drives it from its caller's task. On tokio, `tasks.rs` drives it in the background for
-//! the handles in `background.rs` and `transactional.rs`.
+//! `accumulator.rs` and `queue.rs` hold the protocol state without I/O: batching, sequence numbers
+//! and retries. [`Producer`] drives it from its caller's task. On tokio, `tasks.rs` drives it in
+//! the background for the handles in `background.rs` and `transactional.rs`.
 
 mod accumulator;
 pub(crate) mod background;
@@ -83,9 +83,10 @@ struct ProducerId {
 
 /// A producer for any [`Runtime`], which does I/O only during its calls.
 ///
-/// [`Producer::send`] buffers a record until a batch is full or [`Producer::flush`] is called. Both return once
-/// everything they sent is acknowledged according to [`Acks`]. Order within a partition is preserved, and an idempotent
-/// producer writes no duplicates. On tokio, `BackgroundProducer` keeps several requests in flight instead.
+/// [`Producer::send`] buffers a record until a batch is full or [`Producer::flush`] is called. Both
+/// return once everything they sent is acknowledged according to [`Acks`]. Order within a partition
+/// is preserved, and an idempotent producer writes no duplicates. On tokio, `BackgroundProducer`
+/// keeps several requests in flight instead.
 pub struct Producer<R: Runtime> {
     client: Client<R>,
     params: ProduceParams,
@@ -113,11 +114,12 @@ impl<R: Runtime> Producer<R> {
         &mut self.client
     }
 
-    /// Buffers a record for the given partition, or else its key's partition, or else the sticky partition. Returns the
-    /// batches that were flushed because a buffer was full.
+    /// Buffers a record for the given partition, or else its key's partition, or else the sticky
+    /// partition. Returns the batches that were flushed because a buffer was full.
     ///
     /// # Errors
-    /// Fails if the partition is invalid or a flush fails. A failed flush discards all buffered records.
+    /// Fails if the partition is invalid or a flush fails. A failed flush discards all buffered
+    /// records.
     pub async fn send(
         &mut self,
         topic: &Arc<str>,
@@ -148,7 +150,8 @@ impl<R: Runtime> Producer<R> {
     /// Sends all buffered records and waits for their acknowledgement.
     ///
     /// # Errors
-    /// Returns the first error. Other batches may have been written, and all buffered records are discarded.
+    /// Returns the first error. Other batches may have been written, and all buffered records are
+    /// discarded.
     pub async fn flush(&mut self) -> Result<Vec<Delivered>, Error> {
         let params = &self.params;
         let accumulator = &mut self.accumulator;

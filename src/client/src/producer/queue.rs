@@ -87,7 +87,8 @@ pub(super) struct PartitionQueue<W> {
     pub(super) is_in_transaction: bool,
     /// The reason for the last retry, which is reported if the batch expires.
     pub(super) last_error: Option<Error>,
-    /// The number of batches at the front that await a response. All were sent on one connection to `leader`.
+    /// The number of batches at the front that await a response. All were sent on one connection to
+    /// `leader`.
     in_flight: usize,
     /// The number of outstanding responses to ignore. Nothing is sent until they have arrived.
     abandoned: usize,
@@ -177,7 +178,8 @@ impl<W> PartitionQueue<W> {
             Contents::Open(builder) => std::mem::take(builder),
         };
 
-        // This is the batch's first attempt. Give it the next sequence number, starting a sequence if there is none.
+        // This is the batch's first attempt. Give it the next sequence number, starting a sequence
+        // if there is none.
         if self.sequence.is_none() {
             self.sequence = encoder
                 .producer_id
@@ -201,7 +203,8 @@ impl<W> PartitionQueue<W> {
         self.in_flight + self.abandoned > 0
     }
 
-    /// Accounts for a response. Returns whether it is for the oldest batch, rather than one to ignore.
+    /// Accounts for a response. Returns whether it is for the oldest batch, rather than one to
+    /// ignore.
     pub(super) fn accept_response(&mut self) -> bool {
         if self.abandoned > 0 {
             self.abandoned -= 1;

@@ -62,8 +62,8 @@ impl ProduceParams {
             .with_topic_data(topics.collect())
     }
 
-    /// Reads the response to `batches` and returns the base offset of each, in order. With `acks=0` there is no
-    /// response, and the offsets are -1.
+    /// Reads the response to `batches` and returns the base offset of each, in order. With `acks=0`
+    /// there is no response, and the offsets are -1.
     pub(super) async fn receive<S: Stream>(
         &self,
         connection: &mut Connection<S>,

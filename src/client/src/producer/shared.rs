@@ -49,7 +49,8 @@ pub(super) struct Shared {
     pub(super) client: tokio::sync::Mutex<Client<Tokio>>,
     /// One permit for each free byte of the buffer.
     pub(super) buffer: Arc<Semaphore>,
-    /// Wakes all tasks after a change of `state`. To miss none, call `notified` before reading the state.
+    /// Wakes all tasks after a change of `state`. To miss none, call `notified` before reading the
+    /// state.
     pub(super) changed: Notify,
     pub(super) state: Mutex<State>,
 }
@@ -106,7 +107,8 @@ impl State {
         ids[..count].fill(topic.id);
     }
 
-    /// Returns whether a topic has been recreated without this partition. With the same ID, the metadata is only stale.
+    /// Returns whether a topic has been recreated without this partition. With the same ID, the
+    /// metadata is only stale.
     pub(super) fn is_removed(&self, topic: &Topic, index: i32) -> bool {
         let ids = self.topic_ids.get(&topic.name);
         let last_id = ids.and_then(|ids| ids.get(index as usize));
@@ -170,7 +172,8 @@ impl Shared {
         }
     }
 
-    /// Sends the buffered records without lingering, and waits until each has been acknowledged or has failed.
+    /// Sends the buffered records without lingering, and waits until each has been acknowledged or
+    /// has failed.
     pub(super) async fn flush(&self) {
         let mark = self.update(|state| state.accumulator.flush());
         self.wait_until(|state| state.accumulator.is_flushed(mark))

@@ -30,7 +30,8 @@ const METADATA_INTERVAL: Duration = Duration::from_secs(30);
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// The task that finds leaders, gets producer IDs, adds partitions to transactions, starts senders and expires batches.
+/// The task that finds leaders, gets producer IDs, adds partitions to transactions, starts senders
+/// and expires batches.
 pub(super) struct Control {
     shared: Arc<Shared>,
     senders: JoinSet<()>,
@@ -97,7 +98,8 @@ impl Control {
                 _ = timeout(EXPIRY_INTERVAL, changed).await;
             }
 
-            // Stop if a sender has panicked or was cancelled. Dropping `self` fails the remaining records.
+            // Stop if a sender has panicked or was cancelled. Dropping `self` fails the remaining
+            // records.
             while let Some(ended) = self.senders.try_join_next() {
                 if ended.is_err() {
                     return;
@@ -183,7 +185,8 @@ impl Control {
         });
     }
 
-    /// Adds the waiting partitions to the transaction. Holding the client keeps the transaction from ending meanwhile.
+    /// Adds the waiting partitions to the transaction. Holding the client keeps the transaction
+    /// from ending meanwhile.
     async fn add_to_transaction(&mut self, shared: &Shared, client: &mut Client<Tokio>) {
         let (partitions, session) = {
             let mut state = shared.state();
@@ -201,7 +204,8 @@ impl Control {
 
         match session.add_partitions(client, &partitions).await {
             Ok(()) => {
-                // The first attempt often finds the previous transaction still ending, which is no reason to slow down.
+                // The first attempt often finds the previous transaction still ending, which is no
+                // reason to slow down.
                 self.backoff.reset();
                 shared.update(|state| state.accumulator.add_to_transaction(&partitions));
             }
@@ -308,8 +312,8 @@ impl Sender {
             let changed = shared.changed.notified();
             let now = Tokio.now();
 
-            // Send a request if one is due and there is room for it. A due re-authentication leaves no room, because it needs the
-            // requests in flight to finish first.
+            // Send a request if one is due and there is room for it. A due re-authentication leaves
+            // no room, because it needs the requests in flight to finish first.
             let has_room = self.in_flight.len() < shared.pipeline.in_flight_max
                 && (self.in_flight.is_empty() || !connection.is_reauthentication_due(now));
             let due = if has_room {
@@ -326,8 +330,8 @@ impl Sender {
                 continue;
             }
 
-            // Otherwise wait for the oldest request's response or timeout, for a change of the state, or for the end of a batch's
-            // linger time.
+            // Otherwise wait for the oldest request's response or timeout, for a change of the
+            // state, or for the end of a batch's linger time.
             let waited = self.in_flight.front().map(|request| now - request.sent_at);
             let time_left = request_timeout.saturating_sub(waited.unwrap_or_default());
             tokio::select! {

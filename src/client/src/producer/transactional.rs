@@ -58,15 +58,20 @@ enum Phase {
 /// A producer whose records and offset commits become visible together or not at all.
 ///
 /// An error is one of three kinds:
-/// - [`Error::requires_abort`]: call [`abort`](Self::abort), after which the next transaction can begin.
-/// - [`Error::is_fatal`]: drop the producer. Usually another one has taken over its ID ([`Error::is_fenced`]).
-/// - Any other error leaves the state unchanged. From [`commit`](Self::commit) or [`abort`](Self::abort) it means that
-///   the outcome is unknown, and the same call must be repeated.
+/// - [`Error::requires_abort`]: call [`abort`](Self::abort), after which the next transaction can
+///   begin.
+/// - [`Error::is_fatal`]: drop the producer. Usually another one has taken over its ID
+///   ([`Error::is_fenced`]).
+/// - Any other error leaves the state unchanged. From [`commit`](Self::commit) or
+///   [`abort`](Self::abort) it means that the outcome is unknown, and the same call must be
+///   repeated.
 ///
-/// Dropping the producer leaves an open transaction to time out, or to be aborted by the next owner of the ID.
+/// Dropping the producer leaves an open transaction to time out, or to be aborted by the next owner
+/// of the ID.
 ///
 /// # Examples
-/// Copies a topic exactly once. Each transaction covers one poll, so that no rebalance happens within it.
+/// Copies a topic exactly once. Each transaction covers one poll, so that no rebalance happens
+/// within it.
 ///
 /// ```no_run
 /// use std::{sync::Arc, time::Duration};
@@ -111,10 +116,12 @@ pub struct TransactionalProducer {
 }
 
 impl TransactionalProducer {
-    /// Takes over the transactional ID: fences its previous producer and completes that producer's transaction.
+    /// Takes over the transactional ID: fences its previous producer and completes that producer's
+    /// transaction.
     ///
     /// # Errors
-    /// Fails if the settings are invalid, the user is not authorized, or no coordinator is available.
+    /// Fails if the settings are invalid, the user is not authorized, or no coordinator is
+    /// available.
     pub fn init(
         client: Client<Tokio>,
         config: TransactionConfig,
@@ -155,8 +162,8 @@ impl TransactionalProducer {
         Ok(())
     }
 
-    /// Buffers a record in the open transaction, like [`BackgroundProducer::send`]. There is no need to await the
-    /// delivery: if it fails, so does the commit.
+    /// Buffers a record in the open transaction, like [`BackgroundProducer::send`]. There is no
+    /// need to await the delivery: if it fails, so does the commit.
     ///
     /// # Errors
     /// Fails like [`BackgroundProducer::send`], or if the transaction has already failed.
@@ -222,7 +229,8 @@ impl TransactionalProducer {
     /// Waits for all records to be acknowledged and commits the transaction.
     ///
     /// # Errors
-    /// Fails if a record or an offset commit has failed, or the coordinator rejects the commit or does not respond.
+    /// Fails if a record or an offset commit has failed, or the coordinator rejects the commit or
+    /// does not respond.
     pub fn commit(&mut self) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             self.require("commit", &[Phase::Open, Phase::Committing])?;
@@ -235,7 +243,8 @@ impl TransactionalProducer {
         })
     }
 
-    /// Aborts the transaction. The deliveries of unacknowledged records fail with [`Error::Aborted`].
+    /// Aborts the transaction. The deliveries of unacknowledged records fail with
+    /// [`Error::Aborted`].
     ///
     /// # Errors
     /// Fails if the producer has been fenced or the coordinator does not respond.
@@ -246,7 +255,8 @@ impl TransactionalProducer {
 
             let shared = self.shared();
             shared.update(|state| state.accumulator.fail_all(&Error::Aborted));
-            // Wait for the outstanding responses, because a batch must not reach its partition after the abort marker.
+            // Wait for the outstanding responses, because a batch must not reach its partition
+            // after the abort marker.
             shared
                 .wait_until(|state| state.is_closed || !state.accumulator.awaits_response())
                 .await;
@@ -254,7 +264,8 @@ impl TransactionalProducer {
             let mut ended = self.end(false).await;
             if ended.as_ref().err().and_then(Error::error_code) == Some(ErrorCode::InvalidTxnState)
             {
-                // Nothing was added to the transaction. A new epoch invalidates any request that is still under way.
+                // Nothing was added to the transaction. A new epoch invalidates any request that is
+                // still under way.
                 let mut state = shared.state();
                 state.is_transaction_started = false;
                 state.accumulator.discard_producer_id();

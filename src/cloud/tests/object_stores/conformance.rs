@@ -80,7 +80,8 @@ async fn check_operations(store: &dyn ObjectStore) {
     assert!(names(store, "").await.is_empty());
 }
 
-/// Checks a listing of more than one page. The directories sort differently with and without their slash.
+/// Checks a listing of more than one page. The directories sort differently with and without their
+/// slash.
 async fn check_pagination(store: &dyn ObjectStore) {
     let name = |index: usize| format!("many/{}/{index}", ["1", "1-1", "10"][index % 3]);
     let mut all: Vec<_> = (0..PAGE_OBJECTS_MAX + 2).map(name).collect();

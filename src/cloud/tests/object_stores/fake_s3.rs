@@ -1,4 +1,5 @@
-//! A minimal S3 server on loopback, whose responses a test can replace. `tests/system` uses real servers.
+//! A minimal S3 server on loopback, whose responses a test can replace. `tests/system` uses real
+//! servers.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -44,7 +45,8 @@ impl FakeS3 {
         server
     }
 
-    /// Opens `url` with `variables`, and with this server as the default endpoint of S3 and of the instance metadata.
+    /// Opens `url` with `variables`, and with this server as the default endpoint of S3 and of the
+    /// instance metadata.
     pub(crate) fn open(
         &self,
         url: &str,

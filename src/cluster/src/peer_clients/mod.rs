@@ -58,7 +58,8 @@ struct IdleConnection {
     broker_epoch: i64,
 }
 
-/// A shard's clients of the other nodes. Clones share their connections, which are opened on demand.
+/// A shard's clients of the other nodes. Clones share their connections, which are opened on
+/// demand.
 #[derive(Clone)]
 pub struct PeerClients {
     /// This shard's broker. The reference is weak, because the broker owns the clients.

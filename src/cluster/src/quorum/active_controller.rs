@@ -1,7 +1,9 @@
-//! The controller while this node leads the quorum: decides requests, and commits the records through Raft.
+//! The controller while this node leads the quorum: decides requests, and commits the records
+//! through Raft.
 //!
-//! Decisions are made on a state that includes uncommitted records, so they do not wait for each other's commits. If a
-//! commit fails, that state is discarded together with the `ActiveController`.
+//! Decisions are made on a state that includes uncommitted records, so they do not wait for each
+//! other's commits. If a commit fails, that state is discarded together with the
+//! `ActiveController`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -25,8 +27,8 @@ use crate::rpc::{ControllerOutcome, cluster_address};
 
 /// The interval of the controller's periodic work, such as expiring sessions.
 const TICK_INTERVAL: Duration = Duration::from_millis(25);
-/// The most items (topics, partitions, ACLs) in a request that is decided directly on shard 0. Larger requests go to a
-/// worker thread.
+/// The most items (topics, partitions, ACLs) in a request that is decided directly on shard 0.
+/// Larger requests go to a worker thread.
 const INLINE_ITEMS_MAX: usize = 64;
 /// Decisions are added to a Raft entry while it is smaller than this.
 const ENTRY_BYTES_TARGET: usize = 1 << 20;
@@ -44,10 +46,12 @@ pub(super) struct ActiveController {
     controller: RefCell<Controller>,
     /// Held during a decision, which may run on a worker thread.
     turn: Semaphore,
-    /// Acquired before `turn` by large requests, so that a heartbeat waits behind at most one of them.
+    /// Acquired before `turn` by large requests, so that a heartbeat waits behind at most one of
+    /// them.
     large_turn: Semaphore,
-    /// The decisions that have not been proposed yet. Each belongs to a request that is waiting, or fences a broker or
-    /// moves leaders, so the queue is limited by the connections and the size of the metadata.
+    /// The decisions that have not been proposed yet. Each belongs to a request that is waiting, or
+    /// fences a broker or moves leaders, so the queue is limited by the connections and the size of
+    /// the metadata.
     queue: RefCell<VecDeque<Batch>>,
     queued: Notify,
     /// The version up to which this controller's decisions are committed.
@@ -59,7 +63,8 @@ pub(super) struct ActiveController {
 }
 
 impl ActiveController {
-    /// Starts from the committed `state`. `previous` is the previous controller's node ID and when it was last heard.
+    /// Starts from the committed `state`. `previous` is the previous controller's node ID and when
+    /// it was last heard.
     pub(super) fn new(
         state: MetadataState,
         config: ControllerConfig,
@@ -135,7 +140,8 @@ impl ActiveController {
 
         self.controller.borrow_mut().set_time(since_origin(now()));
         let decision = if is_large {
-            // If this future is dropped meanwhile, the copy is discarded and the request has no effect.
+            // If this future is dropped meanwhile, the copy is discarded and the request has no
+            // effect.
             let mut copy = self.controller.borrow().clone();
             let (decision, copy) = spawn_blocking(move || {
                 let decision = copy.handle(request);
@@ -193,7 +199,8 @@ impl ActiveController {
         }
     }
 
-    /// Proposes the queued decisions, one entry at a time. Returns when an entry may not have taken effect.
+    /// Proposes the queued decisions, one entry at a time. Returns when an entry may not have taken
+    /// effect.
     pub(super) async fn commit_decisions(
         &self,
         raft: &RaftNode,
@@ -215,7 +222,8 @@ impl ActiveController {
                 return error;
             }
             if metadata.last_entry_id() != Some(id) {
-                // An entry from this node's previous leadership came first, and this one was skipped.
+                // An entry from this node's previous leadership came first, and this one was
+                // skipped.
                 return RaftError::NotLeader;
             }
 
@@ -239,7 +247,8 @@ impl ActiveController {
         records
     }
 
-    /// Fences brokers that have died or gone silent, and does the controller's other periodic work. Never returns.
+    /// Fences brokers that have died or gone silent, and does the controller's other periodic work.
+    /// Never returns.
     pub(super) async fn watch_brokers(
         &self,
         refused: &RefusedConnections,

@@ -77,8 +77,8 @@ impl<'a> LoadClient<'a> {
     }
 }
 
-/// Runs a round after each interval and each change of the configuration. While the balancer is off, it sets no timer.
-/// Never returns.
+/// Runs a round after each interval and each change of the configuration. While the balancer is
+/// off, it sets no timer. Never returns.
 pub(super) async fn run(
     active: &ActiveController,
     metadata: &CommittedMetadata,

@@ -98,7 +98,8 @@ async fn identify(peers: &PeerConnector, voter: &Voter) -> Probe {
     })
 }
 
-/// Returns a voter other than `node_id` that is part of a working quorum of cluster `cluster_id`, or of its successor.
+/// Returns a voter other than `node_id` that is part of a working quorum of cluster `cluster_id`,
+/// or of its successor.
 pub(super) async fn find_running_quorum(
     peers: &PeerConnector,
     voters: &[Voter],
@@ -115,7 +116,8 @@ pub(super) async fn find_running_quorum(
     })
 }
 
-/// Fails if a majority of the configured voters belongs to another cluster. A minority may itself be misconfigured.
+/// Fails if a majority of the configured voters belongs to another cluster. A minority may itself
+/// be misconfigured.
 fn check_cluster_id(quorum: &Quorum, probes: &[Probe]) -> Result<(), ClusterError> {
     let Some(local) = quorum.cluster_id.get() else {
         return Ok(());
@@ -155,7 +157,8 @@ fn founding_members(voters: &[Voter], probes: &[Probe]) -> Option<Vec<Member>> {
     voters.iter().zip(probes).map(member).collect()
 }
 
-/// Returns how the configuration of the node at `voter`'s address prevents forming a cluster with it.
+/// Returns how the configuration of the node at `voter`'s address prevents forming a cluster with
+/// it.
 fn mismatch(voters: &[Voter], voter: &Voter, peer: &PeerIdentity) -> Option<String> {
     let node_ids = voters.iter().map(|voter| &voter.node_id);
     if peer.member.node_id != voter.node_id {

@@ -27,8 +27,8 @@ const INITIAL_STATE: u8 = 1;
 /// An entry with a batch of records.
 const RECORDS: u8 = 2;
 
-/// The limit on the encoded size of the records that the shards have not seen yet. Beyond it they are discarded, and the
-/// shards compare whole images instead.
+/// The limit on the encoded size of the records that the shards have not seen yet. Beyond it they
+/// are discarded, and the shards compare whole images instead.
 const UNPUBLISHED_BYTES_MAX: usize = 4 << 20;
 
 /// Encodes the entry that creates a cluster. Only the first such entry in the log has an effect.
@@ -36,8 +36,8 @@ pub(crate) fn initial_entry(state: &MetadataState) -> Bytes {
     [&[INITIAL_STATE], &state.snapshot()[..]].concat().into()
 }
 
-/// Encodes an entry with `records`, which were decided on the metadata at `base_version`. `id` is random, and tells the
-/// proposer whether its entry had an effect.
+/// Encodes an entry with `records`, which were decided on the metadata at `base_version`. `id` is
+/// random, and tells the proposer whether its entry had an effect.
 pub(super) fn records_entry(id: u64, base_version: u64, records: &[Bytes]) -> Bytes {
     let mut out = Writer::default();
     out.u8(RECORDS);
@@ -167,7 +167,8 @@ impl CommittedMetadata {
 
 impl StateMachine for CommittedMetadata {
     fn apply(&self, entry: Bytes) {
-        // Skipping an entry that other nodes apply would make this copy diverge, so the node stops instead.
+        // Skipping an entry that other nodes apply would make this copy diverge, so the node stops
+        // instead.
         if let Err(error) = self.try_apply(&entry) {
             self.failure.report(ClusterError::UnreadableMetadata(error));
         }

@@ -61,7 +61,8 @@ const LOG_DIR_NAME: &str = "metadata";
 const ENTRIES_PER_SNAPSHOT: u64 = 2000;
 /// The pause before a controller whose commit failed starts again, if this node still leads.
 const REACTIVATION_PAUSE: Duration = Duration::from_millis(20);
-/// The interval at which the membership is compared with the registrations when the metadata does not change.
+/// The interval at which the membership is compared with the registrations when the metadata does
+/// not change.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of checks without a request after which a controller resigns. There are ten checks in
 /// a session timeout, so this is longer than a heartbeat's timeout, and ends before the sessions
@@ -117,7 +118,8 @@ pub(crate) struct QuorumParams<'a> {
 }
 
 impl Quorum {
-    /// Opens the metadata log. If it is corrupt and there are other voters, the node continues as a new member.
+    /// Opens the metadata log. If it is corrupt and there are other voters, the node continues as a
+    /// new member.
     pub(crate) async fn open(params: QuorumParams<'_>) -> Result<Self, ClusterError> {
         let config = params.config;
         let node_id = params.node_id;
@@ -193,7 +195,8 @@ impl Quorum {
         })
     }
 
-    /// Makes this empty member the only voter of a new cluster, and commits `state` as the cluster's first state.
+    /// Makes this empty member the only voter of a new cluster, and commits `state` as the
+    /// cluster's first state.
     pub(crate) async fn form_alone(
         &self,
         address: String,
@@ -239,8 +242,8 @@ impl Quorum {
             .max(self.session_timeout_min)
     }
 
-    /// Checks that `peer` is node `node_id` of this cluster. Warns if its storage settings differ, and stops this
-    /// node if the cluster was recovered without it.
+    /// Checks that `peer` is node `node_id` of this cluster. Warns if its storage settings differ,
+    /// and stops this node if the cluster was recovered without it.
     pub(crate) fn check_peer(&self, node_id: i32, peer: &PeerIdentity) -> Result<(), PeerError> {
         if peer.has_replaced(self.cluster_id.get()) {
             self.failure.report(ClusterError::QuorumReplaced(node_id));
@@ -271,7 +274,8 @@ impl Quorum {
         members.find(|member| Some(member.id) == status.leader)
     }
 
-    /// Returns when a Raft leader last contacted this node, or `None` if none has or if this node leads.
+    /// Returns when a Raft leader last contacted this node, or `None` if none has or if this node
+    /// leads.
     pub(crate) fn last_leader_contact(&self) -> Option<Instant> {
         let status = self.raft.status();
         if status.leader == Some(self.raft.id()) {
@@ -530,8 +534,8 @@ impl Quorum {
         }
     }
 
-    /// Makes every registered broker a member, and tells the controller when the number of voters changes. Never
-    /// returns.
+    /// Makes every registered broker a member, and tells the controller when the number of voters
+    /// changes. Never returns.
     async fn maintain_membership(&self, active: &ActiveController, mut voter_count: usize) {
         loop {
             let turn = self.membership_turn.acquire(1).await;

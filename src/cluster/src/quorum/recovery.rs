@@ -29,8 +29,9 @@ pub struct Survivor {
     pub image: MetadataImage,
 }
 
-/// Makes the node of a data directory the only voter and broker of its cluster, unless this is a dry run. Run it on a
-/// shard that serves no clients. After an error or a crash, it can be repeated.
+/// Makes the node of a data directory the only voter and broker of its cluster, unless this is a
+/// dry run. Run it on a shard that serves no clients. After an error or a crash, it can be
+/// repeated.
 ///
 /// # Errors
 /// Fails if the directory is in use, has no intact metadata log, or cannot be written.

@@ -1,7 +1,8 @@
 //! Forms a cluster from a directory that `restore --cluster` has written, and from empty nodes.
 //!
-//! The restored node starts as the only voter, because an empty node that won the first election would create empty
-//! metadata. The others join as observers, and all get their votes in one change.
+//! The restored node starts as the only voter, because an empty node that won the first election
+//! would create empty metadata. The others join as observers, and all get their votes in one
+//! change.
 
 use std::path::Path;
 

@@ -45,14 +45,16 @@ pub(super) struct PeerTransport {
     pub(super) cluster_id: Rc<StoredClusterId>,
     pub(super) configured_voters: Rc<[Voter]>,
     pub(super) refused: Rc<RefusedConnections>,
-    /// The members that a new link first tries at their address in `--voters`. Links share this, because the link of
-    /// an election lasts for only one attempt. Cleared when it exceeds [`ADDRESS_HINTS_MAX`].
+    /// The members that a new link first tries at their address in `--voters`. Links share this,
+    /// because the link of an election lasts for only one attempt. Cleared when it exceeds
+    /// [`ADDRESS_HINTS_MAX`].
     pub(super) use_configured: Rc<RefCell<BTreeSet<MemberId>>>,
 }
 
 impl Transport for PeerTransport {
     fn link(&self, to: &Member) -> Box<dyn Link> {
-        // `--voters` is the fallback, so that a quorum can still form after most voters' addresses have changed.
+        // `--voters` is the fallback, so that a quorum can still form after most voters' addresses
+        // have changed.
         let mut voters = self.configured_voters.iter();
         let configured = voters.find(|voter| voter.node_id == to.id.node_id);
         Box::new(PeerLink {
@@ -110,7 +112,8 @@ impl PeerLink {
             }
         }
 
-        // Assume a failure, so that the next attempt uses the other address even if this one is cancelled.
+        // Assume a failure, so that the next attempt uses the other address even if this one is
+        // cancelled.
         let uses_configured = self.uses_configured;
         self.select_address(!uses_configured);
         let connection = self.connect(uses_configured).await?;
@@ -170,8 +173,9 @@ impl PeerLink {
     }
 }
 
-/// Returns the recorded and the configured address of each voter, if this node and all voters have moved. The old
-/// addresses must not be dialled then: if the disks are copies, the original cluster is still running there.
+/// Returns the recorded and the configured address of each voter, if this node and all voters have
+/// moved. The old addresses must not be dialled then: if the disks are copies, the original cluster
+/// is still running there.
 pub(super) fn moved_voters(
     config: &ClusterConfig,
     node_id: i32,

@@ -28,7 +28,8 @@ pub(super) struct Assignment {
     replicas: RefCell<BTreeMap<TopicPartition, Rc<Replica>>>,
     /// The partitions whose entry in the fetch session may be out of date.
     changed: RefCell<BTreeSet<TopicPartition>>,
-    /// The replicas that are paused after an error, by the time of their retry. Each has at most one entry.
+    /// The replicas that are paused after an error, by the time of their retry. Each has at most
+    /// one entry.
     retries: RefCell<BTreeMap<(Instant, TopicPartition), Rc<Replica>>>,
     /// Whether a replica was added or resumed since the last request was built.
     has_new_replicas: Cell<bool>,
@@ -160,7 +161,8 @@ impl Assignment {
         }
     }
 
-    /// Waits until a request would list a partition that the last one did not, or until no partitions are left.
+    /// Waits until a request would list a partition that the last one did not, or until no
+    /// partitions are left.
     pub(super) async fn new_replicas(&self) {
         loop {
             self.resume_due();

@@ -38,7 +38,8 @@ pub(super) struct ResponseLimits {
     pub(super) is_in_sync: bool,
 }
 
-/// A connection to one incarnation of a leader. After an error or a cancelled call, it must not be used again.
+/// A connection to one incarnation of a leader. After an error or a cancelled call, it must not be
+/// used again.
 pub(super) struct LeaderConnection {
     connection: Box<PeerConnection>,
     /// The leader's broker epoch when the connection was opened.

@@ -9,7 +9,8 @@ use tailwater_metadata::error_code;
 use tailwater_partition::{PartitionError, TieringError};
 use tailwater_shards::Instant;
 
-/// The first delay after an error. It is short because the usual cause is that one side gets new metadata a little later.
+/// The first delay after an error. It is short because the usual cause is that one side gets new
+/// metadata a little later.
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_millis(640);
 /// The delay after an error of a whole fetch, or of one partition.
@@ -52,7 +53,8 @@ impl From<tailwater_client::Error> for FetchError {
 }
 
 impl FetchError {
-    /// Returns whether the error is expected for a short time after a leader change or a broker's failure.
+    /// Returns whether the error is expected for a short time after a leader change or a broker's
+    /// failure.
     fn is_transient(&self) -> bool {
         matches!(
             self,
@@ -88,8 +90,9 @@ pub(super) struct LogLimiter {
 }
 
 impl LogLimiter {
-    /// Returns `None` if an error that is retried after `delay` must not be logged, and otherwise the number of messages
-    /// that were suppressed since the last one. A transient error is logged only once it has persisted.
+    /// Returns `None` if an error that is retried after `delay` must not be logged, and otherwise
+    /// the number of messages that were suppressed since the last one. A transient error is logged
+    /// only once it has persisted.
     pub(super) fn admit(&self, error: &FetchError, delay: Duration, now: Instant) -> Option<u64> {
         if error.is_transient() && delay < BACKOFF_MAX {
             return None;

@@ -30,7 +30,8 @@ use super::replica::{Replica, ReplicaState};
 use super::response::{Action, action_for, pipelined_action_for};
 use super::session::{FetchSession, Position, RequestParams, is_pipelined};
 
-/// The limit on each of connecting, sending a fetch and receiving a response that has begun to arrive.
+/// The limit on each of connecting, sending a fetch and receiving a response that has begun to
+/// arrive.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often a replica that waits for the leader repeats its position.
@@ -42,8 +43,9 @@ const DISK_FULL_DELAY: Duration = Duration::from_millis(500);
 /// An upper bound on the bytes of a response per partition, apart from records.
 const PARTITION_OVERHEAD_BYTES: usize = 256;
 
-/// The batch size that a follower accepts even if its own limit for producers is lower, because the leader may have more
-/// memory. It covers every batch that the default `socket.request.max.bytes` allows, also after recompression.
+/// The batch size that a follower accepts even if its own limit for producers is lower, because the
+/// leader may have more memory. It covers every batch that the default `socket.request.max.bytes`
+/// allows, also after recompression.
 const BATCH_LIMIT_BYTES_MIN: usize = 160 << 20;
 
 /// The response for one partition, with the position at which it was requested.
@@ -126,7 +128,8 @@ impl Fetcher {
         wait.min(until - now() + Duration::from_millis(1))
     }
 
-    /// Brings the positions of the changed partitions up to date, after waiting until their records are stored.
+    /// Brings the positions of the changed partitions up to date, after waiting until their records
+    /// are stored.
     async fn update_session(&mut self) {
         self.assignment.resume_due();
         self.repeat_positions();
@@ -153,8 +156,8 @@ impl Fetcher {
         }
     }
 
-    /// Waits until the replicas' logs are stored, and updates their positions. Returns the replicas whose log start
-    /// offset has moved instead.
+    /// Waits until the replicas' logs are stored, and updates their positions. Returns the replicas
+    /// whose log start offset has moved instead.
     async fn store(&mut self, replicas: Vec<Rc<Replica>>) -> Vec<Rc<Replica>> {
         // Begin all waits before awaiting the first, so that they share one fsync.
         let begin = |replica: &Rc<Replica>| {
@@ -193,7 +196,8 @@ impl Fetcher {
         }
     }
 
-    /// Pauses a replica. It leaves the session, so the leader reports its state again when it returns.
+    /// Pauses a replica. It leaves the session, so the leader reports its state again when it
+    /// returns.
     fn fail(&mut self, replica: &Rc<Replica>, error: &FetchError, at: Instant) {
         self.session.remove(replica.partition.tp());
         self.assignment.retry_later(replica, error, at);
@@ -224,7 +228,8 @@ impl Fetcher {
         let (params, limits) = self.request_params().ok_or(FetchError::Stale)?;
         let epoch = self.leader_broker_epoch().ok_or(FetchError::Stale)?;
 
-        // Reuse the connection unless the leader has restarted. A new one needs a new fetch session.
+        // Reuse the connection unless the leader has restarted. A new one needs a new fetch
+        // session.
         let open = self
             .connection
             .take()
@@ -242,8 +247,8 @@ impl Fetcher {
         self.exchange(epoch, connection.send(request, limits))
             .await?;
 
-        // Continue while a fetch is in flight, or while several responses wait for the disk. A single
-        // such response is left to the next round, which acknowledges it just as early.
+        // Continue while a fetch is in flight, or while several responses wait for the disk. A
+        // single such response is left to the next round, which acknowledges it just as early.
         let mut pipeline = Pipeline::default();
         while !connection.is_idle() || (!pipeline.is_draining && pipeline.unstored() > 1) {
             let fetches_again = match self.next_event(&mut connection, &mut pipeline).await? {
@@ -314,7 +319,8 @@ impl Fetcher {
         self.unless_obsolete(epoch, first).await
     }
 
-    /// Receives and applies a response. Returns whether to fetch again without waiting for the disk.
+    /// Receives and applies a response. Returns whether to fetch again without waiting for the
+    /// disk.
     async fn handle_response(
         &mut self,
         connection: &mut LeaderConnection,
@@ -368,7 +374,8 @@ impl Fetcher {
             && !broker.is_disk_full()
     }
 
-    /// Lists the positions of a response that is now stored in the next request. Fails if a replica needs a new round.
+    /// Lists the positions of a response that is now stored in the next request. Fails if a replica
+    /// needs a new round.
     fn put_stored(&mut self, positions: Positions) -> Result<(), FetchError> {
         for (replica, position) in positions {
             replica.check_stored(position)?;
@@ -397,7 +404,8 @@ impl Fetcher {
             .map_err(|_| FetchError::TimedOut)?
     }
 
-    /// Runs `step`, but gives up at once if the assignment becomes empty or the leader registers again.
+    /// Runs `step`, but gives up at once if the assignment becomes empty or the leader registers
+    /// again.
     async fn unless_obsolete<T>(
         &self,
         broker_epoch: i64,
@@ -412,8 +420,8 @@ impl Fetcher {
         }
     }
 
-    /// Returns the parameters of the next request and the size limit of its response, or `None` if this broker is not
-    /// registered.
+    /// Returns the parameters of the next request and the size limit of its response, or `None` if
+    /// this broker is not registered.
     fn request_params(&self) -> Option<(RequestParams, ResponseLimits)> {
         let shared = &self.shared;
         let image = self.shared.broker.image();
@@ -489,8 +497,8 @@ impl Fetcher {
         _ = timeout(delay, assignment.new_replicas()).await;
     }
 
-    /// Appends the records of a response, and starts the truncations that it calls for. Returns the replicas whose position
-    /// has changed.
+    /// Appends the records of a response, and starts the truncations that it calls for. Returns the
+    /// replicas whose position has changed.
     async fn apply(&mut self, fetched: Vec<Fetched>, is_pipelined: bool) -> Vec<Rc<Replica>> {
         let mut changed = Vec::new();
         let at = now();
@@ -571,8 +579,8 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Truncates or attaches a replica in a task of its own, so that these changes run concurrently and other partitions
-    /// do not wait for them. There is at most one such task per partition.
+    /// Truncates or attaches a replica in a task of its own, so that these changes run concurrently
+    /// and other partitions do not wait for them. There is at most one such task per partition.
     fn change_log(
         &mut self,
         replica: Rc<Replica>,

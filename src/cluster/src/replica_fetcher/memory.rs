@@ -39,7 +39,8 @@ impl FetcherMemory {
         self.divided_bytes / self.fetcher_count.get().max(1)
     }
 
-    /// Waits until a response with `record_bytes` may be received. The permit must be held until they are stored.
+    /// Waits until a response with `record_bytes` may be received. The permit must be held until
+    /// they are stored.
     pub(super) async fn reserve(&self, record_bytes: usize, is_in_sync: bool) -> Option<Permit> {
         let pool = if is_in_sync {
             &self.in_sync_pool

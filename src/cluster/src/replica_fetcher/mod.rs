@@ -2,9 +2,9 @@
 //!
 //! For each leader, a shard has one fetcher for its in-sync replicas and another for the replicas
 //! that are catching up, so that catching up never delays an acknowledgement. If the leader has a
-//! different shard count, there is such a pair for each of the leader's shards that owns some of the
-//! partitions. A fetch therefore never crosses shards on the leader, where it could wait for mesh
-//! credits that are held by the very produce requests that wait for the fetch.
+//! different shard count, there is such a pair for each of the leader's shards that owns some of
+//! the partitions. A fetch therefore never crosses shards on the leader, where it could wait for
+//! mesh credits that are held by the very produce requests that wait for the fetch.
 //!
 //! - `assignment` holds a fetcher's partitions, and which of them have changed or are paused.
 //! - `fetcher` runs the rounds: wait for the disk, send a fetch, apply the response.
@@ -12,12 +12,15 @@
 //! - `session` builds incremental requests, and matches responses to them.
 //! - `connection` sends a fetch, and interrupts it when the partitions change.
 //! - `memory` limits the responses that the fetchers hold.
-//! - `response` validates what the leader returned for a partition, and `replica` applies it to the log.
+//! - `response` validates what the leader returned for a partition, and `replica` applies it to the
+//!   log.
 //!
 //! # Invariants
 //!
-//! - A fetch offset acknowledges all records below it, so those records must be stored before it is sent.
-//! - A response changes a replica only in the leader epoch, and at the offset, for which it was requested.
+//! - A fetch offset acknowledges all records below it, so those records must be stored before it is
+//!   sent.
+//! - A response changes a replica only in the leader epoch, and at the offset, for which it was
+//!   requested.
 
 mod assignment;
 mod connection;
@@ -50,8 +53,8 @@ use crate::{PeerConnection, PeerConnector, PeerError};
 /// The most replicas of a shard that load their state from the bucket at a time. Further ones wait.
 const ATTACHES_MAX: u64 = 16;
 
-/// Replicates the partitions that the current shard follows, until the future is dropped. Fetched records that are not
-/// yet stored use at most `memory_bytes`, plus two larger responses.
+/// Replicates the partitions that the current shard follows, until the future is dropped. Fetched
+/// records that are not yet stored use at most `memory_bytes`, plus two larger responses.
 pub fn run_replica_fetchers(
     broker: Broker,
     peers: PeerConnector,

@@ -1,6 +1,8 @@
-//! Decides when a fetcher sends a fetch although earlier records are not stored yet. See docs/decisions/replication.md.
+//! Decides when a fetcher sends a fetch although earlier records are not stored yet. See
+//! docs/decisions/replication.md.
 //!
-//! Invariant: the fetches in flight and the responses that wait for the disk are at most [`DEPTH_MAX`] together.
+//! Invariant: the fetches in flight and the responses that wait for the disk are at most
+//! [`DEPTH_MAX`] together.
 
 use std::collections::VecDeque;
 use std::future::pending;
@@ -15,7 +17,8 @@ use super::session::Position;
 /// The most responses that are in flight or wait for the disk.
 pub(super) const DEPTH_MAX: usize = 4;
 
-/// The size above which a response ends a pipeline. Larger writes use the disk better than more frequent ones.
+/// The size above which a response ends a pipeline. Larger writes use the disk better than more
+/// frequent ones.
 pub(super) const RESPONSE_BYTES_MAX: u64 = 256 << 10;
 
 /// The positions that replicas have reached by appending one response.

@@ -1,4 +1,5 @@
-//! A replica that a fetcher follows in one leader epoch, and the changes that responses make to its log.
+//! A replica that a fetcher follows in one leader epoch, and the changes that responses make to its
+//! log.
 
 use std::cell::{Cell, RefCell};
 use std::future::ready;
@@ -17,7 +18,8 @@ use super::error::{FETCH_BACKOFF, FetchError};
 use super::response::{LeaderOffsets, verify_crc};
 use super::session::Position;
 
-/// The bytes appended before yielding to other tasks. Each batch counts as [`BATCH_COST_BYTES`] extra.
+/// The bytes appended before yielding to other tasks. Each batch counts as [`BATCH_COST_BYTES`]
+/// extra.
 const STEP_BYTES: usize = 1 << 20;
 const BATCH_COST_BYTES: usize = 2 << 10;
 
@@ -96,7 +98,8 @@ impl Replica {
         }
     }
 
-    /// Returns whether the balancer is adding this replica, or the follower's replication throttle has a rate and lists it.
+    /// Returns whether the balancer is adding this replica, or the follower's replication throttle
+    /// has a rate and lists it.
     pub(super) fn is_throttled(&self, broker: &Broker) -> bool {
         let broker_id = broker.local_broker_id();
         let index = self.partition.tp().partition;
@@ -119,8 +122,8 @@ impl Replica {
         topic.config.compact || topic.origin.is_some()
     }
 
-    /// Adopts the leader's high watermark and log start offset, as far as the stored records allow. Returns whether the
-    /// log start offset has moved.
+    /// Adopts the leader's high watermark and log start offset, as far as the stored records allow.
+    /// Returns whether the log start offset has moved.
     pub(super) fn follow_offsets(&self) -> Result<bool, FetchError> {
         let Some(leader) = self.leader.get() else {
             return Ok(false);
@@ -137,7 +140,8 @@ impl Replica {
         Ok(moves)
     }
 
-    /// Appends validated batches of `records`. `spent_bytes` counts the work since the task last yielded.
+    /// Appends validated batches of `records`. `spent_bytes` counts the work since the task last
+    /// yielded.
     pub(super) async fn append(
         &self,
         broker: &Broker,
@@ -180,7 +184,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the truncation without which the log would reject a valid batch. It removes no records.
+    /// Returns the truncation without which the log would reject a valid batch. It removes no
+    /// records.
     fn truncation_before(&self, header: &BatchHeader) -> Option<Truncation> {
         let partition = &self.partition;
         let end = self.partition.log_end();

@@ -1,6 +1,7 @@
 //! Validates what a leader returned for one partition. Does no I/O.
 //!
-//! A batch's CRC does not cover its base offset and leader epoch, so these are checked against the log and the request.
+//! A batch's CRC does not cover its base offset and leader epoch, so these are checked against the
+//! log and the request.
 
 use bytes::Bytes;
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
@@ -51,8 +52,8 @@ pub(super) fn action_for(
     // Two error codes tell the follower to continue elsewhere. All others are failures.
     match data.error_code {
         error_code::NONE => {}
-        // Either the leader has deleted the next record, or it cannot verify the position of an empty log. A log that
-        // is longer than the leader's gets a diverging epoch instead.
+        // Either the leader has deleted the next record, or it cannot verify the position of an
+        // empty log. A log that is longer than the leader's gets a diverging epoch instead.
         error_code::OFFSET_OUT_OF_RANGE
             if is_offset(log_start) && (log_start > position.offset || is_empty) =>
         {
@@ -97,8 +98,9 @@ pub(super) fn action_for(
     })
 }
 
-/// Like [`action_for`], for a pipelined fetch and the `position` at the end of the log. The leader has not seen that
-/// position, so anything but its exact continuation is [`FetchError::Stale`], and is left to an ordinary fetch.
+/// Like [`action_for`], for a pipelined fetch and the `position` at the end of the log. The leader
+/// has not seen that position, so anything but its exact continuation is [`FetchError::Stale`], and
+/// is left to an ordinary fetch.
 pub(super) fn pipelined_action_for(
     position: Position,
     data: PartitionData,
@@ -113,7 +115,8 @@ pub(super) fn pipelined_action_for(
     }
 }
 
-/// Returns whether a log can start at `offset`. The upper bound keeps offset arithmetic far from overflow.
+/// Returns whether a log can start at `offset`. The upper bound keeps offset arithmetic far from
+/// overflow.
 fn is_offset(offset: i64) -> bool {
     (0..i64::MAX / 2).contains(&offset)
 }
@@ -137,7 +140,8 @@ fn valid_batches(
 
         let continues = match base.cmp(&end) {
             std::cmp::Ordering::Equal => true,
-            // Only compaction leaves gaps, and only among committed records. A new leader's high watermark can be stale.
+            // Only compaction leaves gaps, and only among committed records. A new leader's high
+            // watermark can be stale.
             std::cmp::Ordering::Greater => {
                 is_compacted || header.next_offset() <= leader.high_watermark
             }

@@ -105,7 +105,8 @@ impl<T: Clone> FetchSession<T> {
         self.id = 0;
     }
 
-    /// Builds the next request. Unless its response is [accepted](Self::accept), the one after it is a full request.
+    /// Builds the next request. Unless its response is [accepted](Self::accept), the one after it
+    /// is a full request.
     pub(super) fn request(&mut self, params: RequestParams) -> FetchRequest {
         // Without a session, list all partitions and start at epoch 0.
         let id = std::mem::take(&mut self.id);
@@ -157,7 +158,8 @@ impl<T: Clone> FetchSession<T> {
             .with_forgotten_topics_data(forgotten)
     }
 
-    /// Builds a request that continues after the responses to all earlier ones, unless the session has ended.
+    /// Builds a request that continues after the responses to all earlier ones, unless the session
+    /// has ended.
     pub(super) fn pipelined_request(&mut self, params: RequestParams) -> Option<FetchRequest> {
         if self.accepted_id == 0 {
             return None;
@@ -176,7 +178,8 @@ impl<T: Clone> FetchSession<T> {
     /// partition that was removed during a pipelined request is left out of the result.
     ///
     /// # Errors
-    /// Fails if the whole request failed, or if the response has partitions or bytes that were not requested.
+    /// Fails if the whole request failed, or if the response has partitions or bytes that were not
+    /// requested.
     pub(super) fn accept(
         &mut self,
         request: &FetchRequest,

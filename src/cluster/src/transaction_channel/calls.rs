@@ -21,8 +21,8 @@ use tailwater_wire::markers::{FENCING_TAG, encode_fencing};
 
 use super::queue::Call;
 
-/// The coordinator errors that are passed on. Any other error, such as a partition that the coordinator does not know
-/// yet, becomes the retriable `CoordinatorNotAvailable`.
+/// The coordinator errors that are passed on. Any other error, such as a partition that the
+/// coordinator does not know yet, becomes the retriable `CoordinatorNotAvailable`.
 const FORWARDED_ERRORS: [TransactionError; 8] = [
     TransactionError::CoordinatorLoadInProgress,
     TransactionError::NotCoordinator,

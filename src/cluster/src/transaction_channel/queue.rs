@@ -76,7 +76,8 @@ impl<T> Drop for ResultSender<T> {
 struct Queue<C: Call> {
     calls: RefCell<VecDeque<(C, ResultSender<C::Output>)>>,
     arrived: Notify,
-    /// The number of sender tasks, each of which has at most one connection and one request in flight.
+    /// The number of sender tasks, each of which has at most one connection and one request in
+    /// flight.
     senders: Cell<usize>,
     /// The number of sender tasks that have a request in flight.
     busy: Cell<usize>,
@@ -220,8 +221,8 @@ impl<C: Call> CallQueues<C> {
         }
     }
 
-    /// Sends one request. `kept` is the connection to reuse, with the broker epoch that it was opened for; it is `None`
-    /// after a failure.
+    /// Sends one request. `kept` is the connection to reuse, with the broker epoch that it was
+    /// opened for; it is `None` after a failure.
     async fn send(
         &self,
         broker_id: i32,

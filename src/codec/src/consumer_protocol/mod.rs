@@ -1,7 +1,8 @@
-//! The subscription and assignment messages that classic consumers exchange through the group coordinator: Java's
-//! `ConsumerProtocol`, versions 0 to 3.
+//! The subscription and assignment messages that classic consumers exchange through the group
+//! coordinator: Java's `ConsumerProtocol`, versions 0 to 3.
 //!
-//! Both come from other clients, so decoding is limited by an [`ElementBudget`] as well as by the size of the input.
+//! Both come from other clients, so decoding is limited by an [`ElementBudget`] as well as by the
+//! size of the input.
 //!
 //! ```
 //! use tailwater_codec::consumer_protocol::{Assignment, ElementBudget};
@@ -36,7 +37,8 @@ const NAME_BYTES_MIN: usize = Fixed.string_bytes_min();
 /// Partitions by topic name.
 pub type NamedPartitions = Vec<(Arc<str>, Vec<i32>)>;
 
-/// The number of topic names and partitions that may still be decoded. Decoding fails once either is exceeded.
+/// The number of topic names and partitions that may still be decoded. Decoding fails once either
+/// is exceeded.
 #[derive(Debug)]
 pub struct ElementBudget {
     names: usize,
@@ -159,7 +161,8 @@ impl Assignment {
         })
     }
 
-    /// Encodes an assignment without user data in `version`, the version of the recipient's subscription.
+    /// Encodes an assignment without user data in `version`, the version of the recipient's
+    /// subscription.
     pub fn encode(version: i16, partitions: &NamedPartitions) -> Bytes {
         let mut buffer = versioned_buffer(version);
         put_partitions(&mut buffer, partitions);

@@ -1,13 +1,13 @@
-//! Access to a subscription's topic names without allocating. Every version begins with the fields of version 0, so
-//! the version is ignored, as in Kafka's coordinator.
+//! Access to a subscription's topic names without allocating. Every version begins with the fields
+//! of version 0, so the version is ignored, as in Kafka's coordinator.
 
 use super::NAME_BYTES_MIN;
 use crate::error::DecodeError;
 use crate::kafka::LengthEncoding::Fixed;
 use crate::kafka::Reader;
 
-/// The still encoded topic names of a subscription. Lists compare by their bytes, so duplicates can be dropped before
-/// any name is decoded.
+/// The still encoded topic names of a subscription. Lists compare by their bytes, so duplicates can
+/// be dropped before any name is decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TopicList<'a> {
     count: usize,
@@ -47,7 +47,8 @@ impl<'a> TopicList<'a> {
     }
 }
 
-/// Returns the number of topics that a subscription claims to have, but no more than its size allows, in constant time.
+/// Returns the number of topics that a subscription claims to have, but no more than its size
+/// allows, in constant time.
 pub fn declared_topic_count(subscription: &[u8]) -> usize {
     read_declared_count(&mut Reader::new(subscription)).min(subscription.len() / NAME_BYTES_MIN)
 }
@@ -58,7 +59,8 @@ pub fn subscribed_topics(subscription: &[u8]) -> impl Iterator<Item = &str> {
     (0..read_declared_count(&mut reader)).map_while(move |_| reader.str(Fixed).ok())
 }
 
-/// Reads the unchecked topic count that follows the version. Returns 0 if it is missing or negative.
+/// Reads the unchecked topic count that follows the version. Returns 0 if it is missing or
+/// negative.
 fn read_declared_count(reader: &mut Reader<'_>) -> usize {
     let count = reader.i16().and_then(|_version| reader.i32());
     usize::try_from(count.unwrap_or(0)).unwrap_or(0)

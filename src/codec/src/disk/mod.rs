@@ -1,5 +1,6 @@
-//! Tailwater's own encoding: little-endian integers, and a `u32` length or count before each string, byte sequence and
-//! list. There is no null and no self-description; each format has its own versions or feature bits.
+//! Tailwater's own encoding: little-endian integers, and a `u32` length or count before each
+//! string, byte sequence and list. There is no null and no self-description; each format has its
+//! own versions or feature bits.
 //!
 //! ```
 //! use tailwater_codec::disk::{Reader, Writer};

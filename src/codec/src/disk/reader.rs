@@ -89,8 +89,9 @@ impl<'a> Reader<'a> {
         self.cursor.take_array().map(Uuid::from_bytes)
     }
 
-    /// Reads a `u64` that is a position, length or count, and must be below 2^62. Valid files never reach that limit.
-    /// The limit guarantees that adding two values cannot overflow and that each value fits in an `i64`.
+    /// Reads a `u64` that is a position, length or count, and must be below 2^62. Valid files never
+    /// reach that limit. The limit guarantees that adding two values cannot overflow and that each
+    /// value fits in an `i64`.
     #[inline]
     pub fn u62(&mut self) -> Result<u64, DecodeError> {
         let start = self.cursor.position();
@@ -100,8 +101,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads the element count of a list, and rejects it if the remaining input cannot hold that many elements of
-    /// `min_bytes_each` (non-zero) bytes.
+    /// Reads the element count of a list, and rejects it if the remaining input cannot hold that
+    /// many elements of `min_bytes_each` (non-zero) bytes.
     #[inline]
     pub fn count(&mut self, min_bytes_each: usize) -> Result<usize, DecodeError> {
         let count = self.u32()? as usize;

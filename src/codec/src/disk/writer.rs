@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
-/// A growable buffer to which fields are appended in the disk encoding. Panics on a length or count of 2^32 or more.
+/// A growable buffer to which fields are appended in the disk encoding. Panics on a length or count
+/// of 2^32 or more.
 #[derive(Debug, Default)]
 pub struct Writer {
     bytes: Vec<u8>,

@@ -41,7 +41,8 @@ pub trait Field: Sized {
     /// Appends the value.
     fn write(&self, out: &mut Output, version: i16);
 
-    /// Reads a nullable value. The default is for structures, which follow a byte that is negative for null.
+    /// Reads a nullable value. The default is for structures, which follow a byte that is negative
+    /// for null.
     ///
     /// # Errors
     /// Like [`Field::read`].
@@ -182,8 +183,8 @@ impl Field for RecordSlices {
 
 /// Defines structures that implement [`Field`](crate::kafka::flexible::Field).
 ///
-/// `name: Type [since 2]` is absent before version 2, and then has its default. Optional tagged fields may follow the
-/// others in ascending order, as `[tag 0] name: Type`.
+/// `name: Type [since 2]` is absent before version 2, and then has its default. Optional tagged
+/// fields may follow the others in ascending order, as `[tag 0] name: Type`.
 #[macro_export]
 macro_rules! flexible_structs {
     ($(

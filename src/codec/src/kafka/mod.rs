@@ -1,5 +1,5 @@
-//! Kafka's encoding: big-endian integers, unsigned varints, length-prefixed strings, bytes and arrays, and tagged
-//! fields (KIP-482).
+//! Kafka's encoding: big-endian integers, unsigned varints, length-prefixed strings, bytes and
+//! arrays, and tagged fields (KIP-482).
 //!
 //! The zigzag varints inside record batches follow stricter rules, and are in `tailwater-record`.
 

@@ -6,14 +6,15 @@ use super::{LengthEncoding, STRING_BYTES_MAX};
 use crate::cursor::Cursor;
 use crate::error::{DecodeError, MalformedReason};
 
-/// The bytes charged against the decoded-size limit for each tagged field. This bounds the number of tagged fields,
-/// since even skipping one takes time.
+/// The bytes charged against the decoded-size limit for each tagged field. This bounds the number
+/// of tagged fields, since even skipping one takes time.
 const TAGGED_FIELD_BYTES: usize = 16;
 
-/// A bounds-checked reader of Kafka's encoding, with an optional limit on the memory of the decoded result.
+/// A bounds-checked reader of Kafka's encoding, with an optional limit on the memory of the decoded
+/// result.
 ///
-/// It is as lenient as Kafka's: any negative length means null, varint bits beyond 32 are dropped, and trailing bytes
-/// are ignored. Every method fails if the input ends early.
+/// It is as lenient as Kafka's: any negative length means null, varint bits beyond 32 are dropped,
+/// and trailing bytes are ignored. Every method fails if the input ends early.
 #[derive(Debug, Clone)]
 pub struct Reader<'a> {
     cursor: Cursor<'a>,
@@ -22,7 +23,8 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// Creates a reader without a decoded-size limit. Counts are still checked against the size of the input.
+    /// Creates a reader without a decoded-size limit. Counts are still checked against the size of
+    /// the input.
     #[inline]
     pub fn new(bytes: &'a [u8]) -> Self {
         Self::with_limit(bytes, usize::MAX)
@@ -128,7 +130,8 @@ impl<'a> Reader<'a> {
         Err(MalformedReason::VarintTooLong.at(start))
     }
 
-    /// Reads a length or count, with `fixed` unless it is compact. Returns `None` for null, which is any negative value.
+    /// Reads a length or count, with `fixed` unless it is compact. Returns `None` for null, which
+    /// is any negative value.
     #[inline]
     fn length(
         &mut self,
@@ -156,8 +159,8 @@ impl<'a> Reader<'a> {
         read(self)?.ok_or(MalformedReason::UnexpectedNull.at(start))
     }
 
-    /// Reads a nullable string of at most [`STRING_BYTES_MAX`] bytes without validating its UTF-8. For requests and
-    /// responses, in which Kafka tolerates invalid UTF-8.
+    /// Reads a nullable string of at most [`STRING_BYTES_MAX`] bytes without validating its UTF-8.
+    /// For requests and responses, in which Kafka tolerates invalid UTF-8.
     #[inline]
     pub fn nullable_str_bytes(
         &mut self,
@@ -172,8 +175,9 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a nullable string and rejects invalid UTF-8. A compact string may exceed [`STRING_BYTES_MAX`], so that
-    /// every stored record that [`Write::put_str`](super::Write::put_str) produced can be loaded.
+    /// Reads a nullable string and rejects invalid UTF-8. A compact string may exceed
+    /// [`STRING_BYTES_MAX`], so that every stored record that
+    /// [`Write::put_str`](super::Write::put_str) produced can be loaded.
     pub fn nullable_str(
         &mut self,
         lengths: LengthEncoding,
@@ -207,8 +211,8 @@ impl<'a> Reader<'a> {
         self.non_null(|reader| reader.nullable_bytes(lengths))
     }
 
-    /// Reads the element count of a nullable array. Each element takes at least `min_bytes_each` (non-zero) of the
-    /// input, and is charged `element_bytes` of memory.
+    /// Reads the element count of a nullable array. Each element takes at least `min_bytes_each`
+    /// (non-zero) of the input, and is charged `element_bytes` of memory.
     #[inline]
     pub fn nullable_count(
         &mut self,
@@ -235,8 +239,8 @@ impl<'a> Reader<'a> {
         self.non_null(|reader| reader.nullable_count(lengths, min_bytes_each, element_bytes))
     }
 
-    /// Reads a nullable array whose elements take at least `min_bytes_each` (non-zero) of the input each. The vector is
-    /// charged against the decoded-size limit before it is allocated.
+    /// Reads a nullable array whose elements take at least `min_bytes_each` (non-zero) of the input
+    /// each. The vector is charged against the decoded-size limit before it is allocated.
     pub fn nullable_array<T>(
         &mut self,
         lengths: LengthEncoding,
@@ -263,8 +267,9 @@ impl<'a> Reader<'a> {
         self.non_null(|reader| reader.nullable_array(lengths, min_bytes_each, element))
     }
 
-    /// Reads a tagged-field section. `known` reads the value of a tag that it recognizes and returns true; other tags
-    /// are skipped. As in Kafka, the declared size of a recognized field is ignored.
+    /// Reads a tagged-field section. `known` reads the value of a tag that it recognizes and
+    /// returns true; other tags are skipped. As in Kafka, the declared size of a recognized field
+    /// is ignored.
     #[inline]
     pub fn tagged(
         &mut self,

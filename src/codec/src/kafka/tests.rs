@@ -4,7 +4,8 @@ use super::LengthEncoding::{Compact, Fixed};
 use super::*;
 use crate::{DecodeError, MalformedReason};
 
-/// A string, a null string, a bytes field, a null array, an array of one `i16` and an empty tagged-field section.
+/// A string, a null string, a bytes field, a null array, an array of one `i16` and an empty
+/// tagged-field section.
 const FIELDS: [(LengthEncoding, &[u8]); 2] = [
     (
         Fixed,

@@ -5,8 +5,8 @@ use uuid::Uuid;
 
 use super::{LengthEncoding, STRING_BYTES_MAX};
 
-/// Kafka's encoding for any [`BufMut`], whose own methods such as `put_i32` already write Kafka's integers. It is a
-/// trait so that a response can be written directly into a connection's buffer.
+/// Kafka's encoding for any [`BufMut`], whose own methods such as `put_i32` already write Kafka's
+/// integers. It is a trait so that a response can be written directly into a connection's buffer.
 ///
 /// Panics on a length or count of 2^31 or more.
 pub trait Write: BufMut + Sized {
@@ -69,7 +69,8 @@ pub trait Write: BufMut + Sized {
         self.put_slice(bytes);
     }
 
-    /// Writes a string. Text of unknown length must pass through [`truncate_str`] before it is sent to a peer.
+    /// Writes a string. Text of unknown length must pass through [`truncate_str`] before it is sent
+    /// to a peer.
     ///
     /// # Panics
     /// Panics if the string exceeds [`STRING_BYTES_MAX`] and its length is not compact.
@@ -130,8 +131,8 @@ fn to_u31(count: usize) -> u32 {
         .cast_unsigned()
 }
 
-/// Truncates an overlong string, such as an error message that quotes its input, to [`STRING_BYTES_MAX`] bytes at a
-/// character boundary.
+/// Truncates an overlong string, such as an error message that quotes its input, to
+/// [`STRING_BYTES_MAX`] bytes at a character boundary.
 #[inline]
 pub fn truncate_str(text: &str) -> &str {
     &text[..text.floor_char_boundary(STRING_BYTES_MAX)]

@@ -1,5 +1,5 @@
-//! The messages of share groups and streams groups, which `kafka-protocol` lacks or has only in older versions. The group
-//! coordinator stores parts of them, so they are here and not in `wire`.
+//! The messages of share groups and streams groups, which `kafka-protocol` lacks or has only in
+//! older versions. The group coordinator stores parts of them, so they are here and not in `wire`.
 
 mod share;
 mod share_state;

@@ -114,8 +114,9 @@ crate::flexible_structs! {
         [tag 10001] reported_gaps: Vec<ShareGap>,
     }
 
-    /// Offsets whose records were deleted before a share group had consumed them. If `is_partial`, as after compaction,
-    /// the range extends to the end of the log and may still have records. Not in Apache Kafka.
+    /// Offsets whose records were deleted before a share group had consumed them. If `is_partial`,
+    /// as after compaction, the range extends to the end of the log and may still have records. Not
+    /// in Apache Kafka.
     #[derive(Copy)]
     pub struct ShareGap {
         topic_id: Uuid,
@@ -273,8 +274,8 @@ crate::flexible_structs! {
         [tag 10000] status: SharePartitionStatus,
     }
 
-    /// Tailwater's addition: the finished offsets above the start offset, the records that members hold,
-    /// all repeated deliveries, and the dead letters yet to be written.
+    /// Tailwater's addition: the finished offsets above the start offset, the records that members
+    /// hold, all repeated deliveries, and the dead letters yet to be written.
     pub struct SharePartitionStatus {
         finished: i64,
         in_flight: i64,

@@ -1,8 +1,8 @@
 //! The server-side partition assignors of the consumer rebalance protocol.
 //!
-//! Assignors are pure functions of the members, their subscriptions, the topics and the current target assignment. The
-//! result does not depend on the order in which members joined. Each partition of a subscribed topic is assigned to
-//! exactly one of its subscribers.
+//! Assignors are pure functions of the members, their subscriptions, the topics and the current
+//! target assignment. The result does not depend on the order in which members joined. Each
+//! partition of a subscribed topic is assigned to exactly one of its subscribers.
 //!
 //! Sources: KIP-848; Kafka's `UniformAssignor` and `RangeAssignor`.
 
@@ -24,8 +24,8 @@ pub type Partitions = BTreeMap<Uuid, BTreeSet<i32>>;
 pub enum Assignor {
     /// Balances partition counts with as few moves as possible.
     Uniform,
-    /// Assigns contiguous ranges of each topic in member order, which co-locates the same partition of equally sized
-    /// topics. Partitions move whenever the member order changes.
+    /// Assigns contiguous ranges of each topic in member order, which co-locates the same partition
+    /// of equally sized topics. Partitions move whenever the member order changes.
     Range,
 }
 
@@ -47,8 +47,8 @@ impl Assignor {
 
     /// Computes each member's target assignment, in the order of `members`.
     ///
-    /// `topics` gives each topic's partition count, and subscriptions to other topics are ignored. `members` must be
-    /// sorted by member ID.
+    /// `topics` gives each topic's partition count, and subscriptions to other topics are ignored.
+    /// `members` must be sorted by member ID.
     pub fn assign(
         self,
         members: &[Subscriber<'_>],

@@ -17,8 +17,8 @@ struct RangeSplit {
     next: i32,
 }
 
-/// Assigns ranges to static members first, ordered by instance ID so that a restart moves no partitions, and then to
-/// dynamic members ordered by member ID.
+/// Assigns ranges to static members first, ordered by instance ID so that a restart moves no
+/// partitions, and then to dynamic members ordered by member ID.
 pub(super) fn assign(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -> Vec<Partitions> {
     // Divide each topic by its number of subscribers.
     let mut subscribers: BTreeMap<Uuid, i32> = BTreeMap::new();

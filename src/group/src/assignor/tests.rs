@@ -46,7 +46,8 @@ impl Case {
         targets
     }
 
-    /// Asserts that each partition of a subscribed topic is assigned to exactly one of its subscribers.
+    /// Asserts that each partition of a subscribed topic is assigned to exactly one of its
+    /// subscribers.
     fn check_covers(&self, targets: &[Partitions]) {
         let mut assigned = BTreeSet::new();
         for (at, target) in targets.iter().enumerate() {
@@ -83,7 +84,8 @@ impl Case {
         targets.iter().map(load).collect()
     }
 
-    /// Asserts that no partition could move to a subscriber with at least two fewer partitions than its owner.
+    /// Asserts that no partition could move to a subscriber with at least two fewer partitions than
+    /// its owner.
     fn check_balanced(&self, targets: &[Partitions]) {
         let loads = Case::loads(targets);
         for (owner, target) in targets.iter().enumerate() {

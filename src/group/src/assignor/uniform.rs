@@ -38,8 +38,8 @@ struct DraftAssignment {
 }
 
 impl DraftAssignment {
-    /// Starts from the still valid part of the current targets. If two members have the same partition, the first keeps
-    /// it.
+    /// Starts from the still valid part of the current targets. If two members have the same
+    /// partition, the first keeps it.
     fn from_previous(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, i32>) -> DraftAssignment {
         let mut subscribers: BTreeMap<Uuid, Vec<usize>> = BTreeMap::new();
         for (index, member) in members.iter().enumerate() {
@@ -48,8 +48,8 @@ impl DraftAssignment {
             }
         }
 
-        // Track unassigned partitions with one flag each, which is cheaper than a set: this code runs on every join,
-        // and nearly every partition keeps its owner.
+        // Track unassigned partitions with one flag each, which is cheaper than a set: this code
+        // runs on every join, and nearly every partition keeps its owner.
         let all_free = |topic: &Uuid| (*topic, (0..topics[topic]).map(|_| true).collect());
         let mut is_free: BTreeMap<Uuid, Vec<bool>> = subscribers.keys().map(all_free).collect();
 
@@ -119,8 +119,9 @@ impl DraftAssignment {
         partition
     }
 
-    /// Balances a group with identical subscriptions. Each member gets the same number of partitions, and leftover
-    /// partitions go first to members that already have more than that number.
+    /// Balances a group with identical subscriptions. Each member gets the same number of
+    /// partitions, and leftover partitions go first to members that already have more than that
+    /// number.
     fn level(&mut self) {
         let members = self.targets.len();
         if members == 0 {
@@ -159,8 +160,9 @@ impl DraftAssignment {
         }
     }
 
-    /// Assigns each free partition to its least loaded subscriber, for groups with differing subscriptions. Topics with
-    /// the fewest subscribers go first, because they are the most constrained.
+    /// Assigns each free partition to its least loaded subscriber, for groups with differing
+    /// subscriptions. Topics with the fewest subscribers go first, because they are the most
+    /// constrained.
     fn fill(&mut self) {
         let mut free: Vec<(usize, Uuid, i32)> = std::mem::take(&mut self.free)
             .into_iter()
@@ -184,8 +186,8 @@ impl DraftAssignment {
         }
     }
 
-    /// Moves partitions to subscribers whose load is lower by two or more, until no such move remains. Terminates
-    /// because each move reduces the sum of the squared loads.
+    /// Moves partitions to subscribers whose load is lower by two or more, until no such move
+    /// remains. Terminates because each move reduces the sum of the squared loads.
     fn balance(&mut self, members: &[Subscriber<'_>]) {
         let topics: Vec<Uuid> = self.subscribers.keys().copied().collect();
         loop {

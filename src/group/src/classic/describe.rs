@@ -1,4 +1,5 @@
-//! Read-only queries of a classic group: descriptions, validation of offset and delete requests, and invariants.
+//! Read-only queries of a classic group: descriptions, validation of offset and delete requests,
+//! and invariants.
 
 use std::sync::Arc;
 
@@ -25,8 +26,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Returns the group's DescribeGroups entry. The protocol and member metadata are included only if the group is
-    /// stable.
+    /// Returns the group's DescribeGroups entry. The protocol and member metadata are included only
+    /// if the group is stable.
     pub(crate) fn describe(&self) -> Description {
         let protocol = match self.state {
             State::Stable => self.protocol.as_deref(),
@@ -50,8 +51,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Checks that an offset commit comes from a member of the current generation, or from a non-member while the group
-    /// is empty.
+    /// Checks that an offset commit comes from a member of the current generation, or from a
+    /// non-member while the group is empty.
     pub(crate) fn validate_commit(&self, commit: &CommitOffsets) -> Result<(), GroupError> {
         let generation = commit.generation_or_epoch;
         if generation < 0 && self.state == State::Empty {
@@ -75,8 +76,8 @@ impl ClassicGroup {
         Ok(())
     }
 
-    /// Checks that offsets may be deleted: the group must be empty or consist of consumers, whose subscriptions are
-    /// known.
+    /// Checks that offsets may be deleted: the group must be empty or consist of consumers, whose
+    /// subscriptions are known.
     pub(crate) fn validate_offset_delete(&self) -> Result<(), GroupError> {
         if self.state == State::Empty || self.has_consumers() {
             Ok(())
@@ -94,8 +95,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Returns whether the group subscribes to a topic. Consumers with an undecodable subscription count as subscribed
-    /// to every topic.
+    /// Returns whether the group subscribes to a topic. Consumers with an undecodable subscription
+    /// count as subscribed to every topic.
     pub(crate) fn is_subscribed(&self, topic: &str) -> bool {
         match &self.subscribed {
             Some(topics) => topics.contains(topic),
@@ -103,8 +104,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Returns when the retention period starts for an offset committed at `commit_ms`, or `None` if offsets cannot
-    /// expire in the current state.
+    /// Returns when the retention period starts for an offset committed at `commit_ms`, or `None`
+    /// if offsets cannot expire in the current state.
     pub(crate) fn retention_start_ms(&self, commit_ms: i64) -> Option<i64> {
         if self.protocol_type.is_none() {
             return Some(commit_ms);

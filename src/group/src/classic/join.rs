@@ -67,7 +67,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Reserves the memory that a join adds to the group's members and to the group's record in `__consumer_offsets`.
+    /// Reserves the memory that a join adds to the group's members and to the group's record in
+    /// `__consumer_offsets`.
     fn reserve_memory(&self, step: &mut Step<'_>, join: &JoinGroup) -> Result<(), GroupError> {
         let static_member_id = join
             .instance
@@ -90,9 +91,10 @@ impl ClassicGroup {
         }
     }
 
-    /// Returns whether the group's size limit admits this member. During a rebalance only members that have rejoined
-    /// count, so the last to arrive are rejected. Member IDs that were issued but have not joined yet are limited too,
-    /// so that a client cannot allocate them without bound.
+    /// Returns whether the group's size limit admits this member. During a rebalance only members
+    /// that have rejoined count, so the last to arrive are rejected. Member IDs that were issued
+    /// but have not joined yet are limited too, so that a client cannot allocate them without
+    /// bound.
     fn accepts(&self, step: &Step<'_>, member: &str) -> bool {
         let max = step.config.classic_members_max;
         if member.is_empty() && self.pending.len() >= max {
@@ -113,7 +115,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Returns whether the joining member has the group's protocol type and a protocol that all members support.
+    /// Returns whether the joining member has the group's protocol type and a protocol that all
+    /// members support.
     fn supports(&self, join: &JoinGroup) -> bool {
         if self.state == State::Empty {
             return !join.protocol_type.is_empty() && !join.protocols.is_empty();
@@ -167,8 +170,8 @@ impl ClassicGroup {
         let mut member = Member::joining(join);
         member.join = Some(to);
         step.park(to);
-        // A new member may not know its ID yet and so cannot send heartbeats. Use the new-member join timeout instead
-        // of the session timeout.
+        // A new member may not know its ID yet and so cannot send heartbeats. Use the new-member
+        // join timeout instead of the session timeout.
         let timeout_ms = step.config.new_member_join_timeout_ms;
         member.touch(step, &self.id, &id, timeout_ms);
 
@@ -193,7 +196,8 @@ impl ClassicGroup {
             State::PreparingRebalance => true,
             // An unchanged rejoin may be a retry after a lost response.
             State::CompletingRebalance => changed,
-            // The leader rejoins when it has seen a change that needs a new assignment, such as a new topic.
+            // The leader rejoins when it has seen a change that needs a new assignment, such as a
+            // new topic.
             State::Stable => changed || is_leader,
         };
 
@@ -259,8 +263,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Handles a static member that rejoins without a member ID. The old member ID is fenced (KIP-345), and a stable
-    /// group does not rebalance unless its selected protocol changes.
+    /// Handles a static member that rejoins without a member ID. The old member ID is fenced
+    /// (KIP-345), and a stable group does not rebalance unless its selected protocol changes.
     fn replace_static(
         &mut self,
         step: &mut Step<'_>,
@@ -305,8 +309,9 @@ impl ClassicGroup {
         }
     }
 
-    /// Replies to a static member that rejoined a stable group. A leader that supports KIP-814 gets `skip_assignment`.
-    /// An older client gets the previous leader ID, so that it does not act as leader.
+    /// Replies to a static member that rejoined a stable group. A leader that supports KIP-814 gets
+    /// `skip_assignment`. An older client gets the previous leader ID, so that it does not act as
+    /// leader.
     fn reply_to_static_rejoin(
         &mut self,
         step: &mut Step<'_>,

@@ -14,11 +14,12 @@ use crate::request::JoinGroup;
 use crate::step::Step;
 use crate::timers::Timer;
 
-/// The encoded size of a member's length prefixes and timeouts in the group's `__consumer_offsets` record.
+/// The encoded size of a member's length prefixes and timeouts in the group's `__consumer_offsets`
+/// record.
 const MEMBER_RECORD_BYTES: u64 = 24;
 
-/// Extra bytes reserved for a member's rejoin after a reload. Only the selected protocol is persisted, and the name and
-/// metadata of the member's other protocol may be this much larger.
+/// Extra bytes reserved for a member's rejoin after a reload. Only the selected protocol is
+/// persisted, and the name and metadata of the member's other protocol may be this much larger.
 const REJOIN_SLACK_BYTES: usize = 64;
 
 /// The estimated memory overhead of a member's strings.
@@ -38,7 +39,8 @@ pub(crate) struct Member {
     /// The supported protocols in order of preference, without duplicates.
     pub(crate) protocols: Vec<(Arc<str>, Bytes)>,
     pub(crate) assignment: Bytes,
-    /// The value of [`JoinGroup::has_denied_topics`] in the member's last JoinGroup request. Not persisted.
+    /// The value of [`JoinGroup::has_denied_topics`] in the member's last JoinGroup request. Not
+    /// persisted.
     pub(super) has_denied_topics: bool,
     /// The member's JoinGroup request, while it waits for the other members.
     pub(super) join: Option<ReplyTo>,
@@ -51,7 +53,8 @@ pub(crate) struct Member {
     timer: Option<TimerId>,
 }
 
-/// Deduplicates protocols by name and copies their metadata, so that it does not keep the whole request frame alive.
+/// Deduplicates protocols by name and copies their metadata, so that it does not keep the whole
+/// request frame alive.
 pub(crate) fn copy_protocols(protocols: &[(Arc<str>, Bytes)]) -> Vec<(Arc<str>, Bytes)> {
     let mut copies: Vec<(Arc<str>, Bytes)> = Vec::with_capacity(protocols.len());
     for (name, metadata) in protocols {
@@ -179,8 +182,9 @@ impl Member {
         (texts + self.metadata(protocol).len()) as u64 + MEMBER_RECORD_BYTES
     }
 
-    /// Returns the extra memory that a member loaded from the log may need when it rejoins. The estimate allows for one
-    /// more protocol with similar metadata, counted twice: once in the member and once in the group's record.
+    /// Returns the extra memory that a member loaded from the log may need when it rejoins. The
+    /// estimate allows for one more protocol with similar metadata, counted twice: once in the
+    /// member and once in the group's record.
     pub(super) fn rejoin_reserve_bytes(&self) -> u64 {
         let protocols = self.protocols.iter().map(protocol_bytes).sum::<usize>();
         2 * (protocols + REJOIN_SLACK_BYTES) as u64
@@ -212,8 +216,8 @@ impl Member {
         self.timer = Some(step.timers.set(self.deadline, timer));
     }
 
-    /// Handles a session timer and returns whether the session has expired. Reschedules the timer if the session was
-    /// extended.
+    /// Handles a session timer and returns whether the session has expired. Reschedules the timer
+    /// if the session was extended.
     pub(super) fn is_expired(
         &mut self,
         step: &mut Step<'_>,

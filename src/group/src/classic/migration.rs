@@ -46,7 +46,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Fails all waiting JoinGroup and SyncGroup requests with `REBALANCE_IN_PROGRESS` before an upgrade.
+    /// Fails all waiting JoinGroup and SyncGroup requests with `REBALANCE_IN_PROGRESS` before an
+    /// upgrade.
     pub(crate) fn reject_waiting_requests(&mut self, step: &mut Step<'_>) {
         for (id, member) in &mut self.members {
             self.joining -= usize::from(member.join.is_some());
@@ -55,7 +56,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Builds the classic group that results from a downgrade, writes its record and starts its session timers.
+    /// Builds the classic group that results from a downgrade, writes its record and starts its
+    /// session timers.
     pub(crate) fn from_downgrade(
         step: &mut Step<'_>,
         state: ClassicState,

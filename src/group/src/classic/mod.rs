@@ -84,8 +84,8 @@ const PENDING_BYTES: u64 = 1_300;
 pub(crate) struct ClassicGroup {
     id: Arc<str>,
     state: State,
-    /// The time of the last state change in Unix milliseconds. `None` if the group was never persisted, or its record
-    /// predates this field.
+    /// The time of the last state change in Unix milliseconds. `None` if the group was never
+    /// persisted, or its record predates this field.
     state_since_ms: Option<i64>,
     generation: i32,
     /// `None` until the first member joins.
@@ -108,8 +108,8 @@ pub(crate) struct ClassicGroup {
     subscribed: Option<BTreeSet<Arc<str>>>,
     /// The estimated memory usage of `subscribed`.
     subscribed_bytes: u64,
-    /// An upper bound on the memory that `subscribed` will need for the subscriptions received since it was last
-    /// recomputed.
+    /// An upper bound on the memory that `subscribed` will need for the subscriptions received
+    /// since it was last recomputed.
     unparsed_topic_bytes: u64,
     /// Present during the initial rebalance delay.
     initial: Option<InitialDelay>,
@@ -119,9 +119,9 @@ pub(crate) struct ClassicGroup {
     durable: Option<Bytes>,
     /// The estimated size of the members' data.
     bytes: u64,
-    /// The memory that the members and the group's record used when the last generation was persisted. It stays
-    /// reserved until the next generation is persisted, so that other groups cannot take the memory that this group
-    /// needs to rebalance.
+    /// The memory that the members and the group's record used when the last generation was
+    /// persisted. It stays reserved until the next generation is persisted, so that other groups
+    /// cannot take the memory that this group needs to rebalance.
     reserved_bytes: u64,
 }
 
@@ -134,7 +134,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Writes the record of a newly created group, so that it survives a restart before its first generation.
+    /// Writes the record of a newly created group, so that it survives a restart before its first
+    /// generation.
     pub(crate) fn record_created(&mut self, step: &mut Step<'_>) {
         if self.durable.is_some() {
             return;
@@ -174,8 +175,8 @@ impl ClassicGroup {
         group.update_subscribed_topics();
         group.durable = Some(Bytes::copy_from_slice(bytes));
 
-        // The record stores only the selected protocol, so reserve memory for one more protocol per member, which
-        // members may send when they rejoin.
+        // The record stores only the selected protocol, so reserve memory for one more protocol per
+        // member, which members may send when they rejoin.
         let members = group.members.values();
         let rejoin_reserve: u64 = members.map(Member::rejoin_reserve_bytes).sum();
         group.reserved_bytes = group.members_bytes() + rejoin_reserve;
@@ -209,8 +210,8 @@ impl ClassicGroup {
         self.durable.as_ref().map_or(0, |value| value.len() as u64)
     }
 
-    /// Reserves memory for the growth of existing members. Growth that fits in `reserved_bytes`, the memory held for
-    /// this group's next generation, always succeeds.
+    /// Reserves memory for the growth of existing members. Growth that fits in `reserved_bytes`,
+    /// the memory held for this group's next generation, always succeeds.
     fn reserve_growth(&self, step: &mut Step<'_>, bytes: u64) -> Result<(), GroupError> {
         let unused_reserve = self.reserved_bytes.saturating_sub(self.members_bytes());
         Ok(step
@@ -225,7 +226,8 @@ impl ClassicGroup {
         self.bytes - self.members.get(id).map_or(0, |member| member.bytes(id))
     }
 
-    /// Returns whether the group can be dropped without a tombstone: it was never persisted and has no members.
+    /// Returns whether the group can be dropped without a tombstone: it was never persisted and has
+    /// no members.
     pub(crate) fn is_disposable(&self) -> bool {
         self.durable.is_none() && self.members.is_empty() && self.pending.is_empty()
     }
@@ -343,8 +345,8 @@ impl ClassicGroup {
         self.unparsed_topic_bytes = 0;
     }
 
-    /// Returns the union of the members' subscriptions. Returns `None` if the members are not consumers, or their
-    /// metadata is malformed or names too many topics.
+    /// Returns the union of the members' subscriptions. Returns `None` if the members are not
+    /// consumers, or their metadata is malformed or names too many topics.
     fn subscribed_by_members(&self) -> Option<BTreeSet<Arc<str>>> {
         if !self.has_consumers() {
             return None;

@@ -17,12 +17,13 @@ use crate::state_log;
 use crate::step::Step;
 use crate::timers::Timer;
 
-/// The minimum time by which the join phase is extended when no member has rejoined, however short the members'
-/// rebalance timeouts are.
+/// The minimum time by which the join phase is extended when no member has rejoined, however short
+/// the members' rebalance timeouts are.
 const REBALANCE_EXTENSION_MIN_MS: i32 = 1_000;
 
 impl ClassicGroup {
-    /// Starts a rebalance, or completes the join phase of the current one if all members have joined.
+    /// Starts a rebalance, or completes the join phase of the current one if all members have
+    /// joined.
     pub(super) fn rebalance_or_complete(
         &mut self,
         step: &mut Step<'_>,
@@ -93,7 +94,8 @@ impl ClassicGroup {
         self.members.len() == self.joining && self.pending.is_empty()
     }
 
-    /// Completes the join phase if all members have joined. The initial rebalance always waits out its delay.
+    /// Completes the join phase if all members have joined. The initial rebalance always waits out
+    /// its delay.
     pub(super) fn maybe_complete_join(&mut self, step: &mut Step<'_>) {
         let ready = self.state == State::PreparingRebalance && self.initial.is_none();
         if ready && self.have_all_joined() {
@@ -126,7 +128,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Completes the join phase: removes dynamic members that have not rejoined, and starts the next generation.
+    /// Completes the join phase: removes dynamic members that have not rejoined, and starts the
+    /// next generation.
     pub(super) fn complete_join(&mut self, step: &mut Step<'_>) {
         self.initial = None;
         if let Some(timer) = self.join_timer.take() {
@@ -135,7 +138,8 @@ impl ClassicGroup {
 
         self.remove_absent(step);
         if !self.elect_joined_leader() && !self.members.is_empty() {
-            // Only static members remain and none has rejoined. Wait until one does or their sessions expire.
+            // Only static members remain and none has rejoined. Wait until one does or their
+            // sessions expire.
             let extension_ms = self.rebalance_timeout_ms().max(REBALANCE_EXTENSION_MIN_MS);
             self.set_join_timer(step, extension_ms);
             return;
@@ -169,8 +173,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Keeps the leader if it has rejoined, and otherwise elects a member that has rejoined. Returns `false` if no
-    /// member has rejoined.
+    /// Keeps the leader if it has rejoined, and otherwise elects a member that has rejoined.
+    /// Returns `false` if no member has rejoined.
     fn elect_joined_leader(&mut self) -> bool {
         let has_joined = |id: &Arc<str>| {
             self.members
@@ -190,8 +194,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Selects the protocol with the most votes among those that all members support. Each member votes for its most
-    /// preferred one, and ties go to the first name in sort order.
+    /// Selects the protocol with the most votes among those that all members support. Each member
+    /// votes for its most preferred one, and ties go to the first name in sort order.
     pub(super) fn select_protocol(&self) -> Option<Arc<str>> {
         let all = self.members.len();
         let mut votes = std::collections::BTreeMap::<&Arc<str>, usize>::new();
@@ -237,9 +241,10 @@ impl ClassicGroup {
         }
     }
 
-    /// Rewrites the record of the last persisted generation with the new member IDs of static members. Without this, a
-    /// coordinator that reloads before the next generation is persisted would know only the old IDs and fence these
-    /// members permanently. Kafka's coordinator has that problem.
+    /// Rewrites the record of the last persisted generation with the new member IDs of static
+    /// members. Without this, a coordinator that reloads before the next generation is persisted
+    /// would know only the old IDs and fence these members permanently. Kafka's coordinator has
+    /// that problem.
     fn record_new_ids(&mut self, step: &mut Step<'_>) {
         if self.static_members.is_empty() {
             return;

@@ -1,4 +1,5 @@
-//! The topics to which a classic group's members subscribe, from their `ConsumerProtocolSubscription` metadata.
+//! The topics to which a classic group's members subscribe, from their
+//! `ConsumerProtocolSubscription` metadata.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,12 +10,12 @@ use tailwater_codec::consumer_protocol::{TopicList, declared_topic_count};
 /// The protocol type of consumers.
 pub(crate) const CONSUMER: &str = "consumer";
 
-/// The maximum number of topic names parsed for one group, which takes tens of milliseconds. The limit applies to the
-/// sum over all distinct subscription lists, so identical lists count once.
+/// The maximum number of topic names parsed for one group, which takes tens of milliseconds. The
+/// limit applies to the sum over all distinct subscription lists, so identical lists count once.
 const NAMES_MAX: usize = 100_000;
 
-/// Returns the union of the topics in the members' metadata. Returns `None` if metadata is malformed or exceeds
-/// [`NAMES_MAX`]; the group then counts as subscribed to every topic.
+/// Returns the union of the topics in the members' metadata. Returns `None` if metadata is
+/// malformed or exceeds [`NAMES_MAX`]; the group then counts as subscribed to every topic.
 pub(super) fn topics(metadata: impl Iterator<Item = Bytes>) -> Option<BTreeSet<Arc<str>>> {
     let metadata: Vec<Bytes> = metadata.collect();
     let lists = metadata
@@ -35,8 +36,8 @@ pub(super) fn topics(metadata: impl Iterator<Item = Bytes>) -> Option<BTreeSet<A
 /// The memory overhead of one stored topic name.
 pub(super) const NAME_BYTES: u64 = 64;
 
-/// Returns an upper bound on the memory needed to store the topics of any one of these protocols. The bound may be too
-/// high for metadata of other protocol types.
+/// Returns an upper bound on the memory needed to store the topics of any one of these protocols.
+/// The bound may be too high for metadata of other protocol types.
 pub(super) fn bytes_max(protocols: &[(Arc<str>, Bytes)]) -> u64 {
     let names = protocols.iter().map(|(_, metadata)| {
         let count = declared_topic_count(metadata).min(NAMES_MAX) as u64;

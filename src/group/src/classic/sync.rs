@@ -75,7 +75,8 @@ impl ClassicGroup {
         }
     }
 
-    /// Returns the additional memory that the leader's assignment needs, in the members and in the new group record.
+    /// Returns the additional memory that the leader's assignment needs, in the members and in the
+    /// new group record.
     fn growth_by(&self, sync: &SyncGroup) -> u64 {
         let assigned = sync
             .assignments
@@ -101,8 +102,8 @@ impl ClassicGroup {
         assigned.saturating_sub(before) + record.saturating_sub(self.durable_bytes())
     }
 
-    /// Stores the leader's assignment and completes all waiting SyncGroup requests. A member that the leader omitted
-    /// gets an empty assignment.
+    /// Stores the leader's assignment and completes all waiting SyncGroup requests. A member that
+    /// the leader omitted gets an empty assignment.
     fn assign(&mut self, step: &mut Step<'_>, assignments: &[(Arc<str>, Bytes)]) {
         let by_member: BTreeMap<&Arc<str>, &Bytes> = assignments
             .iter()

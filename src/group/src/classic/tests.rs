@@ -73,7 +73,8 @@ fn new_members_extend_initial_delay_up_to_rebalance_timeout() {
         requested.push(harness.send(Request::Join(short())));
         assert!(harness.replies.is_empty());
     }
-    // The initial rebalance delay runs three times: for 3 s, 3 s, and the last second of the 7 s rebalance timeout.
+    // The initial rebalance delay runs three times: for 3 s, 3 s, and the last second of the 7 s
+    // rebalance timeout.
     harness.advance(1_999);
     assert!(harness.replies.is_empty());
     harness.advance(1);

@@ -1,4 +1,5 @@
-//! The computation of one target assignment, detached from its group so that it can run on another thread (KIP-1263).
+//! The computation of one target assignment, detached from its group so that it can run on another
+//! thread (KIP-1263).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,7 +39,8 @@ pub(super) struct MemberSnapshot {
 pub struct ComputedAssignment {
     pub(crate) group: Arc<str>,
     pub(super) epoch: i32,
-    /// The targets that differ from those in the snapshot, with their member IDs and encoded records.
+    /// The targets that differ from those in the snapshot, with their member IDs and encoded
+    /// records.
     pub(super) changed: Vec<(Arc<str>, Arc<Target>, Record)>,
     pub(super) partition_counts: BTreeMap<Uuid, i32>,
 }

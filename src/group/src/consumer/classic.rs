@@ -1,7 +1,8 @@
 //! Classic-protocol members of a consumer-protocol (KIP-848) group.
 //!
-//! Such a member rejoins when a heartbeat response tells it to, and each join advances its reconciliation by one step.
-//! Its generation is its member epoch, and its assignment is encoded as a `ConsumerProtocolAssignment`.
+//! Such a member rejoins when a heartbeat response tells it to, and each join advances its
+//! reconciliation by one step. Its generation is its member epoch, and its assignment is encoded as
+//! a `ConsumerProtocolAssignment`.
 //!
 //! Source: Kafka's `classicGroupJoinToConsumerGroup` and related methods.
 
@@ -153,8 +154,9 @@ impl ConsumerGroup {
         }
 
         let member = self.members.get(id).cloned();
-        // A member that does not know it was fenced may still claim partitions that have since been reassigned. Kafka
-        // lets such a member join, but this coordinator requires it to give up those partitions first.
+        // A member that does not know it was fenced may still claim partitions that have since been
+        // reassigned. Kafka lets such a member join, but this coordinator requires it to give up
+        // those partitions first.
         if member.is_none() && !subscription.owned.is_empty() {
             return Err(GroupError::UnknownMemberId);
         }
@@ -164,7 +166,8 @@ impl ConsumerGroup {
         })
     }
 
-    /// Returns whether the join replaces the last consumer-protocol member, so that the group is downgraded.
+    /// Returns whether the join replaces the last consumer-protocol member, so that the group is
+    /// downgraded.
     fn replaces_last_consumer_member(&self, request: &JoinGroup, context: &Context<'_>) -> bool {
         let static_member_id = request
             .instance
@@ -224,7 +227,8 @@ impl ConsumerGroup {
         })
     }
 
-    /// Handles Heartbeat. Returns `REBALANCE_IN_PROGRESS` if the member must rejoin to receive or revoke partitions.
+    /// Handles Heartbeat. Returns `REBALANCE_IN_PROGRESS` if the member must rejoin to receive or
+    /// revoke partitions.
     pub(crate) fn classic_heartbeat(
         &mut self,
         context: &Context<'_>,
@@ -311,7 +315,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// Looks up the classic-protocol member that sent a request, and validates its instance ID and generation.
+    /// Looks up the classic-protocol member that sent a request, and validates its instance ID and
+    /// generation.
     fn classic_member(
         &self,
         id: &Arc<str>,
@@ -388,7 +393,8 @@ fn merged_metadata(
     subscription: &Subscription,
     before: &ConsumerMemberValue,
 ) -> ConsumerMemberValue {
-    // Copy the metadata so that it does not keep the request frame alive. The first of duplicate names wins.
+    // Copy the metadata so that it does not keep the request frame alive. The first of duplicate
+    // names wins.
     let mut protocols: Vec<(Arc<str>, Bytes)> = Vec::with_capacity(request.protocols.len());
     for (name, metadata) in &request.protocols {
         if protocols.iter().all(|(known, _)| known != name) {

@@ -1,4 +1,5 @@
-//! Online conversion of a group between the classic and consumer protocols, preserving members and offsets.
+//! Online conversion of a group between the classic and consumer protocols, preserving members and
+//! offsets.
 //!
 //! Source: Kafka's `ConsumerGroup.fromClassicGroup` and `ClassicGroup.fromConsumerGroup`.
 
@@ -48,8 +49,9 @@ fn upgrade_error(group: &str, reason: &str) -> GroupError {
 }
 
 impl ConsumerGroup {
-    /// Converts a classic group to the consumer protocol. Members keep their assignments, and the generation becomes
-    /// the epoch. Emits the new group's records; the caller writes the classic group's tombstone.
+    /// Converts a classic group to the consumer protocol. Members keep their assignments, and the
+    /// generation becomes the epoch. Emits the new group's records; the caller writes the classic
+    /// group's tombstone.
     pub(crate) fn from_classic(
         context: &Context<'_>,
         state: &ClassicState,
@@ -86,8 +88,8 @@ impl ConsumerGroup {
         Ok(group)
     }
 
-    /// Converts this group to a classic group without the members in `leaving`. Emits tombstones for all of this
-    /// group's records; the caller writes the classic group's record.
+    /// Converts this group to a classic group without the members in `leaving`. Emits tombstones
+    /// for all of this group's records; the caller writes the classic group's record.
     pub(crate) fn to_classic(
         &self,
         context: &Context<'_>,
@@ -142,8 +144,8 @@ fn common_protocol(members: &[ClassicStateMember]) -> Arc<str> {
     chosen.map_or_else(|| Arc::from(""), |(name, _)| name.clone())
 }
 
-/// Converts a classic member, keeping its assignment. Partitions already in `already_assigned` belong to another member and are
-/// skipped; the following rebalance resolves the conflict.
+/// Converts a classic member, keeping its assignment. Partitions already in `already_assigned`
+/// belong to another member and are skipped; the following rebalance resolves the conflict.
 fn upgrade_member(
     context: &Context<'_>,
     state: &ClassicState,
@@ -169,8 +171,8 @@ fn upgrade_member(
     let mut assigned = Owned::new();
     let topic_names = sorted(&subscription.topics);
     for (name, partitions) in &assignment.partitions {
-        // Skip assigned topics that the member does not subscribe to. The group leader chose these names, and only the
-        // member's subscription was checked against ACLs.
+        // Skip assigned topics that the member does not subscribe to. The group leader chose these
+        // names, and only the member's subscription was checked against ACLs.
         let is_subscribed = topic_names.binary_search(name).is_ok();
         let Some(topic) = context.topics.by_name(name).filter(|_| is_subscribed) else {
             continue;

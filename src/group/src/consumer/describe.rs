@@ -1,4 +1,5 @@
-//! Read-only queries of a consumer-protocol group: descriptions, and validation of offset commits and fetches.
+//! Read-only queries of a consumer-protocol group: descriptions, and validation of offset commits
+//! and fetches.
 
 use std::sync::Arc;
 
@@ -62,8 +63,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// Validates the member epoch of an offset commit. An older epoch is accepted for a partition that the member has
-    /// owned since that epoch.
+    /// Validates the member epoch of an offset commit. An older epoch is accepted for a partition
+    /// that the member has owned since that epoch.
     pub(crate) fn check_commit(
         &self,
         commit: &CommitOffsets,

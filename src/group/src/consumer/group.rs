@@ -1,7 +1,7 @@
 //! The state of a consumer-protocol group: members, target and current assignments, and epochs.
 //!
-//! Except for timers and cached topic metadata, all state is derived from records. Each change is applied and emitted
-//! in one place, so [`ConsumerGroup::replay`] rebuilds the same group.
+//! Except for timers and cached topic metadata, all state is derived from records. Each change is
+//! applied and emitted in one place, so [`ConsumerGroup::replay`] rebuilds the same group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,14 +51,14 @@ pub(crate) struct ConsumerGroup {
     pub(super) owners: BTreeMap<(Uuid, i32), Arc<str>>,
     /// The topics that match each regular expression in use, keyed by [`Member::regex`].
     pub(super) regexes: BTreeMap<Arc<str>, RegexValue>,
-    /// For each entry of `regexes`, the metadata version at which its topics were matched. Not persisted, because
-    /// metadata versions start over when the broker restarts.
+    /// For each entry of `regexes`, the metadata version at which its topics were matched. Not
+    /// persisted, because metadata versions start over when the broker restarts.
     pub(super) regex_versions: BTreeMap<Arc<str>, u64>,
     pub(super) timers: Timers,
     /// The metadata version against which the subscriptions were last checked.
     pub(super) topics_seen: Option<u64>,
-    /// Each topic's partition count when the target assignment was computed. Empty after a load, until the next
-    /// computation.
+    /// Each topic's partition count when the target assignment was computed. Empty after a load,
+    /// until the next computation.
     pub(super) partition_counts: BTreeMap<Uuid, i32>,
     /// The coordinator timer for the earliest deadline in `timers`.
     pub(crate) timer: Option<TimerId>,
@@ -100,7 +100,8 @@ impl ConsumerGroup {
             + self.reserved_bytes
     }
 
-    /// Returns the estimated size of members, targets and regular expressions, excluding the given member's metadata.
+    /// Returns the estimated size of members, targets and regular expressions, excluding the given
+    /// member's metadata.
     pub(crate) fn bytes_excluding(&self, member: &str, instance: Option<&Arc<str>>) -> u64 {
         let static_member = instance.and_then(|instance| self.static_members.get(instance));
         let found = self.members.get(static_member.map_or(member, |id| id));
@@ -227,9 +228,11 @@ impl ConsumerGroup {
         used.any(|used| **used == *regex)
     }
 
-    // The `apply_*` methods apply one record to the in-memory state. Every change to the group goes through them.
+    // The `apply_*` methods apply one record to the in-memory state. Every change to the group goes
+    // through them.
 
-    /// Sets a member's metadata, creating the member if necessary, and updates the indexes of subscriptions and instance IDs.
+    /// Sets a member's metadata, creating the member if necessary, and updates the indexes of
+    /// subscriptions and instance IDs.
     pub(super) fn apply_member_metadata(&mut self, id: &Arc<str>, meta: ConsumerMemberValue) {
         self.bytes += member_metadata_bytes(id, &meta);
         for name in meta.topic_names.iter() {
@@ -379,7 +382,8 @@ impl ConsumerGroup {
         self.apply_regex(regex, Some(value));
     }
 
-    /// Removes a regular expression's list of matching topics if no member uses the expression any more.
+    /// Removes a regular expression's list of matching topics if no member uses the expression any
+    /// more.
     pub(super) fn drop_regex(&mut self, regex: &Arc<str>, out: &mut Vec<Record>) {
         if !self.uses_regex(regex) && self.regexes.contains_key(regex) {
             self.apply_regex(regex, None);
@@ -512,8 +516,8 @@ impl ConsumerGroup {
         members.chain(targets).chain(target_epoch).chain(current)
     }
 
-    /// Emits a tombstone for each record of [`ConsumerGroup::snapshot`]. The tombstone of the group's own record comes
-    /// last.
+    /// Emits a tombstone for each record of [`ConsumerGroup::snapshot`]. The tombstone of the
+    /// group's own record comes last.
     pub(crate) fn tombstones(&self, out: &mut Vec<Record>) {
         let group = || self.id.clone();
         for member in self.members.keys() {
@@ -535,7 +539,8 @@ impl ConsumerGroup {
 
     /// Applies the group's next record from the log. Returns whether the group was deleted.
     ///
-    /// Compaction may have removed older records, so a record can precede the one that defines its member or group.
+    /// Compaction may have removed older records, so a record can precede the one that defines its
+    /// member or group.
     pub(crate) fn replay(&mut self, key: &Key, value: Option<&[u8]>) -> Result<bool, RecordError> {
         match (key, value) {
             (Key::ConsumerGroup { .. }, Some(value)) => {

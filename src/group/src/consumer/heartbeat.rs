@@ -1,6 +1,7 @@
 //! ConsumerGroupHeartbeat handling: joining, staying in and leaving a group.
 //!
-//! A request is fully validated before the first change, so a rejected request modifies no persistent state.
+//! A request is fully validated before the first change, so a rejected request modifies no
+//! persistent state.
 //!
 //! Source: Kafka's `GroupMetadataManager.consumerGroupHeartbeat`.
 
@@ -42,8 +43,8 @@ pub(crate) struct Context<'a> {
 pub(crate) enum ProtocolChange {
     /// The group keeps its protocol.
     Unchanged,
-    /// The last consumer-protocol members are leaving, so the caller must convert the group to a classic group without
-    /// them.
+    /// The last consumer-protocol members are leaving, so the caller must convert the group to a
+    /// classic group without them.
     Downgrade {
         /// The members that are leaving. They have not been removed yet.
         leaving: BTreeSet<Arc<str>>,
@@ -110,7 +111,8 @@ pub(crate) fn check_heartbeat(
 
 /// The member that a request refers to, before the request is applied.
 pub(super) struct ResolvedMember {
-    /// The member's state. For a static replacement, this is the previous holder's state under the new member ID.
+    /// The member's state. For a static replacement, this is the previous holder's state under the
+    /// new member ID.
     pub(super) member: Member,
     /// The ID of the member being replaced, which held the same instance ID.
     pub(super) replaces: Option<Arc<str>>,
@@ -139,15 +141,16 @@ impl ConsumerGroup {
         let session_deadline = self.session_deadline(context);
         let matches = self.needed_matches(context, &meta, request);
         if matches.is_err() && self.members.contains_key(&id) {
-            // Extend the session, so that it does not expire while the caller matches the member's regular expression
-            // against the topics.
+            // Extend the session, so that it does not expire while the caller matches the member's
+            // regular expression against the topics.
             self.timers
                 .set(&id, DeadlineKind::Session, session_deadline);
         }
         let matches = matches?;
         self.check_memory(context, &found, &meta, self.new_matches(&meta, matches))?;
 
-        // Apply the subscription, bump the group epoch if necessary, and move the member towards its target.
+        // Apply the subscription, bump the group epoch if necessary, and move the member towards
+        // its target.
         let before = found.member.assigned.clone();
         self.replace_static_member(&found, out);
         let changed = self.subscribe(context, found.member, meta, matches, out);
@@ -161,7 +164,8 @@ impl ConsumerGroup {
         self.timers.cancel(&id, DeadlineKind::Join);
         self.timers.cancel(&id, DeadlineKind::Sync);
 
-        // A client sends all fields when it joins or has lost a response, so it then needs its assignment again.
+        // A client sends all fields when it joins or has lost a response, so it then needs its
+        // assignment again.
         let is_full_request = request.rebalance_timeout_ms != -1
             && (request.topic_names.is_some() || request.topic_regex.is_some())
             && request.owned.is_some();
@@ -176,8 +180,8 @@ impl ConsumerGroup {
         Ok((reply, ProtocolChange::Unchanged))
     }
 
-    /// Handles a heartbeat while the disk is full. The member's timers are extended but its state does not change. A
-    /// heartbeat that reports a change fails with a retriable error.
+    /// Handles a heartbeat while the disk is full. The member's timers are extended but its state
+    /// does not change. A heartbeat that reports a change fails with a retriable error.
     pub(crate) fn heartbeat_read_only(
         &mut self,
         context: &Context<'_>,
@@ -246,8 +250,9 @@ impl ConsumerGroup {
             .as_ref()
             .and_then(|instance| self.static_members.get(instance));
         let known = match (&request.instance, static_member_id) {
-            // Reject only a different member that claims this instance ID. Kafka also rejects a join by the ID's
-            // current holder, but such a join may be a retry after a lost response.
+            // Reject only a different member that claims this instance ID. Kafka also rejects a
+            // join by the ID's current holder, but such a join may be a retry after a lost
+            // response.
             (Some(instance), Some(static_member)) if joins && static_member != id => {
                 let static_member = &self.members[static_member];
                 if !static_member.is_classic() && static_member.epoch != STATIC_LEAVE_EPOCH {
@@ -293,7 +298,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// Replaces a static member with its successor, which inherits the target and current assignment.
+    /// Replaces a static member with its successor, which inherits the target and current
+    /// assignment.
     pub(super) fn replace_static_member(&mut self, found: &ResolvedMember, out: &mut Vec<Record>) {
         let Some(static_member) = &found.replaces else {
             return;
@@ -309,13 +315,14 @@ impl ConsumerGroup {
         self.remove(static_member, out);
         self.set_member_metadata(&id, found.member.meta.clone(), out);
         self.set_target(&id, target, out);
-        // A job in flight knows this target under the old ID, and may give its partitions to others.
+        // A job in flight knows this target under the old ID, and may give its partitions to
+        // others.
         self.awaits_job = false;
         self.set_current(found.member.clone(), out);
     }
 
-    /// Applies a member's subscription and, if the request has them, the topics that now match its regular expression.
-    /// Returns whether the subscription or its topics have changed.
+    /// Applies a member's subscription and, if the request has them, the topics that now match its
+    /// regular expression. Returns whether the subscription or its topics have changed.
     pub(super) fn subscribe(
         &mut self,
         context: &Context<'_>,
@@ -460,7 +467,8 @@ impl ConsumerGroup {
             && config.consumer_migration.allows_downgrade()
     }
 
-    /// Removes the members whose deadlines have expired. Stops early if the group must be downgraded.
+    /// Removes the members whose deadlines have expired. Stops early if the group must be
+    /// downgraded.
     pub(crate) fn on_deadline(
         &mut self,
         context: &Context<'_>,
@@ -529,8 +537,8 @@ pub(super) fn sorted(names: &[Arc<str>]) -> Arc<[Arc<str>]> {
     names.into()
 }
 
-/// Fences a member whose epoch differs from the coordinator's. Because a response may have been lost, the previous
-/// epoch is accepted if the member owns only partitions that are assigned to it.
+/// Fences a member whose epoch differs from the coordinator's. Because a response may have been
+/// lost, the previous epoch is accepted if the member owns only partitions that are assigned to it.
 fn check_epoch(member: &Member, request: &ConsumerHeartbeat) -> Result<(), GroupError> {
     let request_epoch = request.member_epoch;
     let fenced = |than: &str| {

@@ -90,8 +90,8 @@ impl Member {
         }
     }
 
-    /// Returns the key under which the group stores the topics that match the member's regular expression, or `None` if
-    /// the member has no such subscription.
+    /// Returns the key under which the group stores the topics that match the member's regular
+    /// expression, or `None` if the member has no such subscription.
     pub(super) fn regex(&self) -> Option<&Arc<str>> {
         super::regex::key_of(&self.meta)
     }

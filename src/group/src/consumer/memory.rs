@@ -1,8 +1,8 @@
 //! Memory accounting and limits for consumer-protocol groups.
 //!
-//! A join or subscription change that exceeds the memory budget is rejected. The coordinator cannot reject partitions
-//! that are added to a topic, so a group that lacks memory for them leaves them unassigned and keeps its current
-//! partitions.
+//! A join or subscription change that exceeds the memory budget is rejected. The coordinator cannot
+//! reject partitions that are added to a topic, so a group that lacks memory for them leaves them
+//! unassigned and keeps its current partitions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use crate::memory::MEMBER_BYTES;
 use crate::records::{ConsumerMemberValue, RegexValue};
 
 impl ConsumerGroup {
-    /// Checks that there is memory for a new member or for the growth of its metadata, and for the partitions of topics
-    /// that are new to the group. `matched` lists the topics that match the member's regular expression, if the group
-    /// has not stored them yet.
+    /// Checks that there is memory for a new member or for the growth of its metadata, and for the
+    /// partitions of topics that are new to the group. `matched` lists the topics that match the
+    /// member's regular expression, if the group has not stored them yet.
     pub(super) fn check_memory(
         &self,
         context: &Context<'_>,
@@ -60,7 +60,8 @@ impl ConsumerGroup {
         Ok(())
     }
 
-    /// Returns whether the memory budget is too small for the partitions added since the group last checked its topics.
+    /// Returns whether the memory budget is too small for the partitions added since the group last
+    /// checked its topics.
     pub(super) fn lacks_memory_for_new_partitions(&self, context: &Context<'_>) -> bool {
         let mut memory_budget = context.inputs.memory_budget;
         memory_budget
@@ -68,8 +69,8 @@ impl ConsumerGroup {
             .is_err()
     }
 
-    /// Returns whether there is memory to replace `known`, the topics stored for a regular expression, with its new
-    /// matching topics.
+    /// Returns whether there is memory to replace `known`, the topics stored for a regular
+    /// expression, with its new matching topics.
     pub(super) fn has_memory_for_matches(
         &self,
         context: &Context<'_>,
@@ -140,8 +141,8 @@ impl ConsumerGroup {
 /// The estimated memory usage of one owned partition.
 pub(super) const PARTITION_BYTES: u64 = 96;
 
-/// The estimated memory usage of a newly subscribed partition: its ownership entry and its entry in a target
-/// assignment.
+/// The estimated memory usage of a newly subscribed partition: its ownership entry and its entry in
+/// a target assignment.
 const NEW_PARTITION_BYTES: u64 = PARTITION_BYTES + TARGET_PARTITION_BYTES;
 
 /// The estimated memory usage of one partition in a target assignment.

@@ -1,5 +1,6 @@
-//! A randomized model test that checks a consumer-protocol group against its clients' view, with joins, leaves, lost
-//! and duplicated heartbeats, crashed members, added partitions, and restarts from the durable log.
+//! A randomized model test that checks a consumer-protocol group against its clients' view, with
+//! joins, leaves, lost and duplicated heartbeats, crashed members, added partitions, and restarts
+//! from the durable log.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -92,7 +93,8 @@ enum ModelReply {
     Left,
 }
 
-/// The client index and request number that a response belongs to, or `None` if no client waits for it.
+/// The client index and request number that a response belongs to, or `None` if no client waits for
+/// it.
 type Requester = Option<(usize, u64)>;
 
 struct Model {
@@ -400,7 +402,8 @@ impl Model {
         });
     }
 
-    /// Makes the oldest step durable and delivers its response. With `losses`, the response may be dropped.
+    /// Makes the oldest step durable and delivers its response. With `losses`, the response may be
+    /// dropped.
     fn commit(&mut self, losses: bool) {
         let Some((records, requester, model_reply)) = self.pending.pop_front() else {
             return;
@@ -464,9 +467,9 @@ impl Model {
         }
     }
 
-    /// Applies a client's assignment, revoking partitions before acquiring new ones. The client acquires nothing while
-    /// the outcome of a heartbeat is unknown, because that heartbeat may have told the coordinator that the client does
-    /// not own those partitions.
+    /// Applies a client's assignment, revoking partitions before acquiring new ones. The client
+    /// acquires nothing while the outcome of a heartbeat is unknown, because that heartbeat may
+    /// have told the coordinator that the client does not own those partitions.
     fn apply(&mut self, at: usize) {
         let client = &mut self.clients[at];
         if !client.classic && client.running {
@@ -599,7 +602,8 @@ impl Model {
         }
     }
 
-    /// Runs heartbeats without faults and asserts that every member converges to its target assignment.
+    /// Runs heartbeats without faults and asserts that every member converges to its target
+    /// assignment.
     fn run_until_converged(&mut self) {
         self.advance_clock(100_000);
         for at in 0..self.clients.len() {

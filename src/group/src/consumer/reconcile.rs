@@ -1,7 +1,8 @@
 //! Reconciles a member's assignment with its target, one step at a time.
 //!
-//! A member revokes the partitions outside its target before it advances to the target epoch, and receives only
-//! partitions that no other member owns. A partition therefore never has two owners, even if messages are lost.
+//! A member revokes the partitions outside its target before it advances to the target epoch, and
+//! receives only partitions that no other member owns. A partition therefore never has two owners,
+//! even if messages are lost.
 //!
 //! Source: Kafka's `CurrentAssignmentBuilder`.
 
@@ -59,7 +60,8 @@ impl Reconciler<'_> {
         }
     }
 
-    /// Returns whether the member may still own any of `partitions`. That is assumed unless it reports otherwise.
+    /// Returns whether the member may still own any of `partitions`. That is assumed unless it
+    /// reports otherwise.
     fn may_still_own(&self, partitions: &Owned) -> bool {
         let Some(reported_owned) = self.reported_owned else {
             return true;

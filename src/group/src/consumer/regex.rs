@@ -1,13 +1,15 @@
 //! Subscriptions by regular expression.
 //!
-//! The coordinator neither compiles nor matches expressions, and it does not know the ACLs. It only stores each
-//! expression's matches: the list of matching topics. When a member's matches are missing or older than the metadata,
-//! its heartbeat fails with [`GroupError::UnresolvedRegex`]; the caller computes the matches with the requester's
-//! permissions and repeats the heartbeat. A member is given partitions only in its own heartbeat, so it never gets a
-//! topic that it may not describe.
+//! The coordinator neither compiles nor matches expressions, and it does not know the ACLs. It only
+//! stores each expression's matches: the list of matching topics. When a member's matches are
+//! missing or older than the metadata, its heartbeat fails with [`GroupError::UnresolvedRegex`];
+//! the caller computes the matches with the requester's permissions and repeats the heartbeat. A
+//! member is given partitions only in its own heartbeat, so it never gets a topic that it may not
+//! describe.
 //!
-//! Kafka keeps one list of matches for each expression, filtered with the permissions of whichever member triggered the
-//! refresh. Here there is one list for each expression and access scope, which identifies the requester's permissions.
+//! Kafka keeps one list of matches for each expression, filtered with the permissions of whichever
+//! member triggered the refresh. Here there is one list for each expression and access scope, which
+//! identifies the requester's permissions.
 
 use std::sync::Arc;
 
@@ -19,16 +21,17 @@ use crate::error::GroupError;
 use crate::records::{ConsumerMemberValue, RegexValue};
 use crate::request::{ConsumerHeartbeat, RegexMatches};
 
-/// Builds the key `(?#SCOPE)REGEX`, under which an expression's matching topics are stored for requesters with the
-/// permissions `scope`. The prefix is invalid in RE2, so the key cannot collide with a plain expression.
+/// Builds the key `(?#SCOPE)REGEX`, under which an expression's matching topics are stored for
+/// requesters with the permissions `scope`. The prefix is invalid in RE2, so the key cannot collide
+/// with a plain expression.
 pub(super) fn scoped_key(regex: Option<&str>, scope: Option<&str>) -> Option<Arc<str>> {
     let regex = regex.filter(|regex| !regex.is_empty())?;
     let scope = scope?;
     Some(Arc::from(format!("(?#{scope}){regex}")))
 }
 
-/// Returns the key under which the topics that match a member's regular expression are stored, or `None` if the member
-/// has no such subscription.
+/// Returns the key under which the topics that match a member's regular expression are stored, or
+/// `None` if the member has no such subscription.
 pub(super) fn key_of(member: &ConsumerMemberValue) -> Option<&Arc<str>> {
     member.scoped_regex.as_ref().or(regex_of(member))
 }
@@ -41,10 +44,11 @@ fn regex_of(member: &ConsumerMemberValue) -> Option<&Arc<str>> {
 }
 
 impl ConsumerGroup {
-    /// Returns the regular expression matches in the request, if they are newer than those that the group has stored.
+    /// Returns the regular expression matches in the request, if they are newer than those that the
+    /// group has stored.
     ///
-    /// They are accepted even if the metadata has changed again since they were computed, so that frequent changes
-    /// cannot starve a member. The next heartbeat catches up.
+    /// They are accepted even if the metadata has changed again since they were computed, so that
+    /// frequent changes cannot starve a member. The next heartbeat catches up.
     ///
     /// # Errors
     /// `UnresolvedRegex` if the group's matches are out of date and the request has none.
@@ -71,8 +75,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// Returns the topics that match the request's regular expression, if the group has not stored them yet. The memory
-    /// check needs them.
+    /// Returns the topics that match the request's regular expression, if the group has not stored
+    /// them yet. The memory check needs them.
     pub(super) fn new_matches<'a>(
         &self,
         member: &ConsumerMemberValue,
@@ -88,8 +92,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// Stores new matches and drops those that no member uses any more. Returns whether the member's
-    /// expression or its matched topics have changed.
+    /// Stores new matches and drops those that no member uses any more. Returns whether the
+    /// member's expression or its matched topics have changed.
     pub(super) fn update_regex(
         &mut self,
         context: &Context<'_>,
@@ -115,8 +119,9 @@ impl ConsumerGroup {
         changed
     }
 
-    /// Stores the topics that match a regular expression, and returns whether they replaced a different list. If there
-    /// is no memory for additional topics, only removals are applied, and the next heartbeat tries again.
+    /// Stores the topics that match a regular expression, and returns whether they replaced a
+    /// different list. If there is no memory for additional topics, only removals are applied, and
+    /// the next heartbeat tries again.
     fn store_matches(
         &mut self,
         context: &Context<'_>,

@@ -22,7 +22,8 @@ const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0100_0000_01b3;
 
 impl ConsumerGroup {
-    /// Bumps the group epoch if the subscriptions (`changed`) or the subscribed topics' metadata have changed.
+    /// Bumps the group epoch if the subscriptions (`changed`) or the subscribed topics' metadata
+    /// have changed.
     pub(super) fn refresh(&mut self, context: &Context<'_>, changed: bool, out: &mut Vec<Record>) {
         let version = Some(context.topics.version());
         // Without memory for the added partitions, try again on the next heartbeat.
@@ -46,8 +47,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// Hashes the names, IDs and partition counts of the subscribed topics, or returns 0 if there are none. Uses
-    /// FNV-1a; the value need not match Kafka's.
+    /// Hashes the names, IDs and partition counts of the subscribed topics, or returns 0 if there
+    /// are none. Uses FNV-1a; the value need not match Kafka's.
     pub(super) fn hash_of_topics(&self, topics: &dyn Topics) -> i64 {
         let mut hash = 0;
         for name in self.subscribed_names() {
@@ -76,8 +77,8 @@ impl ConsumerGroup {
             .collect()
     }
 
-    /// Recomputes the target assignment if the group epoch is ahead of the assignment epoch. In a large group that
-    /// is left to a job, and the members keep the previous target meanwhile.
+    /// Recomputes the target assignment if the group epoch is ahead of the assignment epoch. In a
+    /// large group that is left to a job, and the members keep the previous target meanwhile.
     pub(super) fn update_target_assignment(
         &mut self,
         context: &Context<'_>,
@@ -112,14 +113,16 @@ impl ConsumerGroup {
         sizes.sum::<usize>() > context.config.inline_assignment_size_max
     }
 
-    /// Returns a job if the target assignment is out of date. No other job of this group may be in flight.
+    /// Returns a job if the target assignment is out of date. No other job of this group may be in
+    /// flight.
     pub(crate) fn start_job(&mut self, context: &Context<'_>) -> Option<AssignmentJob> {
         self.awaits_job = std::mem::take(&mut self.needs_job) && self.epoch > self.target_epoch;
         self.awaits_job.then(|| self.assignment_job(context))
     }
 
-    /// Applies the result of [`Self::start_job`], even if the group epoch has advanced, so that constant changes cannot
-    /// starve a group. If the result is dropped, the next heartbeat requests another job.
+    /// Applies the result of [`Self::start_job`], even if the group epoch has advanced, so that
+    /// constant changes cannot starve a group. If the result is dropped, the next heartbeat
+    /// requests another job.
     pub(crate) fn complete_job(
         &mut self,
         context: &Context<'_>,
@@ -176,8 +179,8 @@ impl ConsumerGroup {
         state_log::assigned(&self.id, computed.epoch, self.members.len());
     }
 
-    /// Returns the number of partitions to assign for each subscribed topic. Without memory for added partitions, only
-    /// those already assigned are counted.
+    /// Returns the number of partitions to assign for each subscribed topic. Without memory for
+    /// added partitions, only those already assigned are counted.
     fn sizes(&self, context: &Context<'_>) -> BTreeMap<Uuid, i32> {
         let mut sizes: BTreeMap<Uuid, i32> = BTreeMap::new();
         for name in self.subscribed_names() {

@@ -467,7 +467,8 @@ fn upgrade_and_downgrade_preserve_members_and_offsets() {
         ..simple_commit("g", vec![to_commit("alpha", 3, 7)])
     };
     assert_eq!(harness.commit(committed), [Ok(())]);
-    // The first consumer-protocol member joins, and receives the partitions that the classic member revokes.
+    // The first consumer-protocol member joins, and receives the partitions that the classic member
+    // revokes.
     let new = harness.heartbeat(joining("n", &["alpha"])).unwrap();
     assert_eq!(
         (new.member_epoch, new.assignment),

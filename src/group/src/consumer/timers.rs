@@ -1,5 +1,5 @@
-//! The deadlines of a consumer-protocol group's members. They are not persisted, and restart when the coordinator
-//! loads.
+//! The deadlines of a consumer-protocol group's members. They are not persisted, and restart when
+//! the coordinator loads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

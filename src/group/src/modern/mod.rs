@@ -28,7 +28,8 @@ use crate::streams::StreamsGroup;
 use crate::timers::Timer;
 use crate::{CommitOffsets, GroupError, Listed, state_log};
 
-/// The longest group ID, member ID or other name in a heartbeat. A group's ID is in each of its records.
+/// The longest group ID, member ID or other name in a heartbeat. A group's ID is in each of its
+/// records.
 const NAME_BYTES_MAX: usize = 1024;
 /// The most members of a group, whatever its configuration. Some steps visit them all.
 const MEMBERS_MAX: i32 = 1000;
@@ -94,7 +95,8 @@ pub(crate) trait ModernGroup: Any + Debug + Send {
         partition: i32,
     ) -> Result<(), GroupError>;
 
-    /// Checks that committed offsets may be fetched or deleted. Without a member, the epoch is negative.
+    /// Checks that committed offsets may be fetched or deleted. Without a member, the epoch is
+    /// negative.
     fn check_offset_access(&self, member: Option<&str>, epoch: i32) -> Result<(), GroupError>;
 
     /// Panics if an invariant is violated.
@@ -300,7 +302,8 @@ impl Groups {
         changed.flatten().expect("the group was just found")
     }
 
-    /// Removes one member whose deadline has passed. If there are more, the timer is due again at once.
+    /// Removes one member whose deadline has passed. If there are more, the timer is due again at
+    /// once.
     pub(crate) fn modern_due(&mut self, step: &mut Step<'_>, id: &str) {
         self.change(id, |group| {
             let Group::Modern(group) = group else { return };

@@ -61,7 +61,8 @@ pub(super) struct RecordKey {
     pub(super) name: Arc<str>,
 }
 
-/// Decodes a key. Returns `None` if the record belongs to neither a share group nor a streams group.
+/// Decodes a key. Returns `None` if the record belongs to neither a share group nor a streams
+/// group.
 pub(super) fn decode_key(key: &[u8]) -> Result<Option<RecordKey>, RecordError> {
     let mut reader = Reader::new(key);
     let version = reader.i16()?;
@@ -113,7 +114,8 @@ fn index(record_type: RecordType, name: &str) -> Arc<str> {
 }
 
 impl RecordStore {
-    /// Returns the estimated memory of a record with a value of this size, together with its decoded form.
+    /// Returns the estimated memory of a record with a value of this size, together with its
+    /// decoded form.
     pub(crate) fn cost(&self, name_bytes: usize, value_bytes: usize) -> u64 {
         const RECORD_OVERHEAD_BYTES: usize = 320;
         const NAME_COPIES: usize = 3;

@@ -30,7 +30,8 @@ fn resolve(
 }
 
 impl Groups {
-    /// Handles OffsetCommit, with one result per offset. The accepted offsets are written atomically.
+    /// Handles OffsetCommit, with one result per offset. The accepted offsets are written
+    /// atomically.
     pub(crate) fn commit(
         &mut self,
         step: &mut Step<'_>,
@@ -131,8 +132,8 @@ impl Groups {
         Ok(())
     }
 
-    /// Reserves memory for an offset. Replacing an existing offset needs no extra memory unless its metadata grows, so
-    /// groups can keep committing at the memory limit.
+    /// Reserves memory for an offset. Replacing an existing offset needs no extra memory unless its
+    /// metadata grows, so groups can keep committing at the memory limit.
     fn reserve_memory(
         &self,
         step: &mut Step<'_>,

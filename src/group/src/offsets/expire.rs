@@ -21,11 +21,12 @@ use crate::state_log;
 use crate::step::Step;
 use crate::timers::Timer;
 
-/// The approximate number of offsets removed in one step, so that their tombstones fit in one batch. The next step is
-/// scheduled immediately.
+/// The approximate number of offsets removed in one step, so that their tombstones fit in one
+/// batch. The next step is scheduled immediately.
 const REMOVED_PER_STEP_MAX: usize = 1_000;
 
-/// The approximate number of offsets and groups scanned in one step, which takes under a millisecond.
+/// The approximate number of offsets and groups scanned in one step, which takes under a
+/// millisecond.
 const SCANNED_PER_STEP_MAX: usize = 4_000;
 
 /// The delay before a scan is retried while the disk is full.
@@ -40,8 +41,8 @@ pub(crate) struct ScanPosition {
 
 /// The position of the scan that removes offsets of deleted topics.
 ///
-/// The pending offsets of open transactions are scanned before the committed offsets. If a transaction commits during
-/// the scan, its offsets are therefore still found in the second phase.
+/// The pending offsets of open transactions are scanned before the committed offsets. If a
+/// transaction commits during the scan, its offsets are therefore still found in the second phase.
 #[derive(Debug)]
 pub(crate) enum DeletionScan {
     /// The scan is in the pending (transactional) offsets, and resumes after this partition.
@@ -80,8 +81,9 @@ fn is_expired(group: &Group, value: &OffsetValue, now_ms: i64, retention_ms: i64
 }
 
 impl Offsets {
-    /// Removes the group's offsets that match `should_remove`, starting at `scan`, and emits their tombstones. Returns
-    /// whether the group is finished; otherwise `scan` is the position to resume from.
+    /// Removes the group's offsets that match `should_remove`, starting at `scan`, and emits their
+    /// tombstones. Returns whether the group is finished; otherwise `scan` is the position to
+    /// resume from.
     fn remove_where(
         &mut self,
         scan: &mut ScanPosition,
@@ -254,8 +256,9 @@ impl Groups {
 
     /// Removes the next partition's pending (transactional) offsets if their topic was deleted.
     ///
-    /// On replay, a tombstone removes all offsets of its partition, committed or pending. So if any of those offsets
-    /// belongs to a re-created topic of the same name, no tombstone is written, and that later offset takes precedence.
+    /// On replay, a tombstone removes all offsets of its partition, committed or pending. So if any
+    /// of those offsets belongs to a re-created topic of the same name, no tombstone is written,
+    /// and that later offset takes precedence.
     fn scan_pending(
         &mut self,
         step: &mut Step<'_>,

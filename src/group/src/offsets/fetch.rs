@@ -83,8 +83,8 @@ impl Groups {
         Ok(FetchedOffsets { topics })
     }
 
-    /// If the request requires stable offsets, replaces each offset that has a pending transactional commit with
-    /// `UNSTABLE_OFFSET_COMMIT`.
+    /// If the request requires stable offsets, replaces each offset that has a pending
+    /// transactional commit with `UNSTABLE_OFFSET_COMMIT`.
     fn hide_unstable(
         &self,
         step: &Step<'_>,

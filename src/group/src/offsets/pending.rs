@@ -1,8 +1,8 @@
 //! Pending transactional offsets, which take effect when their transaction commits.
 //!
-//! As in Kafka, the latest record for a partition wins, whether or not it is transactional: a pending offset that is
-//! superseded before its transaction ends never takes effect. While a partition has a pending offset, fetches that
-//! require stable offsets fail for it.
+//! As in Kafka, the latest record for a partition wins, whether or not it is transactional: a
+//! pending offset that is superseded before its transaction ends never takes effect. While a
+//! partition has a pending offset, fetches that require stable offsets fail for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -14,7 +14,8 @@ use super::expire::is_of_deleted_topic;
 use super::{bytes_of, topic_bytes};
 use crate::records::OffsetValue;
 
-/// The partition that an offset is committed for, with its group. Keys sort in the order of their fields.
+/// The partition that an offset is committed for, with its group. Keys sort in the order of their
+/// fields.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct OffsetKey {
     pub(crate) group: Arc<str>,
@@ -156,8 +157,8 @@ impl Pending {
         }
     }
 
-    /// Removes a transaction's pending offsets. Returns each partition with the offset to apply, or `None` if it was
-    /// aborted or superseded.
+    /// Removes a transaction's pending offsets. Returns each partition with the offset to apply, or
+    /// `None` if it was aborted or superseded.
     pub(crate) fn end(
         &mut self,
         producer_id: i64,

@@ -1,4 +1,5 @@
-//! Iteration over all committed offsets, one group and topic at a time, for the consumer lag metrics and for a restore.
+//! Iteration over all committed offsets, one group and topic at a time, for the consumer lag
+//! metrics and for a restore.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
@@ -16,7 +17,8 @@ pub struct TopicOffsets {
     pub group: Arc<str>,
     /// The topic's name.
     pub topic: Arc<str>,
-    /// Pairs of partition index and offset. Omits negative offsets and those of a deleted topic, so it may be empty.
+    /// Pairs of partition index and offset. Omits negative offsets and those of a deleted topic, so
+    /// it may be empty.
     pub offsets: Vec<(i32, i64)>,
 }
 

@@ -138,7 +138,8 @@ fn commit_requires_current_generation_unless_group_is_empty() {
         harness.commit(member_commit(&ids[0], generation, 2)),
         [Ok(())]
     );
-    // A member may commit during PreparingRebalance, but not between the end of the join phase and the assignment.
+    // A member may commit during PreparingRebalance, but not between the end of the join phase and
+    // the assignment.
     let new = harness.send(Request::Join(old_join("g")));
     assert_eq!(
         harness.commit(member_commit(&ids[0], generation, 3)),

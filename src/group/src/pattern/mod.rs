@@ -1,9 +1,10 @@
-//! Regular expressions from clients, in RE2's syntax. The cost of compilation is bounded, and matching runs in short
-//! slices so that the caller can yield between them.
+//! Regular expressions from clients, in RE2's syntax. The cost of compilation is bounded, and
+//! matching runs in short slices so that the caller can yield between them.
 //!
-//! The expression must match the whole name, as with Java's `Pattern.matches`. The engine is the lazy DFA of
-//! `regex-automata`, driven one byte at a time so that its work can be counted and a match can be suspended anywhere.
-//! The unit of work is one cached transition, or one NFA state that a cache miss may visit.
+//! The expression must match the whole name, as with Java's `Pattern.matches`. The engine is the
+//! lazy DFA of `regex-automata`, driven one byte at a time so that its work can be counted and a
+//! match can be suspended anywhere. The unit of work is one cached transition, or one NFA state
+//! that a cache miss may visit.
 
 #[cfg(test)]
 mod tests;
@@ -31,11 +32,11 @@ const PROGRAM_BYTES_MAX: usize = 1 << 20;
 const CACHE_BYTES: usize = 1 << 18;
 /// The maximum nesting depth of parenthesized groups in an expression.
 const NEST_MAX: u32 = 128;
-/// The units of work in one slice of matching, after which the match is suspended. A slice takes a fraction of a
-/// millisecond, and can exceed this limit by the cost of one DFA cache miss.
+/// The units of work in one slice of matching, after which the match is suspended. A slice takes a
+/// fraction of a millisecond, and can exceed this limit by the cost of one DFA cache miss.
 const SLICE_WORK: usize = 32_768;
-/// The maximum units of work that one matcher may spend on DFA cache misses in total. This is seconds of CPU time at
-/// worst.
+/// The maximum units of work that one matcher may spend on DFA cache misses in total. This is
+/// seconds of CPU time at worst.
 const MISS_WORK_MAX: usize = 1 << 28;
 
 /// A compiled expression, with the state of the match in progress.
@@ -84,8 +85,9 @@ impl Matcher {
         })
     }
 
-    /// Matches the whole of `name`. Returns `Pending` when the current slice of work is used up: the caller yields,
-    /// then calls again with the same name. One slice can cover several consecutive names.
+    /// Matches the whole of `name`. Returns `Pending` when the current slice of work is used up:
+    /// the caller yields, then calls again with the same name. One slice can cover several
+    /// consecutive names.
     ///
     /// # Errors
     /// `INVALID_REGULAR_EXPRESSION` once all matches together exceed the work limit.
@@ -115,8 +117,9 @@ impl Matcher {
         }
     }
 
-    /// Counts `work` units, which may be the caller's own work, against the current slice of matching. If the slice is
-    /// used up, starts a new one and returns `Pending` so that the caller yields.
+    /// Counts `work` units, which may be the caller's own work, against the current slice of
+    /// matching. If the slice is used up, starts a new one and returns `Pending` so that the caller
+    /// yields.
     pub fn charge(&mut self, work: usize) -> Poll<()> {
         self.slice_work += work;
         if self.slice_work < SLICE_WORK {
@@ -191,7 +194,8 @@ fn build(expression: &str) -> Result<DFA, String> {
         .build_from_hir(&Hir::concat(vec![parsed, Hir::look(Look::End)]))
         .map_err(|_| "expression is too large")?;
 
-    // If the expression is too large for `CACHE_BYTES`, the DFA uses the smallest cache that it can work with.
+    // If the expression is too large for `CACHE_BYTES`, the DFA uses the smallest cache that it can
+    // work with.
     let dfa_config = DFA::config()
         .match_kind(MatchKind::All)
         .cache_capacity(CACHE_BYTES)

@@ -8,10 +8,12 @@ use std::fmt::Write as _;
 
 use regex_syntax::escape;
 
-/// The maximum number of `\p` and `\P` Unicode classes in an expression. Each expands to hundreds of ranges.
+/// The maximum number of `\p` and `\P` Unicode classes in an expression. Each expands to hundreds
+/// of ranges.
 const UNICODE_CLASSES_MAX: usize = 64;
-/// The maximum number of large character classes after the case-insensitive flag `(?i)`. Case folding visits every code
-/// point of a class, up to 1.1 million, and it happens before the size limit of the compiled expression applies.
+/// The maximum number of large character classes after the case-insensitive flag `(?i)`. Case
+/// folding visits every code point of a class, up to 1.1 million, and it happens before the size
+/// limit of the compiled expression applies.
 const FOLDED_CLASSES_MAX: usize = 4;
 /// Ranges that end below this code point are cheap to case-fold.
 const SMALL_RANGE_END: char = '\u{100}';
@@ -34,8 +36,8 @@ pub(super) struct Translator<'a> {
     out: String,
     /// Whether the previous token was a repetition operator. RE2 does not allow two in a row.
     repeated: bool,
-    /// Whether a case-insensitive flag (`i`) has occurred. It is assumed to apply to the rest of the expression, which
-    /// can only overestimate the cost of case folding.
+    /// Whether a case-insensitive flag (`i`) has occurred. It is assumed to apply to the rest of
+    /// the expression, which can only overestimate the cost of case folding.
     may_fold: bool,
     unicode_classes: usize,
     folded_classes: usize,
@@ -122,8 +124,8 @@ impl<'a> Translator<'a> {
         };
         let name = name.ok_or("invalid character class range")?;
 
-        // RE2 has only general categories and scripts. Naming the property excludes the others, which `regex-syntax`
-        // accepts whenever any crate in the build enables their tables.
+        // RE2 has only general categories and scripts. Naming the property excludes the others,
+        // which `regex-syntax` accepts whenever any crate in the build enables their tables.
         let is_category = name == "Any" || (name.len() <= 2 && name != "Yi");
         let property = if is_category { "gc" } else { "sc" };
         let _ = write!(self.out, "\\{kind}{{{property}={name}}}");
@@ -189,7 +191,8 @@ impl<'a> Translator<'a> {
         }
     }
 
-    /// Translates an escape sequence that matches characters. Returns whether it denotes a single character.
+    /// Translates an escape sequence that matches characters. Returns whether it denotes a single
+    /// character.
     fn escaped_atom(&mut self) -> Result<bool, String> {
         self.bump();
         let Some(kind) = self.bump() else {
@@ -257,7 +260,8 @@ impl<'a> Translator<'a> {
         self.rest = &self.rest[end..];
     }
 
-    /// Returns the end position of the name, if the input starts with a POSIX class such as `[:alpha:]`.
+    /// Returns the end position of the name, if the input starts with a POSIX class such as
+    /// `[:alpha:]`.
     fn named_class_end(&self) -> Option<usize> {
         let name = self.rest.strip_prefix("[:")?;
         name.find(":]").map(|end| end + 2)
@@ -371,7 +375,8 @@ impl<'a> Translator<'a> {
     }
 }
 
-/// Returns the length of a counted repetition at the start of `rest`, or `None` if RE2 treats the brace as a literal.
+/// Returns the length of a counted repetition at the start of `rest`, or `None` if RE2 treats the
+/// brace as a literal.
 fn counted(rest: &str) -> Result<Option<usize>, String> {
     let Some(end) = rest.find('}') else {
         return Ok(None);

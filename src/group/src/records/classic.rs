@@ -11,8 +11,8 @@ use uuid::Uuid;
 
 use super::{RecordError, version};
 
-/// The tag of the field that holds `expire_ms` in a version 4 offset record. The field is a Tailwater extension, which
-/// Kafka skips.
+/// The tag of the field that holds `expire_ms` in a version 4 offset record. The field is a
+/// Tailwater extension, which Kafka skips.
 const EXPIRE_MS_TAG: u32 = 10_000;
 
 /// The record value of a committed offset (key versions 0 and 1).
@@ -63,8 +63,8 @@ impl OffsetValue {
         })
     }
 
-    /// Encodes version 4. Kafka writes version 1 for an offset with an expiry time, but that version
-    /// has no topic id, so the offset could be mistaken for one of a re-created topic.
+    /// Encodes version 4. Kafka writes version 1 for an offset with an expiry time, but that
+    /// version has no topic id, so the offset could be mistaken for one of a re-created topic.
     pub(crate) fn encode(&self) -> Bytes {
         let mut buffer = record_buffer(4);
         buffer.put_i64(self.offset);

@@ -1,4 +1,5 @@
-//! Record values for consumer-protocol (KIP-848) groups. All use version 0 and the flexible encoding.
+//! Record values for consumer-protocol (KIP-848) groups. All use version 0 and the flexible
+//! encoding.
 
 use std::sync::Arc;
 
@@ -11,8 +12,8 @@ use uuid::Uuid;
 
 use super::{RecordError, first_tag, version};
 
-/// The tag of the field that holds `scoped_regex` in a member's record. The field is a Tailwater extension, which Kafka
-/// skips.
+/// The tag of the field that holds `scoped_regex` in a member's record. The field is a Tailwater
+/// extension, which Kafka skips.
 const SCOPED_REGEX_TAG: u32 = 10_000;
 
 fn read_strings(reader: &mut Reader<'_>) -> Result<Vec<Arc<str>>, DecodeError> {
@@ -69,8 +70,8 @@ pub(crate) struct ConsumerMemberValue {
     pub(crate) client_host: Arc<str>,
     pub(crate) topic_names: Arc<[Arc<str>]>,
     pub(crate) topic_regex: Option<Arc<str>>,
-    /// If ACLs restrict which topics the member may describe, the key under which the topics that match `topic_regex`
-    /// are stored: `(?#SCOPE)REGEX`.
+    /// If ACLs restrict which topics the member may describe, the key under which the topics that
+    /// match `topic_regex` are stored: `(?#SCOPE)REGEX`.
     pub(crate) scoped_regex: Option<Arc<str>>,
     pub(crate) rebalance_timeout_ms: i32,
     pub(crate) assignor: Option<Arc<str>>,
@@ -207,8 +208,8 @@ impl TargetEpochValue {
 pub(crate) struct AssignedTopic {
     pub(crate) topic: Uuid,
     pub(crate) partitions: Vec<i32>,
-    /// The member epoch at which each partition was assigned, if known. Only current-assignment records (key version 8)
-    /// have it.
+    /// The member epoch at which each partition was assigned, if known. Only current-assignment
+    /// records (key version 8) have it.
     pub(crate) epochs: Option<Vec<i32>>,
 }
 
@@ -272,8 +273,8 @@ impl TargetMemberValue {
 pub(crate) struct CurrentValue {
     pub(crate) epoch: i32,
     pub(crate) previous_epoch: i32,
-    /// The member's reconciliation state: 0 for stable, 1 for unrevoked partitions, 2 for unreleased partitions, 127
-    /// for unknown.
+    /// The member's reconciliation state: 0 for stable, 1 for unrevoked partitions, 2 for
+    /// unreleased partitions, 127 for unknown.
     pub(crate) state: i8,
     pub(crate) assigned: Vec<AssignedTopic>,
     pub(crate) to_revoke: Vec<AssignedTopic>,

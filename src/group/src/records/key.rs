@@ -22,7 +22,8 @@ pub(crate) enum Key {
     Group { group: Arc<str> },
     /// Version 3: a consumer-protocol group.
     ConsumerGroup { group: Arc<str> },
-    /// Version 4: a consumer-protocol group's partition metadata. Kafka 4.3 writes only tombstones for it.
+    /// Version 4: a consumer-protocol group's partition metadata. Kafka 4.3 writes only tombstones
+    /// for it.
     ConsumerPartitions { group: Arc<str> },
     /// Version 5: a consumer-protocol member's metadata.
     ConsumerMember { group: Arc<str>, member: Arc<str> },

@@ -1,8 +1,8 @@
 //! The records of `__consumer_offsets`, in Kafka's formats.
 //!
-//! Keys and classic group values use the non-flexible encoding, and consumer-protocol values the flexible one. This
-//! module writes the versions that Kafka 4.3 writes and reads all versions that it reads. Input is always validated,
-//! and decoded values never share memory with the record.
+//! Keys and classic group values use the non-flexible encoding, and consumer-protocol values the
+//! flexible one. This module writes the versions that Kafka 4.3 writes and reads all versions that
+//! it reads. Input is always validated, and decoded values never share memory with the record.
 //!
 //! Source: the message definitions of Kafka's group coordinator.
 

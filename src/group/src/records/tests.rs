@@ -132,9 +132,10 @@ fn forged_member_count_does_not_allocate() {
     ));
 }
 
-/// Records captured from Kafka 4.3.0. A static classic member joined, committed and was removed; a consumer-protocol
-/// member subscribed by regular expression; a classic member joined and left that group; and offsets and groups were
-/// deleted. Each line has a key and a value in hexadecimal, with a dash for a tombstone.
+/// Records captured from Kafka 4.3.0. A static classic member joined, committed and was removed; a
+/// consumer-protocol member subscribed by regular expression; a classic member joined and left that
+/// group; and offsets and groups were deleted. Each line has a key and a value in hexadecimal, with
+/// a dash for a tombstone.
 const WRITTEN_BY_KAFKA: &str = include_str!("kafka-4.3.0.txt");
 
 fn unhex(text: &str) -> Bytes {

@@ -32,7 +32,8 @@ use crate::modern::{
 use crate::step::Step;
 use crate::{CommitOffsets, GroupError, Identity, state_log};
 
-/// The most topic names in the subscriptions of all members together. Assigning a member visits them.
+/// The most topic names in the subscriptions of all members together. Assigning a member visits
+/// them.
 const SUBSCRIPTIONS_MAX: usize = 20_000;
 /// Kafka's limit on the length of a topic name.
 const TOPIC_NAME_BYTES_MAX: usize = 249;
@@ -229,7 +230,8 @@ impl ShareGroup {
         Ok(has_changed)
     }
 
-    /// Initializes new partitions, and raises the epoch if the subscriptions or their topics have changed.
+    /// Initializes new partitions, and raises the epoch if the subscriptions or their topics have
+    /// changed.
     fn follow_topics(
         &mut self,
         step: &mut Step<'_>,

@@ -50,7 +50,8 @@ pub struct DeliveryRules {
     pub lock_duration: Duration,
     /// `share.delivery.count.limit`.
     pub deliveries_max: i16,
-    /// `share.partition.max.record.locks`: the most records that have been delivered and are not finished.
+    /// `share.partition.max.record.locks`: the most records that have been delivered and are not
+    /// finished.
     pub locks_max: i64,
     /// Whether records wait for the dead-letter topic before they are archived.
     pub has_dead_letter_topic: bool,
@@ -207,7 +208,8 @@ pub struct DeliveryWindow {
 }
 
 impl DeliveryWindow {
-    /// Restores a valid stored state, without the offsets from `log_end` on, which the log has lost.
+    /// Restores a valid stored state, without the offsets from `log_end` on, which the log has
+    /// lost.
     pub fn restore(stored: &ShareState, log_end: i64) -> Self {
         let mut window = Self {
             end: stored.start_offset.clamp(0, log_end),
@@ -296,7 +298,8 @@ impl DeliveryWindow {
             .sum()
     }
 
-    /// Returns the first offset that can be acquired once the log has it, or `None` at the limit of locks.
+    /// Returns the first offset that can be acquired once the log has it, or `None` at the limit of
+    /// locks.
     pub fn next_available(&self, rules: &DeliveryRules) -> Option<i64> {
         let mut runs = self.runs.iter();
         match runs.find(|(_, run)| run.state == State::Available) {
@@ -354,7 +357,8 @@ impl DeliveryWindow {
         self.touch();
     }
 
-    /// Finishes the available offsets in a range that has no record to deliver: deleted, compacted, aborted or a marker.
+    /// Finishes the available offsets in a range that has no record to deliver: deleted, compacted,
+    /// aborted or a marker.
     pub fn skip(&mut self, offsets: Range<i64>) {
         let mut has_changed = false;
         self.update(offsets, |run| {
@@ -368,7 +372,8 @@ impl DeliveryWindow {
         }
     }
 
-    /// Locks the available records of one batch, as far as the limits allow. Returns whether the fetch may go on to the next batch.
+    /// Locks the available records of one batch, as far as the limits allow. Returns whether the
+    /// fetch may go on to the next batch.
     pub fn acquire(
         &mut self,
         batch: Range<i64>,
@@ -376,7 +381,8 @@ impl DeliveryWindow {
         now: Duration,
         rules: &DeliveryRules,
     ) -> bool {
-        // The candidates are the batch's released records, followed by as many undelivered records as the limit of locks allows.
+        // The candidates are the batch's released records, followed by as many undelivered records
+        // as the limit of locks allows.
         let locks_left = rules.locks_max - self.unfinished;
         let undelivered = OffsetRun {
             end: batch.end.min(self.end.saturating_add(locks_left)),
@@ -437,7 +443,8 @@ impl DeliveryWindow {
     /// Applies all acknowledgements or none. As in Kafka, those below the start offset are ignored.
     ///
     /// # Errors
-    /// `InvalidRequest` for malformed or overlapping batches, and `InvalidRecordState` if `holder` does not hold a record.
+    /// `InvalidRequest` for malformed or overlapping batches, and `InvalidRecordState` if `holder`
+    /// does not hold a record.
     pub fn acknowledge(
         &mut self,
         holder: HolderId,
@@ -451,7 +458,8 @@ impl DeliveryWindow {
             self.check_held(holder, batch.first_offset..batch.last_offset + 1)?;
         }
 
-        // A batch has either one type for all its offsets, or one type for each. Apply consecutive equal types together.
+        // A batch has either one type for all its offsets, or one type for each. Apply consecutive
+        // equal types together.
         for batch in batches {
             let mut first = batch.first_offset;
             for types in batch.acknowledge_types.chunk_by(i8::eq) {
@@ -546,7 +554,8 @@ impl DeliveryWindow {
         self.split_at(offsets.start);
         self.split_at(offsets.end);
 
-        // Take out each run of the range, change it, and put it back. The run after the range is visited too, because it may now merge with the last changed run.
+        // Take out each run of the range, change it, and put it back. The run after the range is
+        // visited too, because it may now merge with the last changed run.
         let mut at = offsets.start;
         while at <= offsets.end
             && let Some(mut run) = self.runs.remove(&at)

@@ -14,7 +14,8 @@ const RULES: DeliveryRules = DeliveryRules {
 };
 const LOG_END: i64 = 64;
 
-/// Returns a fetch that asks to waive the delivery limit, which the dead-letter topic of [`RULES`] overrides.
+/// Returns a fetch that asks to waive the delivery limit, which the dead-letter topic of [`RULES`]
+/// overrides.
 fn acquisition(holder: u64, records: i64, is_strict: bool) -> Acquisition {
     Acquisition {
         holder: HolderId(holder),

@@ -22,7 +22,8 @@ pub(super) struct Assignee<'a> {
     pub(super) previous: &'a Tasks,
 }
 
-/// Returns the tasks of each of `members`, with up to `standbys` standby copies of each stateful task.
+/// Returns the tasks of each of `members`, with up to `standbys` standby copies of each stateful
+/// task.
 pub(super) fn assign(
     subtopologies: &BTreeMap<Text, SubtopologyTasks>,
     members: &[Assignee<'_>],
@@ -132,7 +133,8 @@ impl<'a> DraftAssignment<'a> {
         }
     }
 
-    /// Gives each stateful task up to `standbys` copies in other processes, and returns the finished assignment.
+    /// Gives each stateful task up to `standbys` copies in other processes, and returns the
+    /// finished assignment.
     fn assign_standbys(
         mut self,
         subtopologies: &BTreeMap<Text, SubtopologyTasks>,
@@ -203,7 +205,8 @@ impl<'a> Processes<'a> {
         processes
     }
 
-    /// Returns a member of the least loaded process that is not `excluded`. A process's members take turns.
+    /// Returns a member of the least loaded process that is not `excluded`. A process's members
+    /// take turns.
     fn least_loaded(&self, excluded: &[&Text]) -> Option<usize> {
         let (_, id) = self.by_load.iter().find(|(_, id)| !excluded.contains(id))?;
         let process = &self.by_id[id];

@@ -33,7 +33,8 @@ const TASK_BYTES: u64 = 128;
 pub struct StreamsHeartbeatReply {
     /// The response.
     pub response: Response,
-    /// The internal topics that the caller should create with the member's permissions. The last status names them.
+    /// The internal topics that the caller should create with the member's permissions. The last
+    /// status names them.
     pub missing_topics: Vec<InternalTopic>,
 }
 
@@ -121,7 +122,8 @@ impl StreamsGroup {
         };
         self.check_member(step, request, owned.as_ref())?;
 
-        // While the disk is full, keep the session alive but change nothing. A member that reports tasks gets a retriable error, and will report them again.
+        // While the disk is full, keep the session alive but change nothing. A member that reports
+        // tasks gets a retriable error, and will report them again.
         if step.inputs.is_disk_full {
             if self.members.contains_key(id) {
                 self.base.touch(step, id, None);
@@ -163,7 +165,8 @@ impl StreamsGroup {
         Ok(self.reply(step, request, epoch == 0 || has_new_tasks || is_outdated))
     }
 
-    /// Checks the member's epoch, and that the tasks which it reports as `owned` are in the topology.
+    /// Checks the member's epoch, and that the tasks which it reports as `owned` are in the
+    /// topology.
     fn check_member(
         &self,
         step: &Step<'_>,
@@ -181,7 +184,8 @@ impl StreamsGroup {
         self.base
             .check_epoch(step, request.member_epoch, known_epochs)?;
 
-        // A task's partition need not exist, because its topic may have been re-created with fewer partitions.
+        // A task's partition need not exist, because its topic may have been re-created with fewer
+        // partitions.
         let subtopologies = self.topology.subtopologies.iter();
         let ids: BTreeSet<_> = subtopologies.map(|part| &part.subtopology_id).collect();
         let mut tasks = owned.into_iter().flat_map(Tasks::all);
@@ -191,7 +195,8 @@ impl StreamsGroup {
         )
     }
 
-    /// Stores the member, and the topology of a group's first member. Returns whether the member has changed.
+    /// Stores the member, and the topology of a group's first member. Returns whether the member
+    /// has changed.
     fn update_member(
         &mut self,
         step: &mut Step<'_>,
@@ -201,7 +206,8 @@ impl StreamsGroup {
         let id = &request.member_id;
         let topology = request.topology.as_ref().map(validated).transpose()?;
 
-        // Omitted fields keep their values, except in a join, which is the only request with a topology.
+        // Omitted fields keep their values, except in a join, which is the only request with a
+        // topology.
         let stored = self.members.get(id).map(|member| &member.metadata);
         let old = match stored {
             Some(stored) if topology.is_none() => stored.clone(),
@@ -258,7 +264,8 @@ impl StreamsGroup {
         Ok(has_changed)
     }
 
-    /// Stores a joining member's topology if the group is empty. A member with an older topology epoch may join a non-empty group, and is told that its topology is stale.
+    /// Stores a joining member's topology if the group is empty. A member with an older topology
+    /// epoch may join a non-empty group, and is told that its topology is stale.
     fn update_topology(
         &mut self,
         step: &mut Step<'_>,
@@ -377,7 +384,8 @@ impl StreamsGroup {
         has_changed
     }
 
-    /// Returns the tasks that a member must not get yet: those that are still active on another member, and those of which its own process still has a copy.
+    /// Returns the tasks that a member must not get yet: those that are still active on another
+    /// member, and those of which its own process still has a copy.
     fn blocked_tasks(&self, id: &Arc<str>) -> Tasks {
         let member = &self.members[id];
         let mut blocked = Tasks::default();

@@ -252,7 +252,8 @@ impl ModernGroup for StreamsGroup {
             return Err(GroupError::UnsupportedVersion);
         }
 
-        // An older epoch is accepted if the member has had the partition's task since then (KIP-1251).
+        // An older epoch is accepted if the member has had the partition's task since then
+        // (KIP-1251).
         let subtopology = self.configured.readers.get(&topic);
         let active_since =
             subtopology.and_then(|id| member.active_since.get(&(id.clone(), partition)));

@@ -30,7 +30,8 @@ const TOPOLOGY_BYTES_MAX: usize = 1 << 20;
 const TOPICS_MAX: usize = 2_000;
 /// The most source partitions of a topology.
 const PARTITIONS_MAX: i64 = 10_000;
-/// The most passes over the subtopologies for sizing repartition topics. Each pass sizes at least one more topic in each chain, and the whole chain if its subtopologies are in order.
+/// The most passes over the subtopologies for sizing repartition topics. Each pass sizes at least
+/// one more topic in each chain, and the whole chain if its subtopologies are in order.
 const PASSES_MAX: usize = 32;
 
 /// The maximum length of a subtopology's ID.
@@ -232,7 +233,8 @@ impl ConfiguredTopology {
             .unwrap_or(0)
     }
 
-    /// Gives each repartition topic without a fixed count the largest task count of the subtopologies that write it.
+    /// Gives each repartition topic without a fixed count the largest task count of the
+    /// subtopologies that write it.
     fn size_repartition_topics(&mut self, parts: &[Subtopology]) -> Result<(), GroupError> {
         for topic in parts
             .iter()
@@ -274,7 +276,8 @@ impl ConfiguredTopology {
         }
     }
 
-    /// Gives the topics of each copartition group the same partition count. Fails if two of them have different counts that cannot be changed.
+    /// Gives the topics of each copartition group the same partition count. Fails if two of them
+    /// have different counts that cannot be changed.
     fn copartition(&mut self, parts: &[Subtopology]) -> Result<(), StreamsStatus> {
         for part in parts {
             for group in &part.copartition_groups {
@@ -287,7 +290,8 @@ impl ConfiguredTopology {
                     .iter()
                     .filter_map(|&index| part.repartition_source_topics.get(index as usize));
 
-                // The counts of source topics, and those that the application has chosen, are fixed.
+                // The counts of source topics, and those that the application has chosen, are
+                // fixed.
                 let chosen = internal.clone().filter(|topic| topic.partitions > 0);
                 let fixed = external.chain(chosen.map(|topic| &topic.name));
                 let fixed_counts: BTreeSet<_> =

@@ -1,6 +1,6 @@
-//! Handles a source log that does not continue where the local log ends, because the source lost records in a leader
-//! election or deleted records before they were fetched. Follows Kafka's `AbstractFetcherThread`, except for sources
-//! without topic IDs.
+//! Handles a source log that does not continue where the local log ends, because the source lost
+//! records in a leader election or deleted records before they were fetched. Follows Kafka's
+//! `AbstractFetcherThread`, except for sources without topic IDs.
 
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
 use tailwater_client::kafka_protocol::messages::list_offsets_request::{
@@ -21,7 +21,8 @@ use tailwater_shards::mutant::{self, Mutant};
 use crate::error::LinkError;
 use crate::fetch_state::PartitionFetch;
 
-/// The ListOffsets timestamps for the log end and start, and the first version that checks the leader epoch.
+/// The ListOffsets timestamps for the log end and start, and the first version that checks the
+/// leader epoch.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 const LIST_EPOCHS_FROM: i16 = 4;
@@ -29,12 +30,14 @@ const LIST_EPOCHS_FROM: i16 = 4;
 /// The first OffsetForLeaderEpoch version that consumers may use (KIP-320).
 const EPOCH_ENDS_FROM: i16 = 3;
 
-/// A result whose outer error applies to the connection and whose inner error applies to one partition.
+/// A result whose outer error applies to the connection and whose inner error applies to one
+/// partition.
 type PartitionResult<T> = Result<Result<T, LinkError>, Error>;
 
 /// Returns whether the records of a fetch response, if any, continue the local log.
 pub(super) fn continues(fetch: &PartitionFetch, partition_data: &PartitionData) -> bool {
-    // A new leader may still have records that the old leader had deleted. An empty local log can restart there.
+    // A new leader may still have records that the old leader had deleted. An empty local log can
+    // restart there.
     let replica = &fetch.fetch_state.replica;
     let is_empty = replica.is_empty() && !replica.uses_tiering();
     let begins_late =
@@ -76,8 +79,8 @@ pub(super) async fn truncation_for(
     }
 }
 
-/// Queries the source for the end offset of the last local leader epoch, and returns the truncation needed. Returns
-/// `None` if the logs agree or the source cannot be queried.
+/// Queries the source for the end offset of the last local leader epoch, and returns the truncation
+/// needed. Returns `None` if the logs agree or the source cannot be queried.
 pub(super) async fn compare(
     connection: &mut Connection<ShardStream>,
     fetch: &PartitionFetch,

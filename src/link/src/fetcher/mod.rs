@@ -31,16 +31,16 @@ use crate::shared_state::TICK;
 use crate::tombstones::{TombstoneClock, Tombstones};
 use crate::validate::{self, ValidationState};
 
-/// The number of bytes appended before yielding to other tasks on the shard. Each batch counts as `BATCH_COST_BYTES`
-/// extra.
+/// The number of bytes appended before yielding to other tasks on the shard. Each batch counts as
+/// `BATCH_COST_BYTES` extra.
 const STEP_BYTES: usize = 256 << 10;
 const BATCH_COST_BYTES: usize = 2 << 10;
 
 /// The upper limit on a throttle time requested by the source.
 const THROTTLE_MAX: Duration = Duration::from_secs(60);
 
-/// The longest wait for the followers before the next fetch. It keeps the leader from outrunning them, and a failed
-/// follower from stopping the other partitions.
+/// The longest wait for the followers before the next fetch. It keeps the leader from outrunning
+/// them, and a failed follower from stopping the other partitions.
 const REPLICATION_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The state of the task that fetches from one source broker.
@@ -62,7 +62,8 @@ struct FetchedBatches<'a> {
     problem: Option<LinkError>,
 }
 
-/// Fetches from the source broker `node` until it leads none of this shard's partitions, or the link is reconfigured.
+/// Fetches from the source broker `node` until it leads none of this shard's partitions, or the
+/// link is reconfigured.
 pub(crate) async fn run(shard: Rc<ShardLink>, node: i32) {
     let mut fetcher = Fetcher {
         shard,
@@ -115,7 +116,8 @@ pub(crate) async fn run(shard: Rc<ShardLink>, node: i32) {
 }
 
 impl Fetcher {
-    /// Runs one fetch round. An error applies to the connection, and therefore to all of its partitions.
+    /// Runs one fetch round. An error applies to the connection, and therefore to all of its
+    /// partitions.
     async fn round(
         &mut self,
         cached: &mut Option<Box<Connection<ShardStream>>>,
@@ -199,8 +201,8 @@ impl Fetcher {
         ))
     }
 
-    /// Processes the partitions of a fetch response. If `is_complete`, a partition that is missing from the response is
-    /// unchanged.
+    /// Processes the partitions of a fetch response. If `is_complete`, a partition that is missing
+    /// from the response is unchanged.
     async fn handle_responses(
         &mut self,
         connection: &mut Connection<ShardStream>,
@@ -439,14 +441,16 @@ impl<'a> FetchedBatches<'a> {
         Ok(matches!(tombstones, Tombstones::Expired))
     }
 
-    /// Appends the validated batches. `spent` counts the bytes appended since the task last yielded.
+    /// Appends the validated batches. `spent` counts the bytes appended since the task last
+    /// yielded.
     async fn append(&self, spent: &mut usize) -> Result<(), LinkError> {
         let fetch_state = &self.fetch.fetch_state;
         let replica = &self.fetch.fetch_state.replica;
         let mut end = self.fetch.position.end();
         replica.check_at(end)?;
 
-        // Advance the log start offset first, so that a full disk regains the space freed by the source's retention.
+        // Advance the log start offset first, so that a full disk regains the space freed by the
+        // source's retention.
         replica.follow_log_start(self.source.log_start)?;
 
         // If the source has compacted the records, check that no tombstone can be missing.

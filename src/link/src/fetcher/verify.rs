@@ -1,7 +1,8 @@
-//! Checks that a source broker has the local log's records, before the first fetch on a connection or from a new leader.
+//! Checks that a source broker has the local log's records, before the first fetch on a connection
+//! or from a new leader.
 //!
-//! Leader epochs reveal a truncation. They do not reveal a source that was restored from a copy of its disks and has used
-//! an epoch again, so the last batch is compared too.
+//! Leader epochs reveal a truncation. They do not reveal a source that was restored from a copy of
+//! its disks and has used an epoch again, so the last batch is compared too.
 
 use std::time::Duration;
 
@@ -69,7 +70,8 @@ impl Fetcher {
         Ok(were_verified)
     }
 
-    /// Checks the partitions with new records once more, because a fetch by name may have read a recreated topic.
+    /// Checks the partitions with new records once more, because a fetch by name may have read a
+    /// recreated topic.
     pub(super) async fn verify_again(
         &mut self,
         connection: &mut Connection<ShardStream>,

@@ -11,14 +11,16 @@ use super::{Observation, PartitionId};
 use crate::planner::PartitionLoad;
 use crate::{BrokerIds, PartitionState};
 
-/// How often a partition's cooldown doubles if it keeps moving. With the default, it reaches 21 hours.
+/// How often a partition's cooldown doubles if it keeps moving. With the default, it reaches 21
+/// hours.
 const DOUBLINGS_MAX: u32 = 7;
 
 /// The history of the brokers and partitions that exist.
 #[derive(Debug, Default)]
 pub(super) struct History {
     last_round: Option<Duration>,
-    /// The brokers that have replicas and are not active, with the time at which that was first seen.
+    /// The brokers that have replicas and are not active, with the time at which that was first
+    /// seen.
     pub(super) down_since: BTreeMap<i32, Duration>,
     /// The time since which nothing has prevented optional moves.
     pub(super) steady_since: Option<Duration>,
@@ -62,8 +64,8 @@ impl History {
         let now = observation.now;
         let cooldown = observation.image.settings().balancer.cooldown;
 
-        // The smoothing factor is the weight of the new measurement in the moving average. The first round has nothing
-        // to average with.
+        // The smoothing factor is the weight of the new measurement in the moving average. The
+        // first round has nothing to average with.
         let smoothing = match self.last_round.replace(now).map(|last| now - last) {
             Some(elapsed) if elapsed < cooldown => elapsed.div_duration_f64(cooldown),
             _ => 1.0,

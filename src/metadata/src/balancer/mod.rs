@@ -1,7 +1,9 @@
-//! Decides which replicas the controller moves by itself. `docs/decisions/balancing.md` has the design.
+//! Decides which replicas the controller moves by itself. `docs/decisions/balancing.md` has the
+//! design.
 //!
-//! In each round, the active controller collects a [`LoadReport`] from every broker, passes an [`Observation`] to
-//! [`Balancer::run_round`], and hands the [`Change`]s to [`Controller::apply_balancing`](crate::Controller::apply_balancing).
+//! In each round, the active controller collects a [`LoadReport`] from every broker, passes an
+//! [`Observation`] to [`Balancer::run_round`], and hands the [`Change`]s to
+//! [`Controller::apply_balancing`](crate::Controller::apply_balancing).
 
 mod history;
 mod round;
@@ -33,8 +35,8 @@ pub struct LoadReport {
     pub free_bytes: u64,
     /// The size in bytes and the high watermark of each replica, by topic ID and partition index.
     pub replicas: BTreeMap<Uuid, BTreeMap<i32, (u64, i64)>>,
-    /// The bytes per second that clients have recently written and read, by topic ID and partition index. It includes
-    /// partitions that have since moved away.
+    /// The bytes per second that clients have recently written and read, by topic ID and partition
+    /// index. It includes partitions that have since moved away.
     pub traffic: BTreeMap<Uuid, BTreeMap<i32, (u64, u64)>>,
 }
 
@@ -114,8 +116,8 @@ pub struct Balancer {
 }
 
 impl Balancer {
-    /// Decides the next changes, and describes the situation. Takes time proportional to replicas times brokers, so it
-    /// must not run on a shard.
+    /// Decides the next changes, and describes the situation. Takes time proportional to replicas
+    /// times brokers, so it must not run on a shard.
     pub fn run_round(&mut self, observation: &Observation) -> (Vec<Change>, BalancerStatus) {
         self.history.update(observation);
         Round::new(observation, &mut self.history).run()

@@ -237,7 +237,8 @@ impl<'a> Round<'a> {
                 remaining_bytes,
             });
 
-            // A replica in the ISR or the ELR has every committed record, so its copy is never abandoned.
+            // A replica in the ISR or the ELR has every committed record, so its copy is never
+            // abandoned.
             let mut abandoned = BrokerIds::new();
             let mut first_reason = None;
             for id in added.filter(|id| !state.isr.contains(id) && !state.elr.contains(id)) {
@@ -382,8 +383,8 @@ impl<'a> Round<'a> {
             goals.push((load, "uneven load"));
         }
 
-        // Plan each goal twice: first with all partitions, to learn whether anything should move, and then with only the
-        // partitions that may move now.
+        // Plan each goal twice: first with all partitions, to learn whether anything should move,
+        // and then with only the partitions that may move now.
         let mut unhindered = Plan::default();
         for (goal, reason) in goals {
             unhindered = self.plan(goal, |partition| !self.is_excluded(partition));
@@ -412,7 +413,8 @@ impl<'a> Round<'a> {
         self.config.excluded_topics.contains(&*partition.topic.name)
     }
 
-    /// Returns whether a partition is in sync and has not moved recently. A replica on a full disk cannot be in sync.
+    /// Returns whether a partition is in sync and has not moved recently. A replica on a full disk
+    /// cannot be in sync.
     fn is_settled(&self, partition: Partition<'_>) -> bool {
         let state = partition.state;
         let history = &self.history.partitions[&partition.id()];
@@ -530,11 +532,13 @@ impl<'a> Round<'a> {
 
     /// Starts as many of the `planned` moves as the limits allow.
     ///
-    /// There are two limits: the number of concurrent moves, and the write rate on each broker that takes part in a copy.
-    /// Copies share their brokers' throttles, so none would finish if their partitions together grew faster than that.
+    /// There are two limits: the number of concurrent moves, and the write rate on each broker that
+    /// takes part in a copy. Copies share their brokers' throttles, so none would finish if their
+    /// partitions together grew faster than that.
     fn start(&mut self, planned: &Assignment, reason: &'static str) {
-        // Count the ongoing moves against the limits. A stuck move must not hold up the others, so a stalled move claims
-        // none of the throttle, and a move without a leader does not count at all.
+        // Count the ongoing moves against the limits. A stuck move must not hold up the others, so
+        // a stalled move claims none of the throttle, and a move without a leader does not count at
+        // all.
         let mut slots = self.config.moves_max;
         let mut write_rates = BTreeMap::<i32, f64>::new();
         for partition in partitions(self.observation) {
@@ -550,7 +554,8 @@ impl<'a> Round<'a> {
             }
         }
 
-        // Begin with the partitions that have the fewest in-sync replicas, and among those with the fewest writes.
+        // Begin with the partitions that have the fewest in-sync replicas, and among those with the
+        // fewest writes.
         let mut moves: Vec<_> = partitions(self.observation)
             .filter_map(|partition| Some((partition, planned.get(&partition.name())?)))
             .collect();
@@ -567,7 +572,8 @@ impl<'a> Round<'a> {
             let added = target.iter().filter(|id| !state.replicas.contains(id));
             let involved = added.flat_map(|id| [*id, state.leader]);
 
-            // A partition that is already moving only gets a new target, so the limits do not apply to it.
+            // A partition that is already moving only gets a new target, so the limits do not apply
+            // to it.
             if !state.is_balancing {
                 let mut current_rates = involved.clone().filter_map(|id| write_rates.get(&id));
                 if slots == 0 || current_rates.any(|sum| sum + rate > self.in_bytes_per_s_max()) {

@@ -16,8 +16,8 @@ pub struct BalancerStatus {
 }
 
 impl BalancerStatus {
-    /// A read-only broker config with this status as JSON. Only the active controller returns it, and only if it is the
-    /// only key requested.
+    /// A read-only broker config with this status as JSON. Only the active controller returns it,
+    /// and only if it is the only key requested.
     pub const CONFIG: &str = "balancer.status";
 }
 
@@ -83,7 +83,8 @@ pub struct Obstacle {
     pub message: String,
 }
 
-/// The obstacles of a round. Only the first message of each kind is kept, which limits the size of the status.
+/// The obstacles of a round. Only the first message of each kind is kept, which limits the size of
+/// the status.
 #[derive(Default)]
 pub(super) struct Obstacles(Vec<Obstacle>);
 

@@ -1,4 +1,5 @@
-//! Parses the authorization settings: super users, roles and the default for resources without ACLs.
+//! Parses the authorization settings: super users, roles and the default for resources without
+//! ACLs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,7 +41,8 @@ pub(super) fn roles(text: &str) -> Result<BTreeMap<String, Vec<String>>, String>
 }
 
 impl BrokerSettings {
-    /// Returns the authorization rules that apply in addition to ACLs, or `None` if no authorizer is configured.
+    /// Returns the authorization rules that apply in addition to ACLs, or `None` if no authorizer
+    /// is configured.
     pub(super) fn access_rules(&self) -> Option<Arc<Rules>> {
         let text = |name| self.value(name).unwrap_or_default();
         if text("authorizer.class.name").is_empty() {

@@ -1,5 +1,5 @@
-//! Validates configuration changes. The functions are pure and return the new overrides. Only the values that a change
-//! sets are validated; existing overrides are not checked again.
+//! Validates configuration changes. The functions are pure and return the new overrides. Only the
+//! values that a change sets are validated; existing overrides are not checked again.
 
 use super::broker_keys::broker_key;
 use super::broker_settings::dynamic_key;
@@ -206,7 +206,8 @@ fn broker_values(entries: &[(String, Option<String>)]) -> Result<Overrides, Meta
     Ok(values)
 }
 
-/// Checks that a topic's overrides from another node are in canonical form, so that resolving them cannot fail.
+/// Checks that a topic's overrides from another node are in canonical form, so that resolving them
+/// cannot fail.
 pub(crate) fn check_stored_topic(overrides: &Overrides) -> Result<(), MetadataError> {
     check_stored(overrides, |name| topic_key(name).map(|key| &key.key))
 }
@@ -241,7 +242,8 @@ fn broker_value(name: &str, text: &str) -> Result<String, MetadataError> {
             "Cannot update these configs dynamically: [{name}]"
         )));
     };
-    // Kafka returns INVALID_REQUEST for an invalid broker value and INVALID_CONFIG for an invalid topic value.
+    // Kafka returns INVALID_REQUEST for an invalid broker value and INVALID_CONFIG for an invalid
+    // topic value.
     key.parse_stored(text)
         .map_err(|error| MetadataError::InvalidRequest(error.to_string()))
 }

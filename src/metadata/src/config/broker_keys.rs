@@ -1,5 +1,5 @@
-//! Registry of broker configuration keys, built from the tables in this directory: all keys of Kafka 4.3, and the
-//! broker defaults of Tailwater's own topic keys.
+//! Registry of broker configuration keys, built from the tables in this directory: all keys of
+//! Kafka 4.3, and the broker defaults of Tailwater's own topic keys.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -56,7 +56,8 @@ static BROKER_KEYS: LazyLock<BTreeMap<&'static str, BrokerKey>> = LazyLock::new(
     ];
     let defined = tables.into_iter().flatten().copied();
 
-    // Most topic keys take their default from a broker key, which has the same type and valid values.
+    // Most topic keys take their default from a broker key, which has the same type and valid
+    // values.
     let topic_defaults = TOPIC_KEYS.iter().filter_map(|topic| {
         let broker = topic.broker.as_ref()?;
         let key = Key {
@@ -77,8 +78,8 @@ pub(super) fn broker_keys() -> impl Iterator<Item = &'static BrokerKey> {
     BROKER_KEYS.values()
 }
 
-/// Looks up a key by name. Free-form plug-in settings share one placeholder key. A name with a listener prefix resolves
-/// to its base key if that key can be set per listener or has no effect.
+/// Looks up a key by name. Free-form plug-in settings share one placeholder key. A name with a
+/// listener prefix resolves to its base key if that key can be set per listener or has no effect.
 pub(super) fn broker_key(name: &str) -> Option<&'static BrokerKey> {
     static PLUGIN_KEY: BrokerKey = BrokerKey {
         listed: false,

@@ -5,7 +5,8 @@
 pub enum BrokerProblem {
     /// Free space is below `--disk-reserve`, so appends are rejected.
     DiskFull,
-    /// Within the last minute, a request to the bucket failed despite retries, or an object was missing or corrupt.
+    /// Within the last minute, a request to the bucket failed despite retries, or an object was
+    /// missing or corrupt.
     BucketFailing,
     /// Another copy of the cluster has written to the bucket.
     BucketConflict,
@@ -20,8 +21,8 @@ pub enum BrokerProblem {
 }
 
 impl BrokerProblem {
-    /// A read-only broker config with the comma-separated names of the responding broker's problems. DescribeConfigs
-    /// returns it only if it is the only key requested.
+    /// A read-only broker config with the comma-separated names of the responding broker's
+    /// problems. DescribeConfigs returns it only if it is the only key requested.
     pub const CONFIG: &str = "broker.problems";
 
     /// Returns the name in [`Self::CONFIG`].

@@ -24,8 +24,8 @@ use tailwater_transaction::TransactionConfig;
 const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
 
-/// The broker's settings: static values from the configuration file, environment and flags, plus dynamic values set at
-/// run time. Immutable; a change creates a new instance.
+/// The broker's settings: static values from the configuration file, environment and flags, plus
+/// dynamic values set at run time. Immutable; a change creates a new instance.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BrokerSettings {
     /// The values from the configuration file, the environment and the flags.
@@ -34,7 +34,8 @@ pub struct BrokerSettings {
     dynamic_default: BTreeMap<String, String>,
     /// This broker's own dynamic values.
     dynamic_broker: BTreeMap<String, String>,
-    /// Whether these are the settings of a cluster's node, which ignores its static [`MIN_ISR_CONFIG`].
+    /// Whether these are the settings of a cluster's node, which ignores its static
+    /// [`MIN_ISR_CONFIG`].
     is_clustered: bool,
     /// `auto.create.topics.enable`.
     pub auto_create_topics: bool,
@@ -42,9 +43,11 @@ pub struct BrokerSettings {
     pub delete_topics: bool,
     /// `num.partitions`.
     pub num_partitions: i32,
-    /// `fetch.max.bytes`: the size limit of a Fetch response, which only its first batch may exceed.
+    /// `fetch.max.bytes`: the size limit of a Fetch response, which only its first batch may
+    /// exceed.
     pub fetch_bytes_max: usize,
-    /// `remote.list.offsets.request.timeout.ms`: the time limit of a timestamp lookup in tiered storage.
+    /// `remote.list.offsets.request.timeout.ms`: the time limit of a timestamp lookup in tiered
+    /// storage.
     pub remote_list_offsets_timeout_ms: u64,
     /// `remote.storage.conflict`.
     pub bucket_conflict: BucketConflict,
@@ -85,12 +88,14 @@ pub struct BrokerSettings {
     pub connection_rate_max: u32,
     /// `quota.window.*`: a client may burst up to its quota multiplied by this duration.
     pub quota_window: Duration,
-    /// `controller.quota.window.*`: the burst window of the quota on partition creations and deletions.
+    /// `controller.quota.window.*`: the burst window of the quota on partition creations and
+    /// deletions.
     pub mutation_window: Duration,
     /// `group.*`, `offset.metadata.max.bytes` and `offsets.retention.*`.
     pub groups: GroupConfig,
-    /// The largest batch that a producer can send to this broker, in bytes. A larger `max.message.bytes` is stored
-    /// unchanged but clamped to this size when used, so the full value takes effect once there is enough memory.
+    /// The largest batch that a producer can send to this broker, in bytes. A larger
+    /// `max.message.bytes` is stored unchanged but clamped to this size when used, so the full
+    /// value takes effect once there is enough memory.
     pub batch_bytes_max: i32,
 }
 
@@ -104,8 +109,8 @@ pub enum BrokerScope {
 }
 
 impl BrokerSettings {
-    /// Validates static broker configuration. An unknown name or unsupported value gives `InvalidConfig`, whose message
-    /// names the key (and the closest known name).
+    /// Validates static broker configuration. An unknown name or unsupported value gives
+    /// `InvalidConfig`, whose message names the key (and the closest known name).
     pub fn from_pairs(pairs: &BTreeMap<String, String>) -> Result<Self, MetadataError> {
         let mut statics = BTreeMap::new();
         for (name, raw) in pairs {
@@ -142,8 +147,8 @@ impl BrokerSettings {
         }
     }
 
-    /// Returns the entries of `values` that set a batch size limit above [`Self::batch_bytes_max`], and are therefore
-    /// clamped.
+    /// Returns the entries of `values` that set a batch size limit above [`Self::batch_bytes_max`],
+    /// and are therefore clamped.
     pub fn clamped<'a>(
         &self,
         values: &'a BTreeMap<String, String>,
@@ -156,8 +161,8 @@ impl BrokerSettings {
         })
     }
 
-    /// Returns the key that `name` sets, without listener and mechanism prefixes. `None` for unknown
-    /// names and for the free-form keys of plug-ins (`rsm.config.*`).
+    /// Returns the key that `name` sets, without listener and mechanism prefixes. `None` for
+    /// unknown names and for the free-form keys of plug-ins (`rsm.config.*`).
     pub fn base_name(name: &str) -> Option<&'static str> {
         Some(broker_key(name)?.key.name).filter(|name| !name.is_empty())
     }
@@ -230,7 +235,8 @@ impl BrokerSettings {
         }
     }
 
-    /// Returns the value from the configuration file, the environment or the flags, if there is one.
+    /// Returns the value from the configuration file, the environment or the flags, if there is
+    /// one.
     pub(crate) fn static_value(&self, name: &str) -> Option<&str> {
         self.statics.get(name).map(String::as_str)
     }
@@ -243,7 +249,8 @@ impl BrokerSettings {
         }
     }
 
-    /// Returns a copy with the dynamic values of `scope` replaced. `values` must already be validated.
+    /// Returns a copy with the dynamic values of `scope` replaced. `values` must already be
+    /// validated.
     pub(crate) fn with_dynamic(
         &self,
         scope: BrokerScope,
@@ -261,8 +268,8 @@ impl BrokerSettings {
         }
     }
 
-    /// Returns a copy for a node of a cluster. The controller and the leaders must agree on [`MIN_ISR_CONFIG`]
-    /// (KIP-966), so only its dynamic cluster-wide value takes effect.
+    /// Returns a copy for a node of a cluster. The controller and the leaders must agree on
+    /// [`MIN_ISR_CONFIG`] (KIP-966), so only its dynamic cluster-wide value takes effect.
     pub(crate) fn for_cluster(&self) -> Self {
         Self {
             is_clustered: true,
@@ -325,8 +332,8 @@ impl BrokerSettings {
         broker_key(name)?.key.default
     }
 
-    /// Returns the value of a topic key for topics without an override. Kafka's older keys in hours and minutes apply
-    /// if the key in milliseconds is not set.
+    /// Returns the value of a topic key for topics without an override. Kafka's older keys in hours
+    /// and minutes apply if the key in milliseconds is not set.
     pub(crate) fn topic_value(&self, name: &str) -> Option<String> {
         let key = topic_key(name)?;
         let broker = key.broker.as_ref();
@@ -367,7 +374,8 @@ impl BrokerSettings {
         dynamic_broker: BTreeMap<String, String>,
         batch_bytes_max: i32,
     ) -> Self {
-        // The typed fields start as placeholders, because resolving them needs the lookup methods of a complete value.
+        // The typed fields start as placeholders, because resolving them needs the lookup methods
+        // of a complete value.
         let mut settings = Self {
             statics,
             dynamic_default,

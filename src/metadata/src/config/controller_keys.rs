@@ -1,6 +1,7 @@
 //! Broker configuration keys for replica placement and leader election.
 //!
-//! Names, types and valid values follow Apache Kafka 4.3.0 (Apache License 2.0), except for `broker.maintenance`.
+//! Names, types and valid values follow Apache Kafka 4.3.0 (Apache License 2.0), except for
+//! `broker.maintenance`.
 
 use super::broker_keys::{BrokerKey, dynamic, read_only};
 use super::key::*;

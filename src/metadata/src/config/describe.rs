@@ -71,7 +71,8 @@ fn topic_entry(
     entry(&key.key, value, source, false, synonyms, listing)
 }
 
-/// Returns all entries of this broker, or only the cluster-wide dynamic defaults, depending on `scope`.
+/// Returns all entries of this broker, or only the cluster-wide dynamic defaults, depending on
+/// `scope`.
 pub fn broker_entries(
     settings: &BrokerSettings,
     scope: BrokerScope,

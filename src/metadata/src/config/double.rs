@@ -1,7 +1,8 @@
-//! Formats floating-point numbers as Java does, so that DescribeConfigs returns the same strings as Kafka.
+//! Formats floating-point numbers as Java does, so that DescribeConfigs returns the same strings as
+//! Kafka.
 
-/// Formats like Java's `Double.toString` (`0.5`, `1.0E-5`): always a fractional digit, and an exponent below 0.001 and
-/// from 10,000,000 up.
+/// Formats like Java's `Double.toString` (`0.5`, `1.0E-5`): always a fractional digit, and an
+/// exponent below 0.001 and from 10,000,000 up.
 pub(super) fn canonical_double(number: f64) -> String {
     let plain = 1e-3..1e7;
     if number == 0.0 || !number.is_finite() || plain.contains(&number.abs()) {

@@ -1,4 +1,5 @@
-//! Definition and validation of a configuration key. The key tables import everything in this module.
+//! Definition and validation of a configuration key. The key tables import everything in this
+//! module.
 
 pub(super) use super::ConfigType;
 use super::access;
@@ -18,7 +19,8 @@ pub(super) const PASSWORD: ConfigType = ConfigType::Password;
 /// Accepts every value of the key's type.
 pub(super) const ANY: Check = Check::Any;
 
-/// Placeholder stored instead of a password, because no user of the parsed settings needs the real value.
+/// Placeholder stored instead of a password, because no user of the parsed settings needs the real
+/// value.
 const HIDDEN: &str = "[hidden]";
 
 /// The longest value that can be stored in metadata, as in Kafka. Static values have no limit.
@@ -84,7 +86,8 @@ pub(super) enum Effect {
     Works,
     /// The key has no client-visible effect. Any valid value is stored and reported.
     Nothing,
-    /// Only the default is accepted, because any other value would promise behaviour that is not implemented.
+    /// Only the default is accepted, because any other value would promise behaviour that is not
+    /// implemented.
     OnlyDefault,
 }
 
@@ -162,7 +165,8 @@ impl Key {
     /// Validates a value and returns its canonical form.
     ///
     /// # Errors
-    /// `InvalidConfig`, with Kafka's message for an invalid value and Tailwater's own for an unsupported one.
+    /// `InvalidConfig`, with Kafka's message for an invalid value and Tailwater's own for an
+    /// unsupported one.
     pub(super) fn parse(&self, raw: &str) -> Result<String, MetadataError> {
         let text = raw.trim();
         let value = match self.kind {

@@ -53,14 +53,15 @@ pub use topic_config::{Compression, SchemaValidation, TopicConfig};
 /// The topic key for the size at which a partition rejects records.
 pub const PARTITION_LIMIT_CONFIG: &str = "max.partition.bytes";
 
-/// A read-only broker config that says whether the responding broker is an optimized build. DescribeConfigs returns it
-/// only if it is the only key requested.
+/// A read-only broker config that says whether the responding broker is an optimized build.
+/// DescribeConfigs returns it only if it is the only key requested.
 pub const OPTIMIZED_CONFIG: &str = "build.optimized";
 
 /// The topic and broker key for the minimum ISR size.
 pub(crate) const MIN_ISR_CONFIG: &str = "min.insync.replicas";
-/// An entry among the cluster-wide dynamic values which records that the cluster has had three voters, and therefore
-/// replicates by default. It is not a key: clients can neither see nor change it.
+/// An entry among the cluster-wide dynamic values which records that the cluster has had three
+/// voters, and therefore replicates by default. It is not a key: clients can neither see nor change
+/// it.
 pub(crate) const REPLICATED_MARKER: &str = "tailwater.replicated.by.default";
 /// The number of voters from which topics are replicated by default.
 pub(crate) const REPLICATING_VOTERS_MIN: usize = 3;
@@ -93,7 +94,8 @@ impl From<i8> for ResourceKind {
 }
 
 impl ResourceKind {
-    /// A broker's log levels (KIP-412). They are not metadata, so the controller rejects this type too.
+    /// A broker's log levels (KIP-412). They are not metadata, so the controller rejects this type
+    /// too.
     pub const BROKER_LOGGER: Self = Self::Other(8);
     /// A client metrics subscription (KIP-714).
     pub const CLIENT_METRICS: Self = Self::Other(16);

@@ -1,11 +1,13 @@
 //! Keys that name Java plug-ins which could restrict access.
 //!
-//! Java classes cannot run here, and ignoring one could admit clients that it rejects. So these keys accept only
-//! Kafka's own classes whose behaviour this broker implements. The authorizer, principal builder, policy and quota
-//! callback keys are restricted in the same way by their key tables.
+//! Java classes cannot run here, and ignoring one could admit clients that it rejects. So these
+//! keys accept only Kafka's own classes whose behaviour this broker implements. The authorizer,
+//! principal builder, policy and quota callback keys are restricted in the same way by their key
+//! tables.
 //!
-//! Plug-ins that cannot restrict access have no effect: metric reporters, custom replica selectors, tiered storage, the
-//! share persister, and the classes with which a broker obtains its own client credentials.
+//! Plug-ins that cannot restrict access have no effect: metric reporters, custom replica selectors,
+//! tiered storage, the share persister, and the classes with which a broker obtains its own client
+//! credentials.
 
 use crate::MetadataError;
 
@@ -22,8 +24,8 @@ const UNSECURED_OAUTH_HANDLER: &str = "org.apache.kafka.common.security.oauthbea
 const GSSAPI_HANDLER: &str =
     "org.apache.kafka.common.security.authenticator.SaslServerCallbackHandler";
 
-/// Returns the built-in values that `key` accepts, or `None` if `key` does not name a plug-in that could restrict
-/// access. `name` is `key` with its listener and mechanism prefixes.
+/// Returns the built-in values that `key` accepts, or `None` if `key` does not name a plug-in that
+/// could restrict access. `name` is `key` with its listener and mechanism prefixes.
 fn builtins(name: &str, key: &str) -> Option<&'static [&'static str]> {
     Some(match key {
         CALLBACK_HANDLER => builtin_handlers(name),
@@ -49,8 +51,8 @@ fn builtins(name: &str, key: &str) -> Option<&'static [&'static str]> {
     })
 }
 
-/// Returns the built-in callback handlers for the SASL mechanism in `name`. In Kafka, configuring another mechanism's
-/// handler rejects every client.
+/// Returns the built-in callback handlers for the SASL mechanism in `name`. In Kafka, configuring
+/// another mechanism's handler rejects every client.
 fn builtin_handlers(name: &str) -> &'static [&'static str] {
     let prefix = name.strip_suffix(CALLBACK_HANDLER).unwrap_or_default();
     // The prefix has the form `listener.name.LISTENER.MECHANISM.`.

@@ -1,4 +1,5 @@
-//! The configuration of followers' fetches, of fetching from followers, and of replication throttles.
+//! The configuration of followers' fetches, of fetching from followers, and of replication
+//! throttles.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,7 +10,8 @@ use super::key::{ANY, INT, Key, LONG, STRING, at_least};
 
 const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
 
-/// The keys. Their names, types, defaults and valid values follow Apache Kafka 4.3.0 (Apache License 2.0).
+/// The keys. Their names, types, defaults and valid values follow Apache Kafka 4.3.0 (Apache
+/// License 2.0).
 pub(super) const REPLICA_FETCH_KEYS: &[BrokerKey] = &[
     throttle_key(
         "follower.replication.throttled.rate",

@@ -1,7 +1,8 @@
-//! The configurations of groups (KIP-848, KIP-932, KIP-1071, KIP-1191) and of client metrics subscriptions (KIP-714).
+//! The configurations of groups (KIP-848, KIP-932, KIP-1071, KIP-1191) and of client metrics
+//! subscriptions (KIP-714).
 //!
-//! A group key `KIND.NAME` takes its default from the broker's `group.KIND.NAME`, if there is one, and must lie between
-//! `group.KIND.min.NAME` and `group.KIND.max.NAME`.
+//! A group key `KIND.NAME` takes its default from the broker's `group.KIND.NAME`, if there is one,
+//! and must lie between `group.KIND.min.NAME` and `group.KIND.max.NAME`.
 
 use std::time::Duration;
 
@@ -221,7 +222,8 @@ impl std::str::FromStr for ShareStart {
 }
 
 impl MetadataImage {
-    /// Returns the effective value of a configuration of a group or a subscription, or `None` for an unknown key.
+    /// Returns the effective value of a configuration of a group or a subscription, or `None` for
+    /// an unknown key.
     pub fn resource_value<T: std::str::FromStr>(
         &self,
         kind: ResourceKind,
@@ -364,8 +366,8 @@ impl Alteration {
     }
 }
 
-/// Checks that the heartbeat interval is below the session timeout, for each group protocol for which `values` sets
-/// either of them.
+/// Checks that the heartbeat interval is below the session timeout, for each group protocol for
+/// which `values` sets either of them.
 fn check_heartbeat_intervals(
     kind: ResourceKind,
     values: &Overrides,
@@ -421,8 +423,8 @@ fn check_value(name: &str, value: &str, settings: &BrokerSettings) -> Result<(),
     check_broker_bounds(name, value, settings)
 }
 
-/// Checks the number in `KIND.NAME` against the broker's `group.KIND.min.NAME` and `group.KIND.max.NAME`, where those
-/// keys exist.
+/// Checks the number in `KIND.NAME` against the broker's `group.KIND.min.NAME` and
+/// `group.KIND.max.NAME`, where those keys exist.
 fn check_broker_bounds(name: &str, value: &str, settings: &BrokerSettings) -> Result<(), String> {
     let Some((kind, rest)) = name.split_once('.') else {
         return Ok(());

@@ -1,5 +1,5 @@
-//! General broker configuration keys that are implemented or that accept only their default. Group, transaction and
-//! topic keys have their own tables.
+//! General broker configuration keys that are implemented or that accept only their default. Group,
+//! transaction and topic keys have their own tables.
 //!
 //! Names, types, defaults and valid values follow Apache Kafka 4.3.0 (Apache License 2.0).
 

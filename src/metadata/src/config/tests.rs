@@ -65,8 +65,8 @@ fn has_all_kafka_broker_keys_once_plus_fourteen() {
     let keys = broker_keys::broker_keys;
     assert_eq!(rows, keys().count(), "a key is defined in two tables");
     assert_eq!(keys().filter(|key| key.listed).count(), 340 + 14);
-    // The keys that DescribeConfigs does not list: 20 internal to Kafka, 3 that are dynamic only, 2 of Kafka's
-    // authorizer and 5 of Tailwater's.
+    // The keys that DescribeConfigs does not list: 20 internal to Kafka, 3 that are dynamic only, 2
+    // of Kafka's authorizer and 5 of Tailwater's.
     assert_eq!(keys().filter(|key| !key.listed).count(), 20 + 3 + 2 + 5);
 }
 

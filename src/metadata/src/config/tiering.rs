@@ -1,4 +1,5 @@
-//! Validates the tiered storage configuration (KIP-405, KIP-950), with the order of checks and the messages of Kafka 4.3.
+//! Validates the tiered storage configuration (KIP-405, KIP-950), with the order of checks and the
+//! messages of Kafka 4.3.
 
 use super::{BrokerSettings, Overrides, TopicConfig};
 use crate::MetadataError;
@@ -19,7 +20,8 @@ pub const BUCKET_CONFLICT_CONFIG: &str = "remote.storage.conflict";
 pub enum BucketConflict {
     /// The bucket belongs to this cluster.
     None,
-    /// A leader has found another copy's manifest. Partitions whose logs are behind the bucket reject writes.
+    /// A leader has found another copy's manifest. Partitions whose logs are behind the bucket
+    /// reject writes.
     Detected,
     /// The operator has left the bucket to the other copy. All partitions accept writes.
     Detached,
@@ -155,7 +157,8 @@ fn check_tiered_topic(overrides: &Overrides, settings: &BrokerSettings) -> Resul
     Ok(())
 }
 
-/// A topic's local and total retention, either by size or by time. A negative value means unlimited.
+/// A topic's local and total retention, either by size or by time. A negative value means
+/// unlimited.
 struct Retention {
     /// The suffix of the keys: `bytes` or `ms`.
     unit: &'static str,
@@ -178,7 +181,8 @@ fn retentions(config: &TopicConfig) -> [Retention; 2] {
     ]
 }
 
-/// Checks that local retention is within total retention. `prefix` precedes the key names in the message.
+/// Checks that local retention is within total retention. `prefix` precedes the key names in the
+/// message.
 fn check_local_retention(config: &TopicConfig, prefix: &str) -> Result<(), String> {
     for Retention { unit, local, total } in retentions(config) {
         if total < 0 || (0..=total).contains(&local) {

@@ -22,23 +22,28 @@ pub struct TopicConfig {
     pub compact: bool,
     /// `min.cleanable.dirty.ratio`, from 0 to 1.
     pub dirty_ratio_min: f64,
-    /// `delete.retention.ms`: the time that a tombstone is kept after the compaction pass that first saw it.
+    /// `delete.retention.ms`: the time that a tombstone is kept after the compaction pass that
+    /// first saw it.
     pub delete_retention_ms: i64,
     /// `min.compaction.lag.ms`: a segment that contains a younger record is not compacted.
     pub compaction_lag_min_ms: i64,
-    /// `max.compaction.lag.ms`: a record older than this is due for compaction regardless of the dirty ratio.
+    /// `max.compaction.lag.ms`: a record older than this is due for compaction regardless of the
+    /// dirty ratio.
     pub compaction_lag_max_ms: i64,
     /// `retention.ms`: older batches may be deleted; -1 means unlimited.
     pub retention_ms: i64,
-    /// `retention.bytes`: the oldest segments of a larger partition are deleted; -1 means unlimited.
+    /// `retention.bytes`: the oldest segments of a larger partition are deleted; -1 means
+    /// unlimited.
     pub retention_bytes: i64,
     /// `remote.storage.enable`: closed segments are uploaded to the bucket (KIP-405).
     pub remote_storage_enable: bool,
-    /// `storage.mode=diskless`: records are committed in the bucket, not on replicas. Implies `remote_storage_enable`.
+    /// `storage.mode=diskless`: records are committed in the bucket, not on replicas. Implies
+    /// `remote_storage_enable`.
     pub is_diskless: bool,
     /// `remote.log.copy.disable`: uploads are paused, and remote data stays readable (KIP-950).
     pub remote_copy_disable: bool,
-    /// `remote.log.delete.on.disable`: tiering may be disabled, which deletes the remote data (KIP-950).
+    /// `remote.log.delete.on.disable`: tiering may be disabled, which deletes the remote data
+    /// (KIP-950).
     pub remote_delete_on_disable: bool,
     /// `local.retention.ms`, or `retention_ms` if that key is -2. Negative means unlimited.
     pub local_retention_ms: i64,
@@ -50,7 +55,8 @@ pub struct TopicConfig {
     pub segment_ms: i64,
     /// `max.message.bytes`, clamped to the largest batch that this broker accepts.
     pub max_message_bytes: i32,
-    /// `max.partition.bytes`: the local size at which a partition rejects records, if there is a limit.
+    /// `max.partition.bytes`: the local size at which a partition rejects records, if there is a
+    /// limit.
     pub partition_bytes_max: Option<u64>,
     /// Whether `message.timestamp.type` is `LogAppendTime`.
     pub log_append_time: bool,
@@ -68,7 +74,8 @@ pub struct TopicConfig {
     pub flush_bytes: i64,
     /// `record.validation=full`: every record is parsed, also in compressed batches.
     pub validate_records: bool,
-    /// `confluent.key.schema.validation` and `confluent.value.schema.validation`; `None` if both are false.
+    /// `confluent.key.schema.validation` and `confluent.value.schema.validation`; `None` if both
+    /// are false.
     pub schema_validation: Option<SchemaValidation>,
     /// `leader.rack`, or `None` if it is empty.
     pub leader_rack: Option<Arc<str>>,
@@ -76,9 +83,11 @@ pub struct TopicConfig {
     pub leader_throttled: ThrottledReplicas,
     /// `follower.replication.throttled.replicas`.
     pub follower_throttled: ThrottledReplicas,
-    /// `min.insync.replicas`; see [`PartitionState::effective_min_isr`](crate::PartitionState::effective_min_isr).
+    /// `min.insync.replicas`; see
+    /// [`PartitionState::effective_min_isr`](crate::PartitionState::effective_min_isr).
     pub min_insync_replicas: i32,
-    /// `unclean.leader.election.enable`: a replica that may lack committed records can become the leader.
+    /// `unclean.leader.election.enable`: a replica that may lack committed records can become the
+    /// leader.
     pub unclean_leader_election: bool,
 }
 
@@ -118,7 +127,8 @@ impl TopicConfig {
             overrides,
         };
         let policy = resolver.text("cleanup.policy");
-        // Any `flush.messages` limit is satisfied by disabling write caching, which leaves no record unsynced.
+        // Any `flush.messages` limit is satisfied by disabling write caching, which leaves no
+        // record unsynced.
         let may_wait = resolver.number("flush.messages") == i64::MAX;
         let throttled = |name| ThrottledReplicas::parse(&resolver.text(name));
         let has_policy = |wanted| policy.split(',').any(|word| word == wanted);
@@ -126,7 +136,8 @@ impl TopicConfig {
 
         Self {
             delete: has_policy("delete"),
-            // A restart can change the static default policy, which must not start compacting a tiered topic.
+            // A restart can change the static default policy, which must not start compacting a
+            // tiered topic.
             compact: has_policy("compact") && !remote_storage_enable,
             remote_storage_enable,
             is_diskless: resolver.is_diskless(),

@@ -1,8 +1,8 @@
-//! Topic configuration keys (those of Kafka 4.3, four of Confluent's and some of Tailwater's own), each with the
-//! broker key that provides its default.
+//! Topic configuration keys (those of Kafka 4.3, four of Confluent's and some of Tailwater's own),
+//! each with the broker key that provides its default.
 //!
-//! Names, types, defaults and valid values follow Apache Kafka 4.3.0 (Apache License 2.0), except `flush.ms`, which
-//! applies only to `write.caching`.
+//! Names, types, defaults and valid values follow Apache Kafka 4.3.0 (Apache License 2.0), except
+//! `flush.ms`, which applies only to `write.caching`.
 
 use super::key::*;
 

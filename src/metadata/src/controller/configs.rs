@@ -19,7 +19,8 @@ use std::sync::Arc;
 const DUPLICATE_RESOURCE: &str = "Each resource must appear at most once.";
 
 impl Controller {
-    /// Changes the overrides of each resource. A resource that is repeated in the request gets one result.
+    /// Changes the overrides of each resource. A resource that is repeated in the request gets one
+    /// result.
     pub(super) fn alter_configs(
         &mut self,
         changes: &[ConfigChange],
@@ -30,10 +31,12 @@ impl Controller {
         let mut broker_ids = BTreeSet::new();
         let mut records = Vec::new();
 
-        // A cluster's partitions must react to the changes afterwards, which needs the old configuration to compare with.
+        // A cluster's partitions must react to the changes afterwards, which needs the old
+        // configuration to compare with.
         let before = self.is_clustered().then(|| self.state.image().clone());
         for change in unique {
-            // "1", "01" and "+1" are the same broker, and each would add a record with its whole configuration.
+            // "1", "01" and "+1" are the same broker, and each would add a record with its whole
+            // configuration.
             if change.resource.kind == ResourceKind::Broker
                 && let Ok(id) = change.resource.name.parse::<i32>()
                 && !broker_ids.insert(id)
@@ -123,7 +126,8 @@ impl Controller {
         }))
     }
 
-    /// Validates a change to the cluster-wide dynamic values, or to a standalone broker's own values.
+    /// Validates a change to the cluster-wide dynamic values, or to a standalone broker's own
+    /// values.
     fn check_settings_alteration(
         &self,
         scope: BrokerScope,
@@ -132,8 +136,8 @@ impl Controller {
         let current = self.state.image().settings().dynamic(scope);
         let mut values = alteration.of_broker(current)?;
 
-        // Keep a recorded bucket conflict even if the request replaces all values. Without it, a copy of the cluster would
-        // write to the bucket.
+        // Keep a recorded bucket conflict even if the request replaces all values. Without it, a
+        // copy of the cluster would write to the bucket.
         if let Some(conflict) = current.get(BUCKET_CONFLICT_CONFIG)
             && !values.contains_key(BUCKET_CONFLICT_CONFIG)
         {
@@ -183,7 +187,8 @@ impl Controller {
         )?;
 
         if resource.kind == ResourceKind::CLIENT_METRICS && current.is_none() {
-            // Subscriptions sort before all other resources, so the limit is reached if one is in the last allowed position.
+            // Subscriptions sort before all other resources, so the limit is reached if one is in
+            // the last allowed position.
             let last_allowed = image.configured_resources().nth(SUBSCRIPTIONS_MAX - 1);
             if last_allowed.is_some_and(|(other, _)| other.kind == ResourceKind::CLIENT_METRICS) {
                 return Err(MetadataError::InvalidConfig(format!(
@@ -223,7 +228,8 @@ pub fn broker_scope(name: &str, nodes: &Nodes) -> Result<BrokerScope, MetadataEr
     if !nodes.has(id) {
         return Err(unexpected_broker_id(&nodes.named(), name));
     }
-    // Configuration is process-wide, so setting it for one shard's broker ID sets it for all shards.
+    // Configuration is process-wide, so setting it for one shard's broker ID sets it for all
+    // shards.
     Ok(BrokerScope::ThisBroker)
 }
 

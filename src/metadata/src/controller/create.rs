@@ -67,7 +67,8 @@ impl Controller {
         self.check_tiering(&topic.name, &Overrides::new(), &overrides)?;
         self.check_leader_rack(&Overrides::new(), &overrides)?;
 
-        // A diskless topic has one replica of each partition, because its records are in the bucket.
+        // A diskless topic has one replica of each partition, because its records are in the
+        // bucket.
         let diskless_topic;
         let topic = if tiering::is_diskless(&overrides) {
             diskless_topic = with_one_replica(topic)?;
@@ -148,7 +149,8 @@ impl Controller {
         }
     }
 
-    /// Validates the partition count, replication factor and assignment. Returns the partition count.
+    /// Validates the partition count, replication factor and assignment. Returns the partition
+    /// count.
     fn check_layout(&self, topic: &CreateTopic) -> Result<usize, MetadataError> {
         if !topic.assignments.is_empty() {
             return self.check_manual_layout(topic);

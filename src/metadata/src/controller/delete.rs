@@ -65,8 +65,8 @@ impl Controller {
         let result = if !image.settings().delete_topics {
             Err(MetadataError::TopicDeletionDisabled)
         } else if &*topic.name == TRANSACTIONS_TOPIC {
-            // Kafka allows deleting `__transaction_state`, but open transactions would then block `read_committed`
-            // consumers forever.
+            // Kafka allows deleting `__transaction_state`, but open transactions would then block
+            // `read_committed` consumers forever.
             let message = "The transaction state topic cannot be deleted: open transactions could never complete.".to_owned();
             Err(MetadataError::InvalidTopic(message))
         } else if let Err(error) = self.begin_remote_deletion(&topic, records) {

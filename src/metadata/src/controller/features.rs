@@ -11,7 +11,8 @@ use crate::{
 use tailwater_shards_api::ShardId;
 
 impl Controller {
-    /// Changes finalized feature levels, either all or none. A standalone broker always uses its highest levels.
+    /// Changes finalized feature levels, either all or none. A standalone broker always uses its
+    /// highest levels.
     pub(super) fn update_features(
         &mut self,
         request: &UpdateFeaturesRequest,
@@ -91,10 +92,11 @@ impl Controller {
     }
 }
 
-/// In a cluster, the owner of the Raft log serves the quorum requests, because this state machine does not know the
-/// voters.
+/// In a cluster, the owner of the Raft log serves the quorum requests, because this state machine
+/// does not know the voters.
 impl Controller {
-    /// Describes a standalone broker as the only voter. In a cluster, describes a quorum without a leader.
+    /// Describes a standalone broker as the only voter. In a cluster, describes a quorum without a
+    /// leader.
     pub(super) fn describe_quorum(&self) -> QuorumDescription {
         let node_id = self.nodes.id(ShardId(0));
         let end_offset = self.state.version().cast_signed();

@@ -90,7 +90,8 @@ fn a_token_has_a_maximum_size() {
 #[test]
 fn one_user_cannot_exhaust_the_tokens_of_others() {
     let large = vec![name(0, 1_000); 16];
-    // Test the token count limit and the size limit, first for one owner, then for one requester with many owners.
+    // Test the token count limit and the size limit, first for one owner, then for one requester
+    // with many owners.
     for (renewers, owners, existing) in [
         (&[][..], 1, limits::TOKENS_PER_OWNER.max.count),
         (&large, 1, limits::TOKENS_PER_OWNER.max.bytes / 16_005),

@@ -74,8 +74,9 @@ impl Controller {
 
     /// Updates the topics that are affected if `record` changes a link.
     ///
-    /// When `on.source.loss` changes from `hold` to `follow`, the link's held topics resume mirroring. When the link is
-    /// deleted, its topics lose their reference to it, and its record of imports is removed.
+    /// When `on.source.loss` changes from `hold` to `follow`, the link's held topics resume
+    /// mirroring. When the link is deleted, its topics lose their reference to it, and its record
+    /// of imports is removed.
     pub(super) fn prepare_link_change(
         &mut self,
         record: &MetadataRecord,
@@ -88,7 +89,8 @@ impl Controller {
             return;
         }
         let name = &*resource.name;
-        // The values have been validated, so parsing fails only if they are empty, which deletes the link.
+        // The values have been validated, so parsing fails only if they are empty, which deletes
+        // the link.
         let new_config = LinkConfig::parse(values).ok();
         let image = self.state.image().clone();
 
@@ -183,7 +185,8 @@ impl Controller {
                     }
                 }
 
-                // Skip the topics whose promotion has already begun, so that the action can be repeated.
+                // Skip the topics whose promotion has already begun, so that the action can be
+                // repeated.
                 let failover_link = matches!(action, LinkAction::Failover(_)).then_some(link);
                 for topic in topics.iter().filter(|topic| topic.followed().is_some()) {
                     self.set_hidden(topic, FAILOVER_CONFIG, failover_link, records);

@@ -1,5 +1,5 @@
-//! Metadata changes for mirror topics, which mirror topics of another cluster. Until it is promoted, a mirror topic is
-//! created, altered and deleted along with its source topic.
+//! Metadata changes for mirror topics, which mirror topics of another cluster. Until it is
+//! promoted, a mirror topic is created, altered and deleted along with its source topic.
 //!
 //! Invariant: no change in the source cluster affects a topic that has left [`Phase::Following`].
 
@@ -32,8 +32,8 @@ const SOURCE_EPOCH_MAX: i32 = i32::MAX / 2;
 pub struct SourceTopic {
     /// The topic's name, which is the same in both clusters.
     pub name: Arc<str>,
-    /// The source topic's identity, with one leader epoch per partition. The epochs of partitions that already exist
-    /// locally are ignored.
+    /// The source topic's identity, with one leader epoch per partition. The epochs of partitions
+    /// that already exist locally are ignored.
     pub origin: Origin,
     /// The topic's configuration overrides, which must already be valid for this broker.
     pub overrides: BTreeMap<String, String>,
@@ -97,7 +97,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Deletes a mirror whose source topic was deleted, unless its link keeps what the source loses.
+    /// Deletes a mirror whose source topic was deleted, unless its link keeps what the source
+    /// loses.
     fn delete_mirror(
         &mut self,
         id: Uuid,
@@ -127,7 +128,8 @@ impl Controller {
         };
         marks.retain(|(index, _)| (0..topic.partitions).contains(index));
 
-        // A new warning raises the revision, so that a command that has not seen the warning cannot clear it.
+        // A new warning raises the revision, so that a command that has not seen the warning cannot
+        // clear it.
         if marks.iter().any(|(_, new)| *new != new.without_warnings()) {
             self.raise_revision(&topic, records);
         }
@@ -293,8 +295,8 @@ impl Controller {
             return Err(MetadataError::TopicAlreadyExists(name.to_string()));
         }
 
-        // Keep the overrides that are local to this cluster. Drop the frozen flag, which remains on a mirror only if a
-        // power loss interrupted a reversal.
+        // Keep the overrides that are local to this cluster. Drop the frozen flag, which remains on
+        // a mirror only if a power loss interrupted a reversal.
         let local = topic.overrides.clone().into_iter();
         overrides.extend(local.filter(|(name, _)| is_local_config(name) && name != FROZEN_CONFIG));
         self.check_tiering(&name, &topic.overrides, &overrides)?;
@@ -408,7 +410,8 @@ impl Controller {
             && let Phase::Promoting { generation } = origin.phase
             && handovers.len() == origin.epochs.len()
         {
-            // After a failover, add the point at which the two clusters diverged to the topic's history.
+            // After a failover, add the point at which the two clusters diverged to the topic's
+            // history.
             let mut overrides = topic.overrides.clone();
             if overrides.remove(FAILOVER_CONFIG).is_some() {
                 let history = history_after_failover(&topic, &origin.epochs, &handovers);
@@ -426,7 +429,8 @@ impl Controller {
     }
 }
 
-/// Checks that a client may replace the overrides of `topic` by `new`. On a mirror, only local keys may change.
+/// Checks that a client may replace the overrides of `topic` by `new`. On a mirror, only local keys
+/// may change.
 pub(super) fn check_alterable(topic: &Topic, new: &Overrides) -> Result<(), MetadataError> {
     let old_copied = topic
         .overrides

@@ -85,8 +85,8 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// Creates a standalone broker's controller from replayed state. `generation` identifies this run of the process and must increase with
-    /// each restart.
+    /// Creates a standalone broker's controller from replayed state. `generation` identifies this
+    /// run of the process and must increase with each restart.
     pub fn new(state: MetadataState, generation: u64, nodes: Nodes) -> Self {
         let cluster = state.image().cluster();
         Self {
@@ -98,7 +98,8 @@ impl Controller {
         }
     }
 
-    /// Sets the cluster ID of a standalone broker, whose metadata does not have it. Producer IDs depend on it.
+    /// Sets the cluster ID of a standalone broker, whose metadata does not have it. Producer IDs
+    /// depend on it.
     #[must_use]
     pub fn with_cluster_id(self, cluster_id: Uuid) -> Self {
         Self { cluster_id, ..self }
@@ -111,9 +112,9 @@ impl Controller {
 
     /// Validates a request and applies the resulting records to the state.
     ///
-    /// The records are applied immediately, because a snapshot must contain everything handed to the log. The caller
-    /// must log them before it takes the next snapshot, and may send the response only after they are durable and every
-    /// shard has the new image.
+    /// The records are applied immediately, because a snapshot must contain everything handed to
+    /// the log. The caller must log them before it takes the next snapshot, and may send the
+    /// response only after they are durable and every shard has the new image.
     pub fn handle(&mut self, request: ControllerRequest) -> Decision<ControllerResponse> {
         use {ControllerRequest as Request, ControllerResponse as Response};
         match request {
@@ -236,7 +237,8 @@ impl Controller {
             return 0;
         }
 
-        // The nodes of a cluster have different generations, so never go below the generation of the last allocation.
+        // The nodes of a cluster have different generations, so never go below the generation of
+        // the last allocation.
         let own_generation = i64::try_from(self.generation).unwrap_or(i64::MAX);
         let allocated_generation =
             self.state.image().next_producer_id() / PRODUCER_IDS_PER_GENERATION;
@@ -326,8 +328,8 @@ impl Controller {
         }
     }
 
-    /// Checks that replacing a topic's `old` configs with `new` keeps the total config size of all topics within its
-    /// limit.
+    /// Checks that replacing a topic's `old` configs with `new` keeps the total config size of all
+    /// topics within its limit.
     fn check_topic_config_size(
         &self,
         old: &Overrides,

@@ -18,7 +18,8 @@ struct Increase {
 }
 
 impl Controller {
-    /// Adds partitions to topics. As in Kafka, a name that is repeated in the request gets one result.
+    /// Adds partitions to topics. As in Kafka, a name that is repeated in the request gets one
+    /// result.
     pub(super) fn create_partitions(
         &mut self,
         topics: &[CreatePartitions],
@@ -61,8 +62,8 @@ impl Controller {
             return Err(MetadataError::UnknownTopicOrPartition);
         };
         if topic.is_internal() {
-            // A group's partition is its hash modulo the partition count, so adding partitions would make existing
-            // groups and offsets unreachable.
+            // A group's partition is its hash modulo the partition count, so adding partitions
+            // would make existing groups and offsets unreachable.
             return Err(MetadataError::InvalidPartitions(format!(
                 "The number of partitions of {} cannot change.",
                 request.name

@@ -127,11 +127,11 @@ impl Controller {
         filters: &[AclFilter],
         changes: &mut Changes,
     ) -> SecurityResult<Vec<Vec<Acl>>> {
-        /// The most filter-to-ACL comparisons in one request. They take about a second, during which other metadata
-        /// changes wait.
+        /// The most filter-to-ACL comparisons in one request. They take about a second, during
+        /// which other metadata changes wait.
         const COMPARISONS_MAX: usize = 20_000_000;
-        /// The most matches in one request, in addition to one per stored ACL. This bounds the response, which lists an
-        /// ACL once for each filter that matches it.
+        /// The most matches in one request, in addition to one per stored ACL. This bounds the
+        /// response, which lists an ACL once for each filter that matches it.
         const REPEATED_MATCHES_MAX: usize = 10_000;
 
         let acls = &self.security().acls;
@@ -196,7 +196,8 @@ impl Controller {
     ) -> AlteredCredentials {
         let security = self.security();
 
-        // Validate each entry. A user gets one result and at most one change, so a second entry for the user is an error.
+        // Validate each entry. A user gets one result and at most one change, so a second entry for
+        // the user is an error.
         let mut decided: BTreeMap<Arc<str>, SecurityResult<SecurityRecord>> = BTreeMap::new();
         let mut decide = |user: Arc<str>, change: SecurityResult<SecurityRecord>| {
             let change = match decided.get(&user) {
@@ -301,7 +302,8 @@ impl Controller {
                     "A quota entity is either an IP address, or a user, a client ID or both.";
                 return Err(SecurityError::Invalid(message.to_owned()));
             }
-            // `usage` is computed from the stored quotas, so it would count a second change of an entity twice.
+            // `usage` is computed from the stored quotas, so it would count a second change of an
+            // entity twice.
             if !seen.insert(entity.clone()) {
                 let message = "A quota entity cannot be altered twice in the same request.";
                 return Err(SecurityError::Invalid(message.to_owned()));
@@ -316,8 +318,8 @@ impl Controller {
         results.collect()
     }
 
-    /// Validates the quota changes of one entity and returns the metadata record to write, if any. Updates `usage`, the
-    /// running total of stored quotas during this request.
+    /// Validates the quota changes of one entity and returns the metadata record to write, if any.
+    /// Updates `usage`, the running total of stored quotas during this request.
     pub(super) fn alter_quotas(
         &self,
         entity: &Entity,
@@ -328,7 +330,8 @@ impl Controller {
         let before = known.of(entity).cloned().unwrap_or_default();
         let mut quotas: Quotas = before.clone();
         for (name, value) in alterations {
-            // IP addresses have their own quota keys, which are invalid for users and clients, and vice versa.
+            // IP addresses have their own quota keys, which are invalid for users and clients, and
+            // vice versa.
             let of_addresses = entity.ip.is_some();
             let key = QuotaKey::from_name(&name);
             let key = key.filter(|key| key.is_of_addresses() == of_addresses);
@@ -370,8 +373,8 @@ impl Controller {
 
         let tokens = || self.security().tokens.values().map(|token| &**token);
         if check_token_totals(&token, tokens()).is_err() {
-            // Expired tokens stay stored until the periodic sweep, but must not count against the limits for a new
-            // token.
+            // Expired tokens stay stored until the periodic sweep, but must not count against the
+            // limits for a new token.
             let (expired, live): (Vec<&Token>, Vec<&Token>) =
                 tokens().partition(|other| other.has_expired(token.issued_ms));
             check_token_totals(&token, live)?;
@@ -457,7 +460,8 @@ fn check_token_size(token: &Token) -> SecurityResult<()> {
     Ok(())
 }
 
-/// Checks that adding `new` to the `existing` tokens stays within the per-owner, per-requester and overall limits.
+/// Checks that adding `new` to the `existing` tokens stays within the per-owner, per-requester and
+/// overall limits.
 fn check_token_totals<'a>(
     new: &Token,
     existing: impl IntoIterator<Item = &'a Token>,

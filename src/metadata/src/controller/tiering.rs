@@ -1,5 +1,5 @@
-//! The controller's part of tiered storage: which topics may be tiered, which deleted topics may still have objects, and
-//! what diskless partitions have committed.
+//! The controller's part of tiered storage: which topics may be tiered, which deleted topics may
+//! still have objects, and what diskless partitions have committed.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,8 @@ use crate::{
 pub const REMOTE_DELETIONS_MAX: usize = 50_000;
 
 impl Controller {
-    /// Checks the tiered storage keys when the `old` overrides of the topic `name` are replaced by `new`.
+    /// Checks the tiered storage keys when the `old` overrides of the topic `name` are replaced by
+    /// `new`.
     pub(super) fn check_tiering(
         &self,
         name: &str,
@@ -49,7 +50,8 @@ impl Controller {
             return Ok(());
         }
 
-        // Check cluster-wide values without the active controller's own values, which do not apply to other nodes.
+        // Check cluster-wide values without the active controller's own values, which do not apply
+        // to other nodes.
         let mut settings = image.settings().with_dynamic(scope, values.clone());
         if self.is_clustered() && scope == BrokerScope::AllBrokers {
             settings = settings.with_dynamic(BrokerScope::ThisBroker, Overrides::new());

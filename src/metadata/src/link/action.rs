@@ -13,8 +13,8 @@ pub(crate) const REVISION_CONFIG: &str = "link.revision";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LinkAction {
-    /// Syncs topics and group offsets now, on every node. Succeeds only if both were read after the request arrived,
-    /// and stored without an error.
+    /// Syncs topics and group offsets now, on every node. Succeeds only if both were read after the
+    /// request arrived, and stored without an error.
     Sync,
     /// Makes local topics read-only. Open transactions can still finish.
     Freeze(Vec<String>),
@@ -22,9 +22,11 @@ pub enum LinkAction {
     Unfreeze(Vec<String>),
     /// Stops mirroring topics, aborts their open transactions and makes them writable.
     Promote(Vec<String>),
-    /// Like `Promote`, for topics whose source may have further records. They begin a new [history](super::HISTORY_CONFIG).
+    /// Like `Promote`, for topics whose source may have further records. They begin a new
+    /// [history](super::HISTORY_CONFIG).
     Failover(Vec<String>),
-    /// Turns frozen topics into mirrors of their promoted copies, without copying their records again.
+    /// Turns frozen topics into mirrors of their promoted copies, without copying their records
+    /// again.
     Reverse {
         /// The ID of the cluster that has the promoted copies.
         cluster_id: String,
@@ -38,11 +40,13 @@ pub enum LinkAction {
     PromoteIf(Vec<TopicRevision>),
     /// Like `Unfreeze`, if the topics still have these revisions.
     UnfreezeIf(Vec<TopicRevision>),
-    /// Removes the warnings from the topics' [marks](super::MirrorMarks), if they still have these revisions.
+    /// Removes the warnings from the topics' [marks](super::MirrorMarks), if they still have these
+    /// revisions.
     ClearWarningsIf(Vec<TopicRevision>),
 }
 
-/// The precondition of an action, from [`TopicStatus::precondition`](super::TopicStatus::precondition).
+/// The precondition of an action, from
+/// [`TopicStatus::precondition`](super::TopicStatus::precondition).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicRevision {
     /// The topic's name.
@@ -59,7 +63,8 @@ pub fn revision_of(topic: &Topic) -> u64 {
     stored.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// A promoted copy of a frozen topic, with values from the [`TopicStatus`](super::TopicStatus) of the copy.
+/// A promoted copy of a frozen topic, with values from the [`TopicStatus`](super::TopicStatus) of
+/// the copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromotedTopic {
     /// The name of both topics.

@@ -73,8 +73,8 @@ impl LinkConfig {
         })
     }
 
-    /// Returns whether the link mirrors the source topic `name`. The topics of Tailwater's services must be named
-    /// literally, because a second cluster would run the same jobs.
+    /// Returns whether the link mirrors the source topic `name`. The topics of Tailwater's services
+    /// must be named literally, because a second cluster would run the same jobs.
     pub fn selects(&self, name: &str) -> bool {
         match name {
             OFFSETS_TOPIC | TRANSACTIONS_TOPIC => false,
@@ -87,8 +87,8 @@ impl LinkConfig {
     }
 }
 
-/// Returns whether a topic key describes how one cluster stores or places the topic. A link does not copy such a key,
-/// and it can be set on a mirror.
+/// Returns whether a topic key describes how one cluster stores or places the topic. A link does
+/// not copy such a key, and it can be set on a mirror.
 pub fn is_local_config(name: &str) -> bool {
     const PREFIXES: [&str; 6] = [
         "follower.",

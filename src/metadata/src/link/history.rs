@@ -13,11 +13,13 @@ use uuid::Uuid;
 
 use crate::{Handover, Topic};
 
-/// The read-only topic key with the history, as `ID;ANCESTOR_ID=END,END,...;...`. Each ancestor, newest first, has the
-/// handover offsets of the failover that ended it. It is stored as a hidden override, so that backups keep it.
+/// The read-only topic key with the history, as `ID;ANCESTOR_ID=END,END,...;...`. Each ancestor,
+/// newest first, has the handover offsets of the failover that ended it. It is stored as a hidden
+/// override, so that backups keep it.
 pub const HISTORY_CONFIG: &str = "link.history";
 
-/// The hidden override of a topic whose promotion is a failover, until the handover offsets are known.
+/// The hidden override of a topic whose promotion is a failover, until the handover offsets are
+/// known.
 pub(crate) const FAILOVER_CONFIG: &str = "link.failover";
 
 /// The most ancestors in a history. A consumer needs only the ancestor in which it last stored
@@ -33,7 +35,8 @@ pub fn history_of(topic: &Topic) -> String {
         .unwrap_or_else(|| topic.id.to_string())
 }
 
-/// Returns whether a promoted topic's last promotion was a failover, after which its source is not expected to mirror it.
+/// Returns whether a promoted topic's last promotion was a failover, after which its source is not
+/// expected to mirror it.
 pub fn has_failed_over(topic: &Topic) -> bool {
     let id = topic
         .origin

@@ -1,6 +1,8 @@
-//! The ACLs and quotas that a link has seen on its source, and therefore removes when the source does.
+//! The ACLs and quotas that a link has seen on its source, and therefore removes when the source
+//! does.
 //!
-//! They are stored as fingerprints, in a configuration resource that has the link's name and that clients cannot access.
+//! They are stored as fingerprints, in a configuration resource that has the link's name and that
+//! clients cannot access.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::MetadataImage;
 use crate::config::{ConfigResource, Overrides, ResourceKind};
 
-/// The most entries of each [`ImportKind`] in one link, which limits the size of their metadata record.
+/// The most entries of each [`ImportKind`] in one link, which limits the size of their metadata
+/// record.
 pub const IMPORTS_MAX: usize = 20_000;
 
 /// A kind of entry that a link imports.

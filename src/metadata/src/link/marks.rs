@@ -25,7 +25,8 @@ pub struct MirrorMarks {
     pub skipped: Option<(i64, i64)>,
     /// The log end at which the last batch could not be compared with the source.
     pub uncompared: Option<i64>,
-    /// The log end after which the source compacted records, while its `delete.retention.ms` was not known.
+    /// The log end after which the source compacted records, while its `delete.retention.ms` was
+    /// not known.
     pub compacted: Option<i64>,
 }
 
@@ -89,7 +90,8 @@ impl MirrorMarks {
         ))
     }
 
-    /// Writes six optional numbers, each as a presence byte that is followed by the value if there is one.
+    /// Writes six optional numbers, each as a presence byte that is followed by the value if there
+    /// is one.
     pub(crate) fn encode(&self, out: &mut Writer) {
         let mut field = |value: Option<i64>| {
             out.u8(value.is_some().into());

@@ -1,6 +1,8 @@
-//! Links: named connections to other clusters, whose topics this cluster mirrors. See docs/decisions/links.md.
+//! Links: named connections to other clusters, whose topics this cluster mirrors. See
+//! docs/decisions/links.md.
 //!
-//! A link is a configuration resource of type [`ResourceKind::LINK`](crate::config::ResourceKind::LINK).
+//! A link is a configuration resource of type
+//! [`ResourceKind::LINK`](crate::config::ResourceKind::LINK).
 
 mod action;
 mod config;
@@ -21,17 +23,20 @@ pub use marks::{MirrorMarks, SourceEnd};
 pub use pattern::Pattern;
 pub use status::{LinkStatus, PartitionStatus, TopicState, TopicStatus};
 
-/// The key of a link whose value is its [`LinkStatus`] as JSON. DescribeConfigs returns it only if it is requested alone.
+/// The key of a link whose value is its [`LinkStatus`] as JSON. DescribeConfigs returns it only if
+/// it is requested alone.
 pub const STATUS_CONFIG: &str = "status";
 
-/// The key of a link that IncrementalAlterConfigs sets to a [`LinkAction`] as JSON, to run it. It is not stored.
+/// The key of a link that IncrementalAlterConfigs sets to a [`LinkAction`] as JSON, to run it. It
+/// is not stored.
 pub const ACTION_CONFIG: &str = "action";
 
-/// The read-only topic key that names the source topic, as `CLUSTER_ID/TOPIC_UUID`. After a promotion, DescribeConfigs
-/// returns it only if it is requested by name.
+/// The read-only topic key that names the source topic, as `CLUSTER_ID/TOPIC_UUID`. After a
+/// promotion, DescribeConfigs returns it only if it is requested by name.
 pub const SOURCE_CONFIG: &str = "link.source";
 
-/// The read-only topic key that names the link of a mirror. DescribeConfigs returns it only if it is requested by name.
+/// The read-only topic key that names the link of a mirror. DescribeConfigs returns it only if it
+/// is requested by name.
 pub const MIRRORED_BY_CONFIG: &str = "link.mirrored.by";
 
 /// The hidden topic override that names the link for whose switchover the topic is frozen.

@@ -6,12 +6,13 @@ use regex::bytes::{Regex, RegexBuilder};
 
 use crate::check_topic_name;
 
-/// The limits on an expression's text and compiled size. Without Unicode classes, they also bound the time to compile it.
+/// The limits on an expression's text and compiled size. Without Unicode classes, they also bound
+/// the time to compile it.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 const COMPILED_BYTES_MAX: usize = 1 << 20;
 
-/// A regular expression that must match a whole name. Commas also separate alternatives, unless the expression contains
-/// braces.
+/// A regular expression that must match a whole name. Commas also separate alternatives, unless the
+/// expression contains braces.
 #[derive(Debug, Clone)]
 pub struct Pattern {
     text: String,

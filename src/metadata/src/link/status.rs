@@ -83,12 +83,14 @@ pub struct PartitionStatus {
     pub leader_epoch: i32,
     /// The local high watermark.
     pub end: i64,
-    /// Whether every local record is committed and no transaction is open. The `end` of a frozen topic is then final.
+    /// Whether every local record is committed and no transaction is open. The `end` of a frozen
+    /// topic is then final.
     pub is_settled: bool,
-    /// The last known high watermark of the source. `None` if the source has not responded to this leader.
+    /// The last known high watermark of the source. `None` if the source has not responded to this
+    /// leader.
     pub source_end: Option<i64>,
-    /// The age of the newest local record while the partition lags, or the time since the source last responded, in
-    /// ms. 0 if it is caught up.
+    /// The age of the newest local record while the partition lags, or the time since the source
+    /// last responded, in ms. 0 if it is caught up.
     pub lag_ms: u64,
     /// The age in ms of the responses that `source_end` and the partition count are based on.
     pub silent_ms: u64,
@@ -183,7 +185,8 @@ impl TopicStatus {
         }
     }
 
-    /// Returns the last known number of source offsets that are not committed locally, if known for every partition.
+    /// Returns the last known number of source offsets that are not committed locally, if known for
+    /// every partition.
     pub fn lag_records(&self) -> Option<i64> {
         let lags = self
             .with_source_ends()?
@@ -217,7 +220,8 @@ impl TopicStatus {
         self.partitions.iter().map(settled_end).collect()
     }
 
-    /// Returns each partition with its source's high watermark, or `None` unless that is known for all partitions.
+    /// Returns each partition with its source's high watermark, or `None` unless that is known for
+    /// all partitions.
     fn with_source_ends(&self) -> Option<impl Iterator<Item = (&PartitionStatus, i64)>> {
         let reported = self.partitions.iter().flatten();
         let known = reported.filter_map(|partition| Some((partition, partition.source_end?)));

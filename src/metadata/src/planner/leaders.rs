@@ -67,8 +67,8 @@ impl Leaders {
         }
     }
 
-    /// Finds handovers that together move one leadership to a broker that has at least two fewer, trying the busiest brokers
-    /// first.
+    /// Finds handovers that together move one leadership to a broker that has at least two fewer,
+    /// trying the busiest brokers first.
     fn find_chain(&self, usable: &[i32]) -> Option<Vec<Handover>> {
         let mut sources = usable.to_vec();
         sources.sort_by_key(|id| Reverse(self.counts.of(*id)));
@@ -77,9 +77,11 @@ impl Leaders {
             .find_map(|source| self.find_chain_from(source, usable))
     }
 
-    /// Finds a chain that starts at `source`. The handovers are returned last to first, so that none affects the next.
+    /// Finds a chain that starts at `source`. The handovers are returned last to first, so that
+    /// none affects the next.
     fn find_chain_from(&self, source: i32, usable: &[i32]) -> Option<Vec<Handover>> {
-        // Search breadth first for all brokers that handovers can reach, noting the predecessor of each.
+        // Search breadth first for all brokers that handovers can reach, noting the predecessor of
+        // each.
         let mut reached_from = BTreeMap::from([(source, source)]);
         let mut queue = VecDeque::from([source]);
         while let Some(from) = queue.pop_front() {
@@ -110,7 +112,8 @@ impl Leaders {
 
     /// Moves the preferred leadership of one partition from `from` to `to`.
     fn hand_over(&mut self, placement: &mut Placement<'_>, from: i32, to: i32) {
-        // Prefer the topic whose leaders are most uneven between the two, and then a partition that changes anyway.
+        // Prefer the topic whose leaders are most uneven between the two, and then a partition that
+        // changes anyway.
         let candidates = self.handovers[&(from, to)].iter().copied();
         let best = candidates.take(CANDIDATES_MAX).max_by_key(|&index| {
             let partition = &placement.partitions[index];

@@ -20,7 +20,8 @@ use std::sync::Arc;
 
 use self::placement::Placement;
 
-/// The most partitions that are compared to choose one move, which keeps planning fast in large clusters.
+/// The most partitions that are compared to choose one move, which keeps planning fast in large
+/// clusters.
 const CANDIDATES_MAX: usize = 256;
 
 /// A topic name and a partition index.
@@ -76,8 +77,8 @@ pub struct PartitionLoad {
 }
 
 impl PartitionLoad {
-    /// Returns the bytes per second that the replica at `position` among `replicas` receives and sends. The first also
-    /// sends to the consumers and the followers.
+    /// Returns the bytes per second that the replica at `position` among `replicas` receives and
+    /// sends. The first also sends to the consumers and the followers.
     pub(crate) fn replica_traffic(&self, position: usize, replicas: usize) -> f64 {
         match position {
             0 => self.in_bytes_per_s * replicas as f64 + self.out_bytes_per_s,
@@ -89,7 +90,8 @@ impl PartitionLoad {
 /// The objective of a plan.
 #[derive(Clone, Copy, Debug)]
 pub enum Goal<'a> {
-    /// Enforce the rack constraints, and balance the usable brokers' numbers of replicas and preferred leaders.
+    /// Enforce the rack constraints, and balance the usable brokers' numbers of replicas and
+    /// preferred leaders.
     Rebalance {
         /// The number of replicas that every partition gets, or `None` to keep it.
         replication_factor: Option<usize>,
@@ -98,18 +100,21 @@ pub enum Goal<'a> {
     Drain(&'a [i32]),
     /// Only enforce the rack constraints.
     Racks,
-    /// Enforce the rack constraints and disk limits, and balance size, traffic, and replica and leader counts.
+    /// Enforce the rack constraints and disk limits, and balance size, traffic, and replica and
+    /// leader counts.
     Load(LoadGoal),
 }
 
 /// The parameters of [`Goal::Load`].
 #[derive(Clone, Copy, Debug)]
 pub struct LoadGoal {
-    /// The tolerated load difference between two brokers, as a fraction of the mean. It must be positive.
+    /// The tolerated load difference between two brokers, as a fraction of the mean. It must be
+    /// positive.
     pub tolerance: f64,
     /// The most steps, each of which moves one replica or leadership.
     pub steps_max: usize,
-    /// The write rate above which a partition is not copied, because a throttled copy would not catch up.
+    /// The write rate above which a partition is not copied, because a throttled copy would not
+    /// catch up.
     pub in_bytes_per_s_max: f64,
 }
 
@@ -141,11 +146,13 @@ pub struct Plan {
     pub changed: Assignment,
     /// The partitions for which the goal is not reached.
     pub unplaced: Vec<Unplaced>,
-    /// With [`Goal::Load`], the brokers whose size or traffic stays more than twice the tolerance above the mean.
+    /// With [`Goal::Load`], the brokers whose size or traffic stays more than twice the tolerance
+    /// above the mean.
     pub overloaded: Vec<i32>,
 }
 
-/// Plans as much of `goal` as is possible. `brokers` are listed by ID. The result depends only on the arguments.
+/// Plans as much of `goal` as is possible. `brokers` are listed by ID. The result depends only on
+/// the arguments.
 pub fn plan(
     brokers: &BTreeMap<i32, PlannedBroker>,
     current: &BTreeMap<PartitionName, PlannedPartition>,
@@ -158,7 +165,8 @@ pub fn plan(
         .filter(|partition| !placement.partitions[*partition].input.is_pinned)
         .collect();
 
-    // First make the changes that the goal demands: replace the drained replicas, or change the replication factor.
+    // First make the changes that the goal demands: replace the drained replicas, or change the
+    // replication factor.
     for &partition in &movable {
         let placed = match goal {
             Goal::Drain(drained) => placement.drain(partition, drained),

@@ -15,7 +15,8 @@ const OPTIONAL_FILL: f64 = 0.95;
 /// The fraction of a disk's limit up to which required moves fill it.
 const REQUIRED_FILL: f64 = 1.0;
 
-/// How badly a replica fits the rack constraints. Lower is better, and the first field matters most.
+/// How badly a replica fits the rack constraints. Lower is better, and the first field matters
+/// most.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct RackCost {
     /// The number of the partition's other replicas in the same rack.
@@ -24,7 +25,8 @@ struct RackCost {
     misses_leader_rack: bool,
 }
 
-/// A replica on a broker. New replicas sort first, because placing them elsewhere copies no additional data.
+/// A replica on a broker. New replicas sort first, because placing them elsewhere copies no
+/// additional data.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct HostedReplica {
     /// Whether the broker had the replica before the plan.
@@ -171,14 +173,15 @@ impl<'a> Placement<'a> {
         wanted.is_none() || wanted == self.rack(broker)
     }
 
-    /// Returns whether `broker` can become the preferred leader without taking that role out of the leader rack.
+    /// Returns whether `broker` can become the preferred leader without taking that role out of the
+    /// leader rack.
     pub(super) fn may_lead(&self, partition: usize, broker: i32) -> bool {
         let leader = self.partitions[partition].replicas[0];
         self.is_in_leader_rack(partition, broker) || !self.is_in_leader_rack(partition, leader)
     }
 
-    /// Rates a replica on `broker` together with the partition's other replicas, leaving out the replica on `ignored`. A
-    /// broker without a rack shares it with no other broker.
+    /// Rates a replica on `broker` together with the partition's other replicas, leaving out the
+    /// replica on `ignored`. A broker without a rack shares it with no other broker.
     fn rack_cost(&self, partition: usize, broker: i32, ignored: i32) -> RackCost {
         let replicas = self.partitions[partition].replicas.iter().copied();
         let others = replicas.filter(|id| *id != ignored);
@@ -226,7 +229,8 @@ impl<'a> Placement<'a> {
         })
     }
 
-    /// Returns the replica that is best to give up: one in the most crowded rack, on the fullest broker.
+    /// Returns the replica that is best to give up: one in the most crowded rack, on the fullest
+    /// broker.
     fn worst_replica(&self, partition: usize) -> Option<i32> {
         let placed = &self.partitions[partition];
         placed.replicas.iter().copied().max_by_key(|&id| {
@@ -326,8 +330,8 @@ impl<'a> Placement<'a> {
         }
     }
 
-    /// Moves replicas from fuller to emptier brokers, largest difference first. Returns whether it moved any, in which
-    /// case further moves may have become possible.
+    /// Moves replicas from fuller to emptier brokers, largest difference first. Returns whether it
+    /// moved any, in which case further moves may have become possible.
     pub(super) fn even_out_replicas(&mut self) -> bool {
         let usable = &self.usable;
         let pairs = usable
@@ -366,7 +370,8 @@ impl<'a> Placement<'a> {
         let movable = hosted.take_while(|replica| is_rebalance || !replica.is_original);
         let possible = movable.filter(|replica| self.may_move(replica.partition, from, to));
 
-        // Prefer a move that adds no copy, and then the topic that is most uneven between the two brokers.
+        // Prefer a move that adds no copy, and then the topic that is most uneven between the two
+        // brokers.
         let best = possible.take(CANDIDATES_MAX).min_by_key(|replica| {
             let placed = &self.partitions[replica.partition];
             let count = |broker| self.counts.of_topic(placed.topic, broker);

@@ -26,8 +26,8 @@ use super::placement::{PlacedPartition, Placement};
 /// Size, traffic, replicas and leaders.
 type Weight = [f64; 4];
 
-/// The least unit of each dimension, so that a nearly empty or idle cluster is not balanced by noise: 64 MiB, 1 MiB/s,
-/// and eight replicas or leaders.
+/// The least unit of each dimension, so that a nearly empty or idle cluster is not balanced by
+/// noise: 64 MiB, 1 MiB/s, and eight replicas or leaders.
 const UNIT_MIN: Weight = [(64 << 20) as f64, (1 << 20) as f64, 8.0, 8.0];
 /// The most passes over the partitions.
 const PASSES_MAX: usize = 16;
@@ -196,7 +196,8 @@ impl BrokerWeights {
 
         let weight = weigh(placed, position, self.unit);
         let steps = placement.usable.iter().map(|&to| Step { from, to, weight });
-        // The margin is the cheapest check, and in a balanced cluster it rules out nearly every step.
+        // The margin is the cheapest check, and in a balanced cluster it rules out nearly every
+        // step.
         self.best(steps.filter(|step| {
             self.margin(step) > margin_min
                 && placement.may_move(partition, from, step.to)
@@ -230,7 +231,8 @@ impl BrokerWeights {
         let Step { from, to, weight } = step;
         let replicas = &mut placement.partitions[partition].replicas;
         if replicas.contains(&to) {
-            // The target already has a replica, so this is a handover. The sort moves the target to the front.
+            // The target already has a replica, so this is a handover. The sort moves the target to
+            // the front.
             replicas.sort_by_key(|id| *id != to);
         } else {
             placement.replace(partition, from, to);

@@ -1,4 +1,5 @@
-//! The part of the metadata that a backup holds: everything that does not describe particular nodes.
+//! The part of the metadata that a backup holds: everything that does not describe particular
+//! nodes.
 
 use std::sync::Arc;
 
@@ -46,8 +47,8 @@ impl MetadataImage {
         })
     }
 
-    /// Returns a topic's overrides with its inherited retention and cleanup policy, so that a copy in a cluster with
-    /// other defaults keeps the same records.
+    /// Returns a topic's overrides with its inherited retention and cleanup policy, so that a copy
+    /// in a cluster with other defaults keeps the same records.
     pub fn overrides_with_retention(&self, topic: &Topic) -> Overrides {
         let inherited = RETENTION_KEYS
             .into_iter()
@@ -57,9 +58,10 @@ impl MetadataImage {
         values
     }
 
-    /// Returns the records that recreate the topics, dynamic configuration and security metadata on a standalone broker.
-    /// The leader epoch of every topic is then that broker's generation. The remote deletions come last, by topic ID.
-    /// This node's static retention and cleanup policy become dynamic cluster-wide defaults.
+    /// Returns the records that recreate the topics, dynamic configuration and security metadata on
+    /// a standalone broker. The leader epoch of every topic is then that broker's generation. The
+    /// remote deletions come last, by topic ID. This node's static retention and cleanup policy
+    /// become dynamic cluster-wide defaults.
     pub fn backup_records(&self) -> Vec<MetadataRecord> {
         let mut records = vec![MetadataRecord::SetBrokerValues {
             scope: BrokerScope::AllBrokers,
@@ -104,8 +106,8 @@ impl MetadataImage {
 }
 
 impl MetadataState {
-    /// Builds a standalone broker's state from encoded [backup records](MetadataImage::backup_records), which it does
-    /// not trust.
+    /// Builds a standalone broker's state from encoded
+    /// [backup records](MetadataImage::backup_records), which it does not trust.
     ///
     /// # Errors
     /// `StoredMetadata` if no broker would have written them.

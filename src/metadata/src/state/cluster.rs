@@ -1,4 +1,5 @@
-//! The parts of the metadata state that only a cluster has: conversion, partition states and the end of the snapshot.
+//! The parts of the metadata state that only a cluster has: conversion, partition states and the
+//! end of the snapshot.
 
 use std::sync::Arc;
 
@@ -15,20 +16,21 @@ use crate::{
     PartitionState, TRANSACTIONS_TOPIC, Topic, supported_features,
 };
 
-/// The highest metadata version that a snapshot may have. Broker epochs are versions, and must fit in an `i64` with room to
-/// grow.
+/// The highest metadata version that a snapshot may have. Broker epochs are versions, and must fit
+/// in an `i64` with room to grow.
 const VERSION_MAX: u64 = u64::MAX / 4;
 
 impl MetadataState {
-    /// Converts a standalone broker's metadata into the first state of a cluster, in which node `node_id` has the only
-    /// replica of every partition. `generation` is that of the converting process, which must not have served any
-    /// request. Leader epochs and producer IDs continue above their earlier values. A new cluster starts from an empty
-    /// state in the same way.
+    /// Converts a standalone broker's metadata into the first state of a cluster, in which node
+    /// `node_id` has the only replica of every partition. `generation` is that of the converting
+    /// process, which must not have served any request. Leader epochs and producer IDs continue
+    /// above their earlier values. A new cluster starts from an empty state in the same way.
     ///
     /// The partitions have no leader until the node has registered and is unfenced.
     ///
     /// # Errors
-    /// `ReadOnlyBroker` for a view of a bucket, and `InvalidRequest` if the state already belongs to a cluster.
+    /// `ReadOnlyBroker` for a view of a bucket, and `InvalidRequest` if the state already belongs
+    /// to a cluster.
     pub fn into_cluster(
         mut self,
         cluster_id: Uuid,
@@ -52,7 +54,8 @@ impl MetadataState {
             let state = |partition| converted_state(&topic, partition, generation, node_id);
             let mut overrides = topic.overrides.clone();
             if &*topic.name == TRANSACTIONS_TOPIC {
-                // A standalone broker sets this to 1, which must not outlast the addition of replicas.
+                // A standalone broker sets this to 1, which must not outlast the addition of
+                // replicas.
                 overrides.remove(MIN_ISR_CONFIG);
             }
             self.image.insert(Topic {
@@ -62,7 +65,8 @@ impl MetadataState {
             });
         }
 
-        // In a cluster, `min.insync.replicas` can be set only for all brokers, so move this broker's value there.
+        // In a cluster, `min.insync.replicas` can be set only for all brokers, so move this
+        // broker's value there.
         let settings = self.image.settings().for_cluster();
         let mut defaults = settings.dynamic(BrokerScope::AllBrokers).clone();
         let mut own = settings.dynamic(BrokerScope::ThisBroker).clone();
@@ -82,7 +86,8 @@ impl MetadataState {
         self.image.set_cluster(cluster);
         self.apply_own_configs();
 
-        // Corruption may have lost allocation records, so skip the whole range of every generation so far.
+        // Corruption may have lost allocation records, so skip the whole range of every generation
+        // so far.
         let generations = i64::try_from(generation)
             .unwrap_or(i64::MAX)
             .saturating_add(1);
@@ -93,11 +98,12 @@ impl MetadataState {
         Ok(self)
     }
 
-    /// Applies one batch of a cluster's metadata log. Unlike [`Self::apply`], it does not trust the records, which come
-    /// from another node.
+    /// Applies one batch of a cluster's metadata log. Unlike [`Self::apply`], it does not trust the
+    /// records, which come from another node.
     ///
     /// # Errors
-    /// `StoredMetadata` if no controller would have written the batch. The state must then be discarded.
+    /// `StoredMetadata` if no controller would have written the batch. The state must then be
+    /// discarded.
     pub fn apply_batch(&mut self, records: &[MetadataRecord]) -> Result<(), MetadataError> {
         let mut grown_topics = Vec::new();
         for record in records {
@@ -169,7 +175,8 @@ impl MetadataState {
         Ok(())
     }
 
-    /// Encodes the version, the cluster image, and the partition states of every topic in name order.
+    /// Encodes the version, the cluster image, and the partition states of every topic in name
+    /// order.
     pub(super) fn encode_cluster(&self, cluster: &ClusterImage, out: &mut Writer) {
         out.u64(self.version());
         cluster.encode(out);
@@ -208,7 +215,8 @@ impl MetadataState {
     }
 }
 
-/// Returns the first state of a standalone partition in its cluster. The first election raises the leader epoch.
+/// Returns the first state of a standalone partition in its cluster. The first election raises the
+/// leader epoch.
 fn converted_state(topic: &Topic, partition: i32, generation: u64, node_id: i32) -> PartitionState {
     let epoch = PartitionState::unreplicated(topic, partition, generation, node_id).leader_epoch;
     PartitionState {

@@ -70,8 +70,9 @@ impl MetadataState {
         self.image.version()
     }
 
-    /// Applies a record. Fails only for records that the controller never writes. Idempotent, because checkpoints are
-    /// taken concurrently with changes and replay may repeat records that the snapshot already includes.
+    /// Applies a record. Fails only for records that the controller never writes. Idempotent,
+    /// because checkpoints are taken concurrently with changes and replay may repeat records that
+    /// the snapshot already includes.
     ///
     /// # Errors
     /// `StoredMetadata` if the record contradicts the state.
@@ -219,7 +220,8 @@ impl MetadataState {
         Ok(())
     }
 
-    /// Encodes the whole state for a checkpoint. In a cluster, every node encodes the same bytes for a given version.
+    /// Encodes the whole state for a checkpoint. In a cluster, every node encodes the same bytes
+    /// for a given version.
     pub fn snapshot(&self) -> Bytes {
         let mut out = Writer::default();
         let cluster = self.image.cluster();
@@ -227,7 +229,8 @@ impl MetadataState {
         out.u8(cluster.is_some().into());
         out.i64(self.image.next_producer_id());
 
-        // Dynamic broker configuration. A cluster keeps each broker's own values in its cluster image instead.
+        // Dynamic broker configuration. A cluster keeps each broker's own values in its cluster
+        // image instead.
         out.string_map(self.image.settings().dynamic(BrokerScope::AllBrokers));
         match cluster {
             Some(_) => out.string_map(&Overrides::new()),

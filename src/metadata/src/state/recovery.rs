@@ -25,12 +25,14 @@ use crate::cluster::PRODUCER_ID_GAP;
 use crate::config::{BrokerScope, REPLICATED_MARKER, REPLICATING_VOTERS_MIN};
 use crate::{BrokerIds, LEADER_EPOCH_GAP, LogReset, MetadataError, PartitionState, Topic};
 
-/// The distance by which the metadata version, and so every new broker epoch, rises above the lost quorum's.
+/// The distance by which the metadata version, and so every new broker epoch, rises above the lost
+/// quorum's.
 const VERSION_GAP: u64 = 1 << 32;
 
 impl MetadataState {
-    /// Returns the first state of the quorum `quorum_id`, in which `survivor` is the only broker and all other replicas
-    /// are lost. Epochs and producer IDs continue far above those that the survivor has seen.
+    /// Returns the first state of the quorum `quorum_id`, in which `survivor` is the only broker
+    /// and all other replicas are lost. Epochs and producer IDs continue far above those that the
+    /// survivor has seen.
     ///
     /// # Errors
     /// `StoredMetadata` if the state is not that of a cluster.
@@ -90,7 +92,8 @@ impl MetadataState {
     ) -> Result<Self, MetadataError> {
         self.image.cluster_mut()?.recovered_quorums.push(quorum_id);
         if others.len() + 1 >= REPLICATING_VOTERS_MIN {
-            // A topic that is created before the others have joined must not default to one replica.
+            // A topic that is created before the others have joined must not default to one
+            // replica.
             let settings = self.image.settings();
             let scope = BrokerScope::AllBrokers;
             let mut defaults = settings.dynamic(scope).clone();
@@ -145,7 +148,8 @@ fn recovered_state(topic: &Topic, old: &PartitionState, survivor: i32) -> Partit
     if old.replicas.contains(&survivor) {
         state.elr = smallvec![survivor];
         state.last_known_leader = survivor;
-        // Replicas that are being added do not count toward `min.insync.replicas`, so the survivor can commit alone.
+        // Replicas that are being added do not count toward `min.insync.replicas`, so the survivor
+        // can commit alone.
         state.adding_replicas = others;
     }
     state

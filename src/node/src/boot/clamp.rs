@@ -1,8 +1,8 @@
-//! Replaces configuration values that Kafka accepts but this broker does not with the nearest safe value, and records a
-//! warning.
+//! Replaces configuration values that Kafka accepts but this broker does not with the nearest safe
+//! value, and records a warning.
 //!
-//! Limits that depend on the memory budget, the WAL or the open file limit are clamped elsewhere, where those are
-//! known.
+//! Limits that depend on the memory budget, the WAL or the open file limit are clamped elsewhere,
+//! where those are known.
 
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_settings::Settings;
@@ -12,7 +12,8 @@ use super::listeners::items;
 const PER_IP: &str = "max.connections.per.ip";
 const PER_IP_OVERRIDES: &str = "max.connections.per.ip.overrides";
 
-/// Replaces unsupported values in `settings`. Invalid values are left for later validation to reject.
+/// Replaces unsupported values in `settings`. Invalid values are left for later validation to
+/// reject.
 pub(super) fn clamp_values(settings: &mut Settings) {
     let mut replacements = Vec::new();
     for (name, value, source) in settings.broker_pairs() {
@@ -39,9 +40,9 @@ pub(super) fn clamp_values(settings: &mut Settings) {
     }
 }
 
-/// Returns whether `overrides` has at least one `HOST:LIMIT` entry and none is below the default per-IP connection
-/// `limit`, so that ignoring them loosens no restriction. Returns `false` if `limit` is 0, because no client could
-/// connect without the overrides.
+/// Returns whether `overrides` has at least one `HOST:LIMIT` entry and none is below the default
+/// per-IP connection `limit`, so that ignoring them loosens no restriction. Returns `false` if
+/// `limit` is 0, because no client could connect without the overrides.
 fn only_raise(overrides: &str, limit: Option<&str>) -> bool {
     let number = |text: &str| text.trim().parse::<i32>().ok();
     let Some(limit @ 1..) = limit.map_or(Some(i32::MAX), number) else {
@@ -129,7 +130,8 @@ mod tests {
             ("allow.everyone.if.no.acl.found", "yes", Some("false")),
             ("allow.everyone.if.no.acl.found", "TRUE", None),
             ("sasl.enabled.mechanisms", "GSSAPI, PLAIN", Some("PLAIN")),
-            // The only mechanism is kept, because an empty list would enable the default mechanisms.
+            // The only mechanism is kept, because an empty list would enable the default
+            // mechanisms.
             ("sasl.enabled.mechanisms", "GSSAPI", None),
             ("ssl.enabled.protocols", "TLSv1.1", None),
             ("offsets.topic.num.partitions", "0", None),

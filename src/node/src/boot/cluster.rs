@@ -36,7 +36,8 @@ const CLUSTER_ONLY_KEYS: [&str; 5] = [
 const TIMING_MS_MIN: u64 = 10;
 const TIMING_MS_MAX: u64 = 3_600_000;
 
-/// The number of heartbeats that must fit in a session, so that one lost heartbeat does not fence a broker.
+/// The number of heartbeats that must fit in a session, so that one lost heartbeat does not fence a
+/// broker.
 const HEARTBEATS_PER_SESSION_MIN: u32 = 3;
 
 /// Returns the configuration of a cluster node, or `None` for a standalone broker.

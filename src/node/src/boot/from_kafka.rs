@@ -1,7 +1,8 @@
-//! Translates Kafka's keys for the data directory, node ID, rack, voters and listeners to Tailwater's own keys, and
-//! validates the controller settings.
+//! Translates Kafka's keys for the data directory, node ID, rack, voters and listeners to
+//! Tailwater's own keys, and validates the controller settings.
 //!
-//! An unsupported setting is rejected, never ignored, if ignoring it would expose the broker or split a cluster.
+//! An unsupported setting is rejected, never ignored, if ignoring it would expose the broker or
+//! split a cluster.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -141,7 +142,8 @@ fn translate_addresses(settings: &mut Settings) -> Result<(), SettingsError> {
     })?;
 
     if is_translated && !without_host.is_empty() && !is_advertised {
-        // Like Kafka, advertise the host name if the host is empty. Port 0 stands for the bound port.
+        // Like Kafka, advertise the host name if the host is empty. Port 0 stands for the bound
+        // port.
         for listener in &mut without_host {
             listener.address = format!("{}:0", machine::host_name());
         }
@@ -180,7 +182,8 @@ fn translate_controller_listener(settings: &mut Settings) -> Result<(), Settings
     Ok(())
 }
 
-/// Converts an address as Kafka allows it to HOST:PORT: the host may be empty, or IPv6 without brackets.
+/// Converts an address as Kafka allows it to HOST:PORT: the host may be empty, or IPv6 without
+/// brackets.
 fn with_host(address: &str, default_host: &str) -> String {
     match address.rsplit_once(':') {
         Some(("", port)) => format!("{default_host}:{port}"),
@@ -189,8 +192,9 @@ fn with_host(address: &str, default_host: &str) -> String {
     }
 }
 
-/// Rejects configurations that name other controllers without making this broker a cluster node. A standalone broker is
-/// its own controller, so it would silently form a separate cluster instead of joining theirs.
+/// Rejects configurations that name other controllers without making this broker a cluster node. A
+/// standalone broker is its own controller, so it would silently form a separate cluster instead of
+/// joining theirs.
 fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
     if let Some(roles) = text(settings, "process.roles")
         && !items(roles).any(|role| role == "broker")
@@ -223,8 +227,8 @@ fn check_controllers(settings: &Settings) -> Result<(), SettingsError> {
     Ok(())
 }
 
-/// Returns whether HOST:PORT refers to this machine, without a DNS lookup: the host is a local address, the host name,
-/// or a listener's host.
+/// Returns whether HOST:PORT refers to this machine, without a DNS lookup: the host is a local
+/// address, the host name, or a listener's host.
 fn is_local(settings: &Settings, address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_matches(['[', ']']);

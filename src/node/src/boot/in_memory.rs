@@ -13,7 +13,8 @@ const SIZE_DEFAULT_BYTES: u64 = 1 << 30;
 /// The least space that the limit must leave for records, per shard.
 const RECORD_BYTES_MIN: u64 = 4 << 20;
 
-/// Defaults for a small store. Retention and compaction free only closed segments, so the segments are small too.
+/// Defaults for a small store. Retention and compaction free only closed segments, so the segments
+/// are small too.
 const DEFAULTS: [(&str, &str); 7] = [
     ("wal-size", "32MiB"),
     ("disk-reserve", "4MiB"),
@@ -61,7 +62,8 @@ pub(super) fn apply_defaults(settings: &mut Settings) -> Result<(), SettingsErro
     Ok(())
 }
 
-/// Creates the data directory of an in-memory broker and sets `data-dir` to it. Returns `None` for any other broker.
+/// Creates the data directory of an in-memory broker and sets `data-dir` to it. Returns `None` for
+/// any other broker.
 pub(crate) fn create_dir(settings: &mut Settings) -> Result<Option<MemoryDir>, String> {
     if !is_enabled(settings).map_err(|error| error.to_string())? {
         return Ok(None);

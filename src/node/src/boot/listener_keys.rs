@@ -1,7 +1,8 @@
 //! Checks that no listener setting which restricts access is silently ignored.
 //!
-//! Startup fails if a restriction is meant for an existing listener but would not take effect. A key for a listener or
-//! protocol that this broker does not serve only causes a warning, because there is nothing for it to protect.
+//! Startup fails if a restriction is meant for an existing listener but would not take effect. A
+//! key for a listener or protocol that this broker does not serve only causes a warning, because
+//! there is nothing for it to protect.
 
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_security::tls::ClientAuth;
@@ -85,8 +86,8 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Returns the reason why `key` has no effect under this listener and mechanism prefix, or `None` if it takes
-    /// effect.
+    /// Returns the reason why `key` has no effect under this listener and mechanism prefix, or
+    /// `None` if it takes effect.
     fn mismatch(&self, key: &str) -> Option<&'static str> {
         if self.text != self.text.to_lowercase() {
             return Some("it has no effect: write the listener and the mechanism in lower case");
@@ -126,7 +127,8 @@ fn check_scope(settings: &Settings, name: &str, key: &str, scope: Scope<'_>) -> 
     }
 
     if let Some(reason) = scope.mismatch(key) {
-        // The `ssl.key*` settings configure the broker's own certificate and do not restrict client access.
+        // The `ssl.key*` settings configure the broker's own certificate and do not restrict client
+        // access.
         if !key.starts_with("ssl.key") {
             return Err(reason.to_owned());
         }
@@ -187,8 +189,9 @@ fn check_sasl_listener(
     Ok(())
 }
 
-/// Checks a JAAS configuration. Only Kafka's built-in login modules are accepted, and `user_*` options (users with
-/// their passwords) are rejected if they would apply to a listener that offers PLAIN.
+/// Checks a JAAS configuration. Only Kafka's built-in login modules are accepted, and `user_*`
+/// options (users with their passwords) are rejected if they would apply to a listener that offers
+/// PLAIN.
 fn check_jaas(
     value: &str,
     scope: Option<Scope<'_>>,

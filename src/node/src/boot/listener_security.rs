@@ -20,7 +20,8 @@ use super::listeners::{Listener, Listeners, items};
 use super::required;
 
 const SCRAM: &str = "SCRAM-SHA-256,SCRAM-SHA-512";
-/// Default mechanisms with TLS. PLAIN sends the password in clear text, so without TLS it must be enabled explicitly.
+/// Default mechanisms with TLS. PLAIN sends the password in clear text, so without TLS it must be
+/// enabled explicitly.
 const SCRAM_AND_PLAIN: &str = "SCRAM-SHA-256,SCRAM-SHA-512,PLAIN";
 const MECHANISMS: &str = "sasl.enabled.mechanisms";
 const KEYS_URL: &str = "sasl.oauthbearer.jwks.endpoint.url";
@@ -112,7 +113,8 @@ fn listener_config(
     })
 }
 
-/// Parses the advertised addresses in `key`. Returns one optional entry per listener, in listener order.
+/// Parses the advertised addresses in `key`. Returns one optional entry per listener, in listener
+/// order.
 fn advertised_addresses(
     settings: &Settings,
     key: &str,
@@ -144,8 +146,9 @@ fn advertised_addresses(
     Ok(all.unwrap_or_else(|| vec![None; names.len()]))
 }
 
-/// Returns each listener's `shard-direct` configuration, which gives every shard its own port. Listeners take
-/// consecutive port ranges. Settings that need `shard-direct` are rejected if it is off.
+/// Returns each listener's `shard-direct` configuration, which gives every shard its own port.
+/// Listeners take consecutive port ranges. Settings that need `shard-direct` are rejected if it is
+/// off.
 fn shard_direct(
     settings: &Settings,
     names: &[&Listener],
@@ -253,9 +256,9 @@ impl<'a> ListenerSettings<'a> {
         }
     }
 
-    /// Returns a key store or trust store: the PEM text in the setting `inline`, or the file named by the setting
-    /// `{store}.location`. If both are set, the one set for this specific listener wins; if both are set at the same
-    /// level, that is an error.
+    /// Returns a key store or trust store: the PEM text in the setting `inline`, or the file named
+    /// by the setting `{store}.location`. If both are set, the one set for this specific listener
+    /// wins; if both are set at the same level, that is an error.
     fn keystore(&self, inline: &str, store: &str) -> Result<Option<Keystore>, SettingsError> {
         let secret = |text: &str| Secret(text.to_owned());
         let location = format!("{store}.location");
@@ -346,7 +349,8 @@ fn client_auth(
     const KEY: &str = "ssl.client.auth";
     const ALGORITHM: &str = "ssl.trustmanager.algorithm";
 
-    // As in Kafka, a SASL_SSL listener ignores the broker-wide `ssl.client.auth` and uses only its per-listener value.
+    // As in Kafka, a SASL_SSL listener ignores the broker-wide `ssl.client.auth` and uses only its
+    // per-listener value.
     let applies = !uses_sasl || listener_settings.has_own(KEY);
     let value = if applies {
         listener_settings.text(KEY)
@@ -378,7 +382,8 @@ fn client_auth(
     }
 }
 
-/// Returns the truststore for the JWKS endpoint, which Kafka takes from the options of the login module.
+/// Returns the truststore for the JWKS endpoint, which Kafka takes from the options of the login
+/// module.
 fn jwks_truststore(
     listener_settings: &ListenerSettings<'_>,
 ) -> Result<Option<Keystore>, SettingsError> {

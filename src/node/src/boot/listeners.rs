@@ -1,5 +1,5 @@
-//! Parses listener lists: `NAME://HOST:PORT,...`, where each name maps to a security protocol. Tailwater's own keys may
-//! omit the name.
+//! Parses listener lists: `NAME://HOST:PORT,...`, where each name maps to a security protocol.
+//! Tailwater's own keys may omit the name.
 
 use std::collections::BTreeMap;
 
@@ -42,8 +42,8 @@ impl Listeners {
         )
     }
 
-    /// Builds the mapping from `listener.security.protocol.map` and `controller.listener.names`. Without a map, each
-    /// protocol name maps to itself.
+    /// Builds the mapping from `listener.security.protocol.map` and `controller.listener.names`.
+    /// Without a map, each protocol name maps to itself.
     fn new(map: Option<&str>, controllers: Option<&str>) -> Self {
         const PROTOCOLS: &str =
             "PLAINTEXT:PLAINTEXT,SSL:SSL,SASL_PLAINTEXT:SASL_PLAINTEXT,SASL_SSL:SASL_SSL";
@@ -57,8 +57,8 @@ impl Listeners {
         }
     }
 
-    /// Returns the client listeners in `list`, in order. There must be at least one, and names must be unique. An
-    /// address without a name uses the protocol `bare` and is named after it.
+    /// Returns the client listeners in `list`, in order. There must be at least one, and names must
+    /// be unique. An address without a name uses the protocol `bare` and is named after it.
     ///
     /// # Errors
     /// Describes the first invalid entry.

@@ -69,7 +69,8 @@ impl BrokerKeys for KafkaKeys {
     }
 }
 
-/// Loads the settings, including Kafka's keys, from the configuration file, the environment and the command line.
+/// Loads the settings, including Kafka's keys, from the configuration file, the environment and the
+/// command line.
 ///
 /// # Errors
 /// A setting is invalid. The error names the key, its value and its source.
@@ -114,24 +115,27 @@ pub(crate) fn without_effect(config: &ServerConfig) -> Vec<String> {
     names
 }
 
-/// Returns the name, default and description of each Kafka broker key that has an effect and no Tailwater equivalent.
+/// Returns the name, default and description of each Kafka broker key that has an effect and no
+/// Tailwater equivalent.
 pub(crate) fn kafka_keys()
 -> impl Iterator<Item = (&'static str, Option<&'static str>, &'static str)> {
     BrokerSettings::documented().filter(|(name, _, _)| !from_kafka::TRANSLATED_KEYS.contains(name))
 }
 
 const WAL_BYTES_MIN: u64 = 32 << 20;
-/// The allowed range of the WAL batch size. The upper bound lets `WAL_IN_FLIGHT_MAX` full WAL batches fit in one file
-/// of the smallest WAL, so that no WAL batch has to wait for the previous file. A single Kafka record batch may exceed
-/// the bound, and then does wait.
+/// The allowed range of the WAL batch size. The upper bound lets `WAL_IN_FLIGHT_MAX` full WAL
+/// batches fit in one file of the smallest WAL, so that no WAL batch has to wait for the previous
+/// file. A single Kafka record batch may exceed the bound, and then does wait.
 const WAL_BATCH_BYTES: RangeInclusive<u64> = 16 << 10..=512 << 10;
 
-/// The smallest `--wal-bypass-size`. The WAL still gets up to one block of every append that bypasses it.
+/// The smallest `--wal-bypass-size`. The WAL still gets up to one block of every append that
+/// bypasses it.
 const WAL_BYPASS_BYTES_MIN: u64 = 8 << 10;
 const WAL_IN_FLIGHT_MAX: usize = 4;
 const MEMORY_BYTES_MIN: u64 = 32 << 20;
 const SHARDS_MAX: u16 = 256;
-/// Range of the latency target. No disk syncs faster than the minimum, and no client waits longer than the maximum.
+/// Range of the latency target. No disk syncs faster than the minimum, and no client waits longer
+/// than the maximum.
 const LATENCY_TARGET_MIN: Duration = Duration::from_micros(10);
 const LATENCY_TARGET_MAX: Duration = Duration::from_secs(60);
 
@@ -251,7 +255,8 @@ fn user_with_password(text: &str) -> Result<FirstUser, String> {
 
 fn security(settings: &Settings) -> Result<SecurityConfig, SettingsError> {
     let token_secret = settings.value("delegation.token.secret.key");
-    // As in Kafka, the delegation token secret is trimmed, and an empty secret disables delegation tokens.
+    // As in Kafka, the delegation token secret is trimmed, and an empty secret disables delegation
+    // tokens.
     let token_secret = token_secret
         .map(|(secret, _)| secret.trim())
         .filter(|secret| !secret.is_empty());
@@ -296,7 +301,8 @@ fn check_appendable(file: &std::path::Path, data_dir: &std::path::Path) -> std::
         Ok(found) if found.is_file() || found.is_dir() => options.open(file).map(drop),
         // Do not open special files: opening a named pipe would block until it has a reader.
         Ok(_) => Ok(()),
-        // The file is in the data directory, which the broker has yet to create, so it cannot be checked now.
+        // The file is in the data directory, which the broker has yet to create, so it cannot be
+        // checked now.
         Err(_) if !data_dir.exists() && file.parent().and_then(absolute) == absolute(data_dir) => {
             Ok(())
         }
@@ -407,8 +413,8 @@ fn directory(text: &str) -> Result<PathBuf, String> {
     }
 }
 
-/// Parses `staging-dir`. The path is persisted for the next startup, which may have a different working directory, so
-/// it is either absolute or relative to the data directory.
+/// Parses `staging-dir`. The path is persisted for the next startup, which may have a different
+/// working directory, so it is either absolute or relative to the data directory.
 fn staging_dir(text: &str) -> Result<Option<PathBuf>, String> {
     match text {
         "none" => return Ok(None),
@@ -457,7 +463,8 @@ fn is_pinned(settings: &Settings) -> Result<bool, SettingsError> {
     Ok(is_pinned)
 }
 
-/// Returns one CPU per shard, taken from `cpus` if set, otherwise from the CPUs available to this process.
+/// Returns one CPU per shard, taken from `cpus` if set, otherwise from the CPUs available to this
+/// process.
 fn cpus(settings: &Settings, poll: PollMode) -> Result<Vec<usize>, SettingsError> {
     let shards = settings.parse("shards", |text| number(text, 1, SHARDS_MAX))?;
     let usable = machine::usable_cpus();
@@ -576,7 +583,8 @@ fn limits(
     })
 }
 
-/// Strips Kafka's `Invalid value V for configuration K: ` prefix, since a [`SettingsError`] already names both.
+/// Strips Kafka's `Invalid value V for configuration K: ` prefix, since a [`SettingsError`] already
+/// names both.
 fn reason_only(message: &str) -> String {
     let reason = message
         .strip_prefix("Invalid value ")

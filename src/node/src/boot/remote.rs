@@ -10,13 +10,14 @@ use crate::remote_storage;
 
 const URL_KEY: &str = "remote-storage";
 const READ_ONLY_KEY: &str = "read-only";
-/// The file descriptors of an object store: up to 64 connections, and some for its runtime and for credentials.
+/// The file descriptors of an object store: up to 64 connections, and some for its runtime and for
+/// credentials.
 const FILE_DESCRIPTORS: usize = 80;
 const INTERVAL_MIN: Duration = Duration::from_millis(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Opens the bucket, if one is configured, without sending it a request. The server adds the master keys, and limits
-/// its memory to a share of `--memory`.
+/// Opens the bucket, if one is configured, without sending it a request. The server adds the master
+/// keys, and limits its memory to a share of `--memory`.
 pub(super) fn remote_config(settings: &Settings) -> Result<Option<RemoteConfig>, SettingsError> {
     let config = open_bucket(settings)?;
     check_kafka_switch(settings, config.is_some())?;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use tailwater_security::oauth::Expected;
 
-/// Applies the `unsecuredValidator...` options of a JAAS entry. As in Kafka, they and their defaults replace the
-/// `sasl.oauthbearer.*` settings.
+/// Applies the `unsecuredValidator...` options of a JAAS entry. As in Kafka, they and their
+/// defaults replace the `sasl.oauthbearer.*` settings.
 ///
 /// # Errors
 /// An option is malformed.

@@ -1,4 +1,5 @@
-//! Checks the file system and block device of the data directory, and of the WAL directory if it is separate.
+//! Checks the file system and block device of the data directory, and of the WAL directory if it is
+//! separate.
 
 use std::path::{Path, PathBuf};
 
@@ -61,7 +62,8 @@ impl Mount {
     }
 }
 
-/// Returns the mount that contains `path`: the deepest one, and the most recent if several share a mount point.
+/// Returns the mount that contains `path`: the deepest one, and the most recent if several share a
+/// mount point.
 pub(crate) fn mount_of(system: &System, path: &Path) -> Option<Mount> {
     let text = system.read("/proc/self/mountinfo")?;
     let mounts = text.lines().filter_map(Mount::parse);

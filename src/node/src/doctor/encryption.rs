@@ -1,4 +1,5 @@
-//! Checks of encryption at rest: whether the master key fits the data directory, and where it is kept.
+//! Checks of encryption at rest: whether the master key fits the data directory, and where it is
+//! kept.
 
 use super::access::GROUP_AND_OTHER_PERMISSIONS;
 use std::os::unix::fs::MetadataExt as _;

@@ -17,7 +17,8 @@ const FILES: &str = "open files";
 
 const CAP_SYS_RESOURCE: u32 = 24;
 
-/// The explanation that `doctor` prints when the host does not meet a requirement of the preferred I/O engine.
+/// The explanation that `doctor` prints when the host does not meet a requirement of the preferred
+/// I/O engine.
 const FALLBACK_ENGINE_REASON: &str =
     "the broker will fall back from glommio to an engine with fewer requirements";
 
@@ -170,7 +171,8 @@ fn files(system: &System, inputs: &CheckInputs) -> Finding {
     let reason =
         "each connection needs a file descriptor, in addition to those reserved for log files";
 
-    // Compute the limit to suggest: the current hard limit, plus one file for each additional connection wanted.
+    // Compute the limit to suggest: the current hard limit, plus one file for each additional
+    // connection wanted.
     let limit_for = |required: usize| hard.saturating_add((required - capacity) as u64);
     match inputs.connections_max {
         Some(required) if required > capacity => {

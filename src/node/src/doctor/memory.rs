@@ -13,8 +13,8 @@ const TMPFS: &str = "tmpfs";
 /// The usual location of a tmpfs.
 pub(crate) const SHM: &str = "/dev/shm";
 
-/// A tmpfs with less free space than this is of little use for the staging buffers, which hold acknowledged records
-/// until they reach the disk.
+/// A tmpfs with less free space than this is of little use for the staging buffers, which hold
+/// acknowledged records until they reach the disk.
 const SHM_BYTES_FEW: u64 = 64 << 20;
 
 pub(crate) fn run_checks(system: &System, inputs: &CheckInputs, probes: &Probes) -> Vec<Finding> {

@@ -1,11 +1,12 @@
-//! `tailwater doctor`: checks the host settings that affect the broker's latency and suggests fixes.
+//! `tailwater doctor`: checks the host settings that affect the broker's latency and suggests
+//! fixes.
 //!
-//! Each check reports what it observed. A value that cannot be read is reported as such, never as ok. The checks change
-//! nothing: they read /proc and /sys, create and close io_uring rings, open an unnamed temporary file in the data
-//! directory, and list the bucket.
+//! Each check reports what it observed. A value that cannot be read is reported as such, never as
+//! ok. The checks change nothing: they read /proc and /sys, create and close io_uring rings, open
+//! an unnamed temporary file in the data directory, and list the bucket.
 //!
-//! Checks get their input through [`System`] and [`Probes`], so tests can substitute a fake root directory and fake
-//! probe results.
+//! Checks get their input through [`System`] and [`Probes`], so tests can substitute a fake root
+//! directory and fake probe results.
 
 mod access;
 mod bucket;
@@ -39,8 +40,8 @@ pub(crate) struct CheckInputs {
     data_dir: PathBuf,
     /// The WAL directory, if it is outside the data directory.
     wal_dir: Option<PathBuf>,
-    /// The directory to check for the staging buffers (`staging-dir`): the configured one, or /dev/shm if the buffers
-    /// are in the data directory or disabled.
+    /// The directory to check for the staging buffers (`staging-dir`): the configured one, or
+    /// /dev/shm if the buffers are in the data directory or disabled.
     staging_dir: PathBuf,
     wal_bytes: u64,
     reserve_bytes: u64,
@@ -71,7 +72,8 @@ struct EngineUnavailable {
 /// Results of the checks that must attempt an operation instead of reading a file.
 #[derive(Debug, Clone)]
 pub(crate) struct Probes {
-    /// Whether the host's io_uring supports the selected I/O engine, or the preferred engine if none was selected.
+    /// Whether the host's io_uring supports the selected I/O engine, or the preferred engine if
+    /// none was selected.
     io_uring: Result<(), EngineUnavailable>,
     /// Whether the data directory supports direct I/O; `None` if that could not be determined.
     direct_io: Option<bool>,
@@ -83,8 +85,8 @@ pub(crate) struct Probes {
     staging: Option<shards::Space>,
 }
 
-/// Runs all checks for the given broker settings and prints the results. Returns an error if problems are found, so
-/// that scripts can detect them.
+/// Runs all checks for the given broker settings and prints the results. Returns an error if
+/// problems are found, so that scripts can detect them.
 pub(crate) fn doctor(
     line: &CommandLine,
     secure: bool,

@@ -92,8 +92,8 @@ impl System {
         Vec::new()
     }
 
-    /// Returns, for each of these IRQs, the CPU that has handled it most often. Rare IRQs, such as a device's
-    /// configuration interrupt, are ignored.
+    /// Returns, for each of these IRQs, the CPU that has handled it most often. Rare IRQs, such as
+    /// a device's configuration interrupt, are ignored.
     pub(crate) fn cores_of(&self, interrupts: &[u32]) -> Option<BTreeSet<usize>> {
         let text = self.read("/proc/interrupts")?;
         let mut lines = text.lines();

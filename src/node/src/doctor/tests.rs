@@ -6,8 +6,8 @@ use std::path::Path;
 
 use super::*;
 
-/// A host on which every check passes. The shards use two of four CPUs; one of those handles the disk's interrupts, and
-/// a third CPU handles the network's.
+/// A host on which every check passes. The shards use two of four CPUs; one of those handles the
+/// disk's interrupts, and a third CPU handles the network's.
 const GOOD: &[(&str, &str)] = &[
     ("proc/sys/kernel/osrelease", "6.8.0-41-generic\n"),
     (

@@ -168,7 +168,8 @@ fn rotate_directory(data_dir: &Path, keys: &MasterKeys) -> Result<(), String> {
     Ok(())
 }
 
-/// Rotates the keys of one cluster only, because others under the same prefix may not have the new key.
+/// Rotates the keys of one cluster only, because others under the same prefix may not have the new
+/// key.
 fn rotate_bucket(url: &str, cluster_id: Option<Uuid>, keys: &MasterKeys) -> Result<(), String> {
     let mut config = RemoteConfig::new(crate::remote_storage::open(url)?, url.to_owned());
     config.keys = Some(keys.clone());

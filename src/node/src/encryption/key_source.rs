@@ -1,6 +1,7 @@
 //! Reads a master key from a file, an environment variable or a command.
 //!
-//! Errors never repeat the source, because the user may have put the key itself there, or a token in the command.
+//! Errors never repeat the source, because the user may have put the key itself there, or a token
+//! in the command.
 
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt as _;

@@ -70,7 +70,8 @@ pub fn key_variables(settings: &Settings) -> Vec<String> {
 pub(crate) struct KeyArgs(Vec<(&'static str, String)>);
 
 impl KeyArgs {
-    /// Loads the keys from the flags, or else from their environment variables. The error is a message for the user.
+    /// Loads the keys from the flags, or else from their environment variables. The error is a
+    /// message for the user.
     pub(crate) fn load(&self) -> Result<Option<MasterKeys>, String> {
         let line = CommandLine {
             flags: self.0.clone(),

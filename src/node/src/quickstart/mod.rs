@@ -1,4 +1,5 @@
-//! `quickstart`: asks a few questions, checks the host, writes a configuration file and prints the next commands.
+//! `quickstart`: asks a few questions, checks the host, writes a configuration file and prints the
+//! next commands.
 
 mod plan;
 mod questions;
@@ -45,7 +46,8 @@ pub struct Quickstart {
     /// Data directory [default: ./data for a trial, else /var/lib/tailwater]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
-    /// Address at which clients reach the broker [default: port 9092 of loopback for a trial, else of this host]
+    /// Address at which clients reach the broker [default: port 9092 of loopback for a trial, else
+    /// of this host]
     #[arg(long, value_name = "HOST:PORT")]
     address: Option<String>,
     /// Whether clients need TLS and a password [default: none for a trial on loopback, else tls]
@@ -84,7 +86,8 @@ impl Quickstart {
             .into());
         }
 
-        // Without a terminal, or with `--yes`, every question takes its flag's value or its default.
+        // Without a terminal, or with `--yes`, every question takes its flag's value or its
+        // default.
         let mut input = io::stdin().lock();
         let mut prompts = io::stderr();
         let mut questions = Questions { terminal: None };

@@ -152,7 +152,8 @@ impl Plan {
             // Writing to a `String` cannot fail.
             let _ = writeln!(text, "\n# {comment}");
             if key == "listen" && self.is_secure {
-                // With the protocol in the file, forgetting --secure is an error instead of an open broker.
+                // With the protocol in the file, forgetting --secure is an error instead of an open
+                // broker.
                 value.insert_str(0, "SASL_SSL://");
                 text.push_str("# Start the broker with --secure, which generates the certificates and the admin user.\n");
             }

@@ -20,7 +20,8 @@ pub(super) struct Question<'a> {
 }
 
 impl Questions<'_> {
-    /// Returns the flag's value or else the user's answer, which is requested again until `parse` accepts it.
+    /// Returns the flag's value or else the user's answer, which is requested again until `parse`
+    /// accepts it.
     pub(super) fn ask<T>(
         &mut self,
         question: &Question<'_>,

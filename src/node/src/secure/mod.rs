@@ -149,7 +149,8 @@ pub(crate) fn key_files(dir: &Path) -> impl Iterator<Item = PathBuf> {
     files.into_iter().filter(|file| file.exists())
 }
 
-/// Excludes process memory from core dumps if the broker holds keys or passwords, whichever program collects the dump.
+/// Excludes process memory from core dumps if the broker holds keys or passwords, whichever program
+/// collects the dump.
 pub(crate) fn exclude_secrets_from_core_dump(
     settings: &Settings,
     config: &ServerConfig,
@@ -209,7 +210,8 @@ fn write(path: &Path, text: &str, is_secret: bool) -> io::Result<()> {
     fs::rename(temporary, path)
 }
 
-/// Returns the CA's certificate parameters, which together with its key are enough to issue certificates.
+/// Returns the CA's certificate parameters, which together with its key are enough to issue
+/// certificates.
 fn ca_params() -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new(Vec::new())?;
     params
@@ -221,8 +223,8 @@ fn ca_params() -> Result<CertificateParams, rcgen::Error> {
 }
 
 impl Secure {
-    /// Points the settings of a cluster node at the files that all nodes share. Returns the host at which other nodes
-    /// reach this one, or `None` for a standalone broker.
+    /// Points the settings of a cluster node at the files that all nodes share. Returns the host at
+    /// which other nodes reach this one, or `None` for a standalone broker.
     ///
     /// # Errors
     /// The node would generate a CA that the other nodes do not trust.

@@ -1,5 +1,5 @@
-//! The Kafka user with which the schema registry, the jobs and the MQTT gateway use their topics. It comes from
-//! `--secure` or `--services-user`.
+//! The Kafka user with which the schema registry, the jobs and the MQTT gateway use their topics.
+//! It comes from `--secure` or `--services-user`.
 
 use std::path::Path;
 use std::{fs, io};
@@ -76,8 +76,8 @@ const GRANTS: [Grant<'static>; 7] = [
     },
 ];
 
-/// Enables delegation tokens, which jobs log in with, and gives credentials to the enabled services that have none. Returns
-/// their user and its ACLs, which the broker must create.
+/// Enables delegation tokens, which jobs log in with, and gives credentials to the enabled services
+/// that have none. Returns their user and its ACLs, which the broker must create.
 ///
 /// The secrets are derived from the CA's key, because all nodes of a cluster already share that.
 pub(super) fn prepare(

@@ -71,8 +71,8 @@ impl DiskSpeed {
         })
     }
 
-    /// Returns the provisioned limit of a resource, which shows as reads and writes that are within 2% of each other.
-    /// Hardware reads faster than it writes, so one limit would not describe it.
+    /// Returns the provisioned limit of a resource, which shows as reads and writes that are within
+    /// 2% of each other. Hardware reads faster than it writes, so one limit would not describe it.
     pub(super) fn limit(&self, resource: IoResource) -> Option<u64> {
         let writes = self.writes[resource];
         let reads = self.reads[resource];
@@ -110,8 +110,8 @@ fn durable_write(file: &File, block: &[u8], duration: Duration) -> io::Result<Du
     Ok(times[times.len() / 2])
 }
 
-/// Returns how many operations of `len` bytes at random positions complete per second. The first half of the time is
-/// not counted, because it uses up burst credit.
+/// Returns how many operations of `len` bytes at random positions complete per second. The first
+/// half of the time is not counted, because it uses up burst credit.
 fn rate(data: &[u8], len: usize, duration: Duration, operation: &Operation<'_>) -> io::Result<u64> {
     let began = Instant::now();
     let counted = began + duration / 2..began + duration;

@@ -41,10 +41,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(crate) struct Tune {
-    /// Seconds to measure each disk for. On a volume with burst credit, measure long enough to use the credit up
+    /// Seconds to measure each disk for. On a volume with burst credit, measure long enough to use
+    /// the credit up
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
-    /// Also apply the host settings until the next reboot, after saving the current ones to this new file. Needs root
+    /// Also apply the host settings until the next reboot, after saving the current ones to this
+    /// new file. Needs root
     #[arg(long, value_name = "FILE")]
     apply_host: Option<PathBuf>,
     /// Restore the host settings that --apply-host saved to this file, without measuring anything

@@ -10,23 +10,27 @@ use std::time::Duration;
 use super::{IsrInputs, IsrTimeouts};
 use crate::recent_max::RecentMax;
 
-/// How long a follower is exempt from fast removal after a leader change or after joining the ISR. It needs that time
-/// to learn of the change and to move its fetches.
+/// How long a follower is exempt from fast removal after a leader change or after joining the ISR.
+/// It needs that time to learn of the change and to move its fetches.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// The longest stall that counts as jitter, and the highest that jitter raises the limit for a fast removal.
+/// The longest stall that counts as jitter, and the highest that jitter raises the limit for a fast
+/// removal.
 pub(super) const JITTER_MAX: Duration = Duration::from_secs(1);
-/// The most stalls in a row that count as jitter. A follower with more, or with a longer one, is slow.
+/// The most stalls in a row that count as jitter. A follower with more, or with a longer one, is
+/// slow.
 pub(super) const JITTER_REPEATS_MAX: u32 = 3;
 /// The least time outside the ISR after a fast removal. It limits the rate of ISR changes.
 pub(super) const READMISSION_DELAY_MIN: Duration = Duration::from_secs(1);
-/// How long a slow follower must keep up after its first fast removal. The delay doubles with each further one.
+/// How long a slow follower must keep up after its first fast removal. The delay doubles with each
+/// further one.
 pub(super) const READMISSION_DELAY: Duration = Duration::from_secs(10);
 const READMISSION_DOUBLINGS_MAX: u32 = 4;
 /// The time in the ISR after which earlier fast removals no longer lengthen the readmission delay.
 const FAST_REMOVAL_HISTORY: Duration = Duration::from_secs(600);
 /// The longest time that the high watermark waits for a follower that is about to join the ISR.
 pub(super) const JOIN_WAIT_MAX: Duration = Duration::from_millis(500);
-/// The delay after the controller's first rejection of a follower. It doubles with each further one.
+/// The delay after the controller's first rejection of a follower. It doubles with each further
+/// one.
 pub(super) const REJECTION_BACKOFF: Duration = Duration::from_millis(100);
 const REJECTION_DOUBLINGS_MAX: u32 = 7;
 
@@ -119,8 +123,9 @@ impl FollowerProgress {
         self.end_offset = offset;
     }
 
-    /// Updates both lags. `others_end` is the offset that the leader and the other members have reached. Returns whether
-    /// the follower has just closed a gap to them within [`JOIN_WAIT_MAX`].
+    /// Updates both lags. `others_end` is the offset that the leader and the other members have
+    /// reached. Returns whether the follower has just closed a gap to them within
+    /// [`JOIN_WAIT_MAX`].
     pub(super) fn measure_lag(&mut self, others_end: i64, inputs: &IsrInputs<'_>) -> bool {
         let now = inputs.now;
         track(
@@ -148,7 +153,8 @@ impl FollowerProgress {
         took < JOIN_WAIT_MAX
     }
 
-    /// Records a stall that has ended. Jitter raises the limit for the next one, while slowness delays the readmission.
+    /// Records a stall that has ended. Jitter raises the limit for the next one, while slowness
+    /// delays the readmission.
     fn record_stall(&mut self, took: Duration, now: Duration) {
         self.consecutive_stalls = self.consecutive_stalls.saturating_add(1);
         if took <= JITTER_MAX && self.consecutive_stalls <= JITTER_REPEATS_MAX {
@@ -156,7 +162,8 @@ impl FollowerProgress {
             return;
         }
 
-        // The follower is slow. If a fast removal has taken it out of the ISR, restart its readmission delay.
+        // The follower is slow. If a fast removal has taken it out of the ISR, restart its
+        // readmission delay.
         self.jitter = RecentMax::default();
         if self.readmit_at.is_some() {
             if !self.is_slow {
@@ -172,7 +179,8 @@ impl FollowerProgress {
         Some(self.behind_leader?.since + timeouts.lag_max)
     }
 
-    /// Returns when the follower will have held back the high watermark for too long unless it catches up.
+    /// Returns when the follower will have held back the high watermark for too long unless it
+    /// catches up.
     pub(super) fn stall_deadline(&self, timeouts: IsrTimeouts) -> Option<Duration> {
         let since = self.behind_others?.since;
         let tolerated = (2 * self.jitter.max_at(since)).min(JITTER_MAX);
@@ -213,8 +221,8 @@ impl FollowerProgress {
     }
 }
 
-/// Ends `lag` if `end_offset` has reached its target, and starts another if `end_offset` is below `target`. Returns the
-/// duration of the lag that ended.
+/// Ends `lag` if `end_offset` has reached its target, and starts another if `end_offset` is below
+/// `target`. Returns the duration of the lag that ended.
 fn track(lag: &mut Option<Lag>, end_offset: i64, target: i64, now: Duration) -> Option<Duration> {
     let ended = lag.take_if(|lag| end_offset >= lag.target.min(target));
     if lag.is_none() && end_offset < target {

@@ -60,7 +60,8 @@ use follower_progress::{FollowerProgress, JOIN_WAIT_MAX, Membership};
 pub(crate) struct IsrTimeouts {
     /// `replica.lag.time.max.ms`.
     pub(crate) lag_max: Duration,
-    /// `replica.stall.time.max.ms`, plus the time to transfer a recent large batch; `None` disables fast removal.
+    /// `replica.stall.time.max.ms`, plus the time to transfer a recent large batch; `None` disables
+    /// fast removal.
     pub(crate) stall_max: Option<Duration>,
 }
 
@@ -74,8 +75,8 @@ pub(crate) struct IsrInputs<'a> {
     /// The offset below which followers can fetch.
     pub(crate) written_end: i64,
     pub(crate) high_watermark: i64,
-    /// Whether the controller is reachable. If not, nobody is proposed, because a proposed member that then fails would
-    /// block the partition until the controller returns.
+    /// Whether the controller is reachable. If not, nobody is proposed, because a proposed member
+    /// that then fails would block the partition until the controller returns.
     pub(crate) has_controller: bool,
     /// Returns a broker's epoch if it is neither fenced nor shutting down (KIP-841).
     pub(crate) active_epoch: &'a dyn Fn(i32) -> Option<i64>,
@@ -117,7 +118,8 @@ pub(crate) struct Isr {
 }
 
 impl Isr {
-    /// Starts a leader epoch at offset `epoch_start`, without any knowledge of the followers' progress.
+    /// Starts a leader epoch at offset `epoch_start`, without any knowledge of the followers'
+    /// progress.
     pub(crate) fn new(
         state: &PartitionState,
         min_isr: usize,
@@ -136,8 +138,8 @@ impl Isr {
         isr
     }
 
-    /// Adopts a state with a higher partition epoch. That settles any proposal, because the controller rejects requests
-    /// that are based on an older one.
+    /// Adopts a state with a higher partition epoch. That settles any proposal, because the
+    /// controller rejects requests that are based on an older one.
     pub(crate) fn commit(&mut self, state: &PartitionState, now: Duration) -> IsrChanges {
         let stalled = self.proposal.take().and_then(|proposal| proposal.stalled);
 
@@ -198,7 +200,8 @@ impl Isr {
         })
     }
 
-    /// Records a fetch. Returns the follower's previous log start offset, or `None` if the sender is not a follower.
+    /// Records a fetch. Returns the follower's previous log start offset, or `None` if the sender
+    /// is not a follower.
     pub(crate) fn record_fetch(&mut self, fetch: FollowerFetch) -> Option<i64> {
         let mut followers = self.followers.iter_mut();
         let follower = followers.find(|follower| follower.id == fetch.broker_id)?;
@@ -212,8 +215,8 @@ impl Isr {
         Some(std::mem::replace(&mut follower.log_start, fetch.log_start))
     }
 
-    /// Returns the new high watermark, measures the followers' lag and proposes those that have caught up. Must be
-    /// called after every change to this state or to the inputs.
+    /// Returns the new high watermark, measures the followers' lag and proposes those that have
+    /// caught up. Must be called after every change to this state or to the inputs.
     pub(crate) fn update(&mut self, mut inputs: IsrInputs<'_>) -> i64 {
         inputs.high_watermark = self.high_watermark(&inputs);
 
@@ -272,7 +275,8 @@ impl Isr {
         }
     }
 
-    /// Returns when [`Self::remove_laggards`] and [`Self::update`] must next be called if nothing else happens.
+    /// Returns when [`Self::remove_laggards`] and [`Self::update`] must next be called if nothing
+    /// else happens.
     pub(crate) fn next_deadline(&self, now: Duration, timeouts: IsrTimeouts) -> Option<Duration> {
         let allows_fast_removal = self.allows_fast_removal();
         let deadline = |follower: &FollowerProgress| match follower.membership {
@@ -314,7 +318,8 @@ impl Isr {
         1 + followers.filter(|follower| follower.is_in_sync()).count()
     }
 
-    /// Returns whether the ISR, less one member, still has its minimum size and a majority of the replicas.
+    /// Returns whether the ISR, less one member, still has its minimum size and a majority of the
+    /// replicas.
     fn allows_fast_removal(&self) -> bool {
         let replicas = self.followers.len() + 1;
         self.size() > self.min_isr.max(replicas / 2 + 1)

@@ -1,21 +1,22 @@
 //! A partition's producer state, for idempotence.
 //!
-//! Like Kafka's `ProducerStateEntry`, it keeps each producer's epoch and last five batches: a client has at most five
-//! in flight, so any retried batch is among them. The rules are those of Kafka 4.3's `ProducerAppendInfo`: an unknown
-//! producer may start at any sequence, a higher epoch starts at 0, and within an epoch sequences are consecutive,
-//! wrapping from `i32::MAX` to 0.
+//! Like Kafka's `ProducerStateEntry`, it keeps each producer's epoch and last five batches: a
+//! client has at most five in flight, so any retried batch is among them. The rules are those of
+//! Kafka 4.3's `ProducerAppendInfo`: an unknown producer may start at any sequence, a higher epoch
+//! starts at 0, and within an epoch sequences are consecutive, wrapping from `i32::MAX` to 0.
 //!
-//! Tailwater adds one rule: if an unknown producer's batch is rejected with a transient error (WAL full until the
-//! timeout, or disk full), the producer must start with that batch. Otherwise a later in-flight batch would be accepted
-//! first, and the retry would be out of order forever.
+//! Tailwater adds one rule: if an unknown producer's batch is rejected with a transient error (WAL
+//! full until the timeout, or disk full), the producer must start with that batch. Otherwise a
+//! later in-flight batch would be accepted first, and the retry would be out of order forever.
 //!
-//! Transactions (KIP-98, KIP-890): a producer's first transactional batch opens one in the partition, and a marker ends
-//! it. See [`transactions`].
+//! Transactions (KIP-98, KIP-890): a producer's first transactional batch opens one in the
+//! partition, and a marker ends it. See [`transactions`].
 //!
-//! Limits: a producer expires `producer.id.expiration.ms` after its last append, and the longest idle producers are
-//! evicted at [`PRODUCERS_MAX`], but never one with an open transaction. An evicted producer is unknown again: its next
-//! batch is accepted, but a duplicate of an old one is not detected. The last [`REJECTED_MAX`] rejected first batches
-//! are tracked in memory only, because a restart closes all connections anyway.
+//! Limits: a producer expires `producer.id.expiration.ms` after its last append, and the longest
+//! idle producers are evicted at [`PRODUCERS_MAX`], but never one with an open transaction. An
+//! evicted producer is unknown again: its next batch is accepted, but a duplicate of an old one is
+//! not detected. The last [`REJECTED_MAX`] rejected first batches are tracked in memory only,
+//! because a restart closes all connections anyway.
 
 mod replay;
 mod transactions;
@@ -37,16 +38,18 @@ pub use transactions::{ActiveProducer, TxnVerification, VerificationGuard};
 
 /// The most producers that one partition tracks.
 pub(crate) const PRODUCERS_MAX: usize = 8192;
-/// At the producer limit, 1/`EVICTED_PART` of the producers are evicted at once, longest idle first.
+/// At the producer limit, 1/`EVICTED_PART` of the producers are evicted at once, longest idle
+/// first.
 const EVICTED_PART: usize = 8;
 /// The minimum producer count at which expired producers are swept.
 const SWEEP_MIN: usize = 64;
 /// The number of batches tracked per producer.
 const BATCHES_MAX: usize = 5;
-/// The most rejected first batches that one partition tracks. Beyond that the oldest is dropped, and its producer may
-/// start at any sequence again.
+/// The most rejected first batches that one partition tracks. Beyond that the oldest is dropped,
+/// and its producer may start at any sequence again.
 const REJECTED_MAX: usize = 64;
-/// The most producers with a transient error that one partition tracks. Beyond that the oldest is dropped.
+/// The most producers with a transient error that one partition tracks. Beyond that the oldest is
+/// dropped.
 const INTERRUPTED_MAX: usize = 1024;
 /// The snapshot format version.
 const VERSION: u8 = 2;
@@ -68,15 +71,16 @@ struct Producer {
     epoch: i16,
     /// The time of the producer's last append, by the broker's clock.
     last_used_ms: i64,
-    /// The last batches, oldest first; at most [`BATCHES_MAX`]. Empty if the last transaction marker bumped the epoch.
+    /// The last batches, oldest first; at most [`BATCHES_MAX`]. Empty if the last transaction
+    /// marker bumped the epoch.
     batches: Vec<Appended>,
     /// The first offset of the producer's open transaction.
     open_from: Option<i64>,
     last_marker: LastMarker,
 }
 
-/// An unknown producer's first batch, rejected with a transient error. The producer must retry this batch before any
-/// other is accepted.
+/// An unknown producer's first batch, rejected with a transient error. The producer must retry this
+/// batch before any other is accepted.
 #[derive(Clone, Copy, Debug)]
 struct RejectedFirstBatch {
     id: i64,
@@ -217,7 +221,8 @@ impl ProducerStates {
             batches_in_flight: BATCHES_MAX - 1,
         });
 
-        // An unknown producer has no sequence to continue, so remember the batch that it must start with.
+        // An unknown producer has no sequence to continue, so remember the batch that it must start
+        // with.
         let is_known = self.producers.contains_key(&id);
         let is_recorded = self.rejected.iter().any(|rejected| rejected.is_of(header));
         if is_known || is_recorded {
@@ -233,7 +238,8 @@ impl ProducerStates {
         });
     }
 
-    /// Counts a batch that is out of order. Returns whether it can have been in flight behind a [rejected](Self::rejected) one.
+    /// Counts a batch that is out of order. Returns whether it can have been in flight behind a
+    /// [rejected](Self::rejected) one.
     pub(crate) fn follows_rejection(&mut self, producer_id: i64) -> bool {
         for producer in &mut self.interrupted {
             if producer.id == producer_id && producer.batches_in_flight > 0 {
@@ -268,8 +274,8 @@ impl ProducerStates {
         }
     }
 
-    /// Returns the last offset of each producer's last batch, or of its last transaction marker if it has no batch.
-    /// Compaction retains the batches at these offsets.
+    /// Returns the last offset of each producer's last batch, or of its last transaction marker if
+    /// it has no batch. Compaction retains the batches at these offsets.
     pub(crate) fn last_batches(&self) -> BTreeMap<i64, i64> {
         let last = |producer: &Producer| match producer.batches.last() {
             Some(batch) => batch.last_offset,
@@ -292,7 +298,8 @@ impl ProducerStates {
         self.save_for_undo(id, appended.last_offset);
         let producer = self.known(id, epoch, now_ms);
 
-        // A sequence gap within an epoch means that the producer expired in between; replay sees both sides of the gap.
+        // A sequence gap within an epoch means that the producer expired in between; replay sees
+        // both sides of the gap.
         let continues = producer.batches.is_empty()
             || follows(producer.last_sequence(), appended.base_sequence);
         if producer.epoch != epoch || !continues {
@@ -481,7 +488,8 @@ impl RejectedFirstBatch {
 }
 
 impl Producer {
-    /// Returns whether the producer has been idle for `expiration_ms`. An open transaction keeps it from expiring.
+    /// Returns whether the producer has been idle for `expiration_ms`. An open transaction keeps it
+    /// from expiring.
     fn is_expired(&self, now_ms: i64, expiration_ms: i64) -> bool {
         self.open_from.is_none() && now_ms.saturating_sub(self.last_used_ms) >= expiration_ms
     }

@@ -1,4 +1,5 @@
-//! Rebuilds producer state from batches that were already validated, by an earlier run or by a mirror topic's source.
+//! Rebuilds producer state from batches that were already validated, by an earlier run or by a
+//! mirror topic's source.
 
 use tailwater_metadata::PRODUCER_IDS_PER_GENERATION;
 use tailwater_record::{EndTxnMarker, TxnMarker};
@@ -8,9 +9,10 @@ use super::{Appended, BATCHES_MAX, LastMarker, Producer, ProducerStates};
 use crate::PartitionError;
 
 impl ProducerStates {
-    /// Rebuilds the state from a snapshot and the batches after it. Also returns the transactions aborted in those
-    /// batches. Batches at or above the log end offset `end` were lost to corruption and are dropped from the state, so
-    /// that a retry is not treated as a duplicate. With `is_replica`, the state [can be rolled back](super::undo).
+    /// Rebuilds the state from a snapshot and the batches after it. Also returns the transactions
+    /// aborted in those batches. Batches at or above the log end offset `end` were lost to
+    /// corruption and are dropped from the state, so that a retry is not treated as a duplicate.
+    /// With `is_replica`, the state [can be rolled back](super::undo).
     pub(crate) fn recover(
         snapshot: Option<&[u8]>,
         batches: &[BatchSummary],
@@ -27,7 +29,8 @@ impl ProducerStates {
             states.enable_undo();
         }
 
-        // The append times are unknown; using the current time errs towards keeping producers longer.
+        // The append times are unknown; using the current time errs towards keeping producers
+        // longer.
         let aborted = batches
             .iter()
             .filter_map(|batch| states.replay(batch, now_ms))
@@ -37,7 +40,8 @@ impl ProducerStates {
         Ok((states, aborted))
     }
 
-    /// Records a mirrored batch, enforcing the producer limit. Returns the transaction that it aborts, if any.
+    /// Records a mirrored batch, enforcing the producer limit. Returns the transaction that it
+    /// aborts, if any.
     pub(crate) fn copy(
         &mut self,
         batch: &BatchSummary,
@@ -69,8 +73,8 @@ impl ProducerStates {
         None
     }
 
-    /// Drops all state at or above offset `end`. A transaction whose marker is dropped is not reopened; that takes a
-    /// replay from an earlier offset (see [`Self::take_idle`]).
+    /// Drops all state at or above offset `end`. A transaction whose marker is dropped is not
+    /// reopened; that takes a replay from an earlier offset (see [`Self::take_idle`]).
     pub(crate) fn truncate_to(&mut self, end: i64) {
         self.producers.retain(|_, producer| {
             let had_batches = !producer.batches.is_empty();
@@ -110,7 +114,8 @@ impl ProducerStates {
         }
     }
 
-    /// Returns an abort marker for each open transaction, with a bumped epoch that fences its producer.
+    /// Returns an abort marker for each open transaction, with a bumped epoch that fences its
+    /// producer.
     pub(crate) fn aborts(&self) -> Vec<TxnMarker> {
         self.aborts_below(i64::MAX)
     }
@@ -150,8 +155,9 @@ impl ProducerStates {
 }
 
 impl Producer {
-    /// Adds the batches of `before` that precede both this replayed producer's batches and offset `end`. Returns `false`
-    /// if the producer has batches below `end` but neither state has one, so that its sequence is unknown.
+    /// Adds the batches of `before` that precede both this replayed producer's batches and offset
+    /// `end`. Returns `false` if the producer has batches below `end` but neither state has one, so
+    /// that its sequence is unknown.
     fn take_earlier_batches(&mut self, before: &Self, end: i64) -> bool {
         if before.epoch != self.epoch {
             return true;

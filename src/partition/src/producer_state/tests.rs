@@ -155,7 +155,8 @@ fn higher_epoch_starts_at_zero_and_fences_lower() {
     assert_eq!(log.produce(1, 4, 0, 4), Ok(SequenceCheck::New));
     let error = log.produce(1, 3, 4, 1).unwrap_err();
     assert!(matches!(error, ProducerError::InvalidEpoch { .. }));
-    // A retry of the same sequences in the new producer epoch is a duplicate of the batch written in that epoch.
+    // A retry of the same sequences in the new producer epoch is a duplicate of the batch written
+    // in that epoch.
     assert_eq!(
         log.produce(1, 4, 0, 4),
         Ok(SequenceCheck::Duplicate {
@@ -350,8 +351,8 @@ fn ended_by(marker: &TxnMarker) -> ProducerStates {
     states
 }
 
-/// Before `transaction.version` 2 the producer epoch stays the same between transactions, so late batches are detected
-/// by the verification guard.
+/// Before `transaction.version` 2 the producer epoch stays the same between transactions, so late
+/// batches are detected by the verification guard.
 #[test]
 fn rejects_batch_of_ended_transaction() {
     let states = ended_by(&commit_marker(1, 0, 7));

@@ -1,15 +1,16 @@
-//! A partition's transaction state: open transactions, the last stable offset, and validation of markers.
+//! A partition's transaction state: open transactions, the last stable offset, and validation of
+//! markers.
 //!
-//! Below the last stable offset, no transaction is open and every marker is visible, so what a `read_committed`
-//! consumer sees never changes.
+//! Below the last stable offset, no transaction is open and every marker is visible, so what a
+//! `read_committed` consumer sees never changes.
 //!
-//! A late batch or marker is one whose transaction has already ended. With `transaction.version` 2 its producer epoch
-//! is stale by then. With older clients the epoch is unchanged, so:
+//! A late batch or marker is one whose transaction has already ended. With `transaction.version` 2
+//! its producer epoch is stale by then. With older clients the epoch is unchanged, so:
 //!
-//! - a batch is rejected if a marker of its producer was appended after its verification began (the verification guard
-//!   of KIP-890, see [`TxnVerification`]);
-//! - a marker is rejected if its coordinator epoch is stale, and is not appended if the partition has a marker of the
-//!   same or a later [decision](TxnMarker::decision_end).
+//! - a batch is rejected if a marker of its producer was appended after its verification began (the
+//!   verification guard of KIP-890, see [`TxnVerification`]);
+//! - a marker is rejected if its coordinator epoch is stale, and is not appended if the partition
+//!   has a marker of the same or a later [decision](TxnMarker::decision_end).
 
 use std::collections::BTreeMap;
 
@@ -28,9 +29,11 @@ const EPOCH_BUMP_VERSION: i8 = 2;
 pub(super) struct PartitionTransactions {
     /// Maps the first offset of each open transaction to its producer ID.
     pub(super) open: BTreeMap<i64, i64>,
-    /// Maps the first offset of each ended transaction whose marker may not be visible yet to the marker's offset.
+    /// Maps the first offset of each ended transaction whose marker may not be visible yet to the
+    /// marker's offset.
     ending: BTreeMap<i64, i64>,
-    /// The latest write time (Unix ms) of any producer that was evicted after one of its transactions had ended.
+    /// The latest write time (Unix ms) of any producer that was evicted after one of its
+    /// transactions had ended.
     forgotten_ms: Option<i64>,
 }
 
@@ -54,11 +57,11 @@ pub(super) struct LastMarker {
     /// The marker's offset, or -1 if there is none.
     pub(super) offset: i64,
     pub(super) coordinator_epoch: i32,
-    /// The last [`TxnMarker::decision_end`] that this replica appended as the leader, or 0. Not persisted, because a
-    /// marker is valid in one leader epoch only.
+    /// The last [`TxnMarker::decision_end`] that this replica appended as the leader, or 0. Not
+    /// persisted, because a marker is valid in one leader epoch only.
     decision_end: i64,
-    /// When this replica last appended a marker that did not bump the producer epoch, on the monotonic clock. Not
-    /// persisted, because no batch is in flight across a restart.
+    /// When this replica last appended a marker that did not bump the producer epoch, on the
+    /// monotonic clock. Not persisted, because no batch is in flight across a restart.
     same_epoch_ns: Option<u64>,
 }
 
@@ -113,7 +116,8 @@ pub struct TxnVerification {
     pub guard: VerificationGuard,
     /// When verification was requested, in Unix ms. The transaction was still open then.
     pub requested_ms: i64,
-    /// Whether the producer's epoch is bumped with every transaction (KIP-890), so that its sequences start at 0.
+    /// Whether the producer's epoch is bumped with every transaction (KIP-890), so that its
+    /// sequences start at 0.
     pub begins_at_zero: bool,
 }
 
@@ -145,8 +149,8 @@ impl ProducerStates {
         }
     }
 
-    /// Rejects a new batch whose transaction has already ended here, or whose predecessor in the transaction is
-    /// missing.
+    /// Rejects a new batch whose transaction has already ended here, or whose predecessor in the
+    /// transaction is missing.
     pub(crate) fn check_transaction(
         &self,
         header: &BatchHeader,
@@ -154,8 +158,8 @@ impl ProducerStates {
     ) -> Result<(), ProducerError> {
         let Some(producer) = self.producers.get(&header.producer_id) else {
             if self.transactions.forgotten_ms >= Some(verification.requested_ms) {
-                // The producer is unknown, but it may have been evicted after its transaction ended in this partition.
-                // Make the client retry, so that the batch is verified again.
+                // The producer is unknown, but it may have been evicted after its transaction ended
+                // in this partition. Make the client retry, so that the batch is verified again.
                 return Err(ProducerError::VerificationExpired);
             }
             return if verification.begins_at_zero && header.base_sequence != 0 {
@@ -171,7 +175,8 @@ impl ProducerStates {
         producer.last_marker.check_guard(verification.guard)
     }
 
-    /// Checks that a verified transaction may still append here: it has not ended, and its producer is not fenced.
+    /// Checks that a verified transaction may still append here: it has not ended, and its producer
+    /// is not fenced.
     pub(crate) fn check_may_extend(
         &self,
         producer_id: i64,
@@ -195,9 +200,9 @@ impl ProducerStates {
         producer.is_some_and(|known| known.epoch == epoch && known.open_from.is_some())
     }
 
-    /// Validates a marker by the rules of Kafka 4.3's `ProducerAppendInfo` (KIP-1228): a stale producer or coordinator
-    /// epoch is fenced. If the marker's transaction has already ended here, returns the offset of the producer's last
-    /// marker.
+    /// Validates a marker by the rules of Kafka 4.3's `ProducerAppendInfo` (KIP-1228): a stale
+    /// producer or coordinator epoch is fenced. If the marker's transaction has already ended here,
+    /// returns the offset of the producer's last marker.
     pub(crate) fn check_marker(
         &self,
         marker: &TxnMarker,
@@ -303,7 +308,8 @@ impl ProducerStates {
         self.transactions.open.keys().next().copied()
     }
 
-    /// Returns the last stable offset for the given high watermark, and drops what is no longer needed below it.
+    /// Returns the last stable offset for the given high watermark, and drops what is no longer
+    /// needed below it.
     pub(crate) fn stable_end(&mut self, high_watermark: i64) -> i64 {
         if let Some(undo) = &mut self.undo {
             undo.forget_below(high_watermark);

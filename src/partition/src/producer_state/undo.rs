@@ -1,8 +1,8 @@
 //! Undo information for the producer state of a replica's batches above the high watermark.
 //!
-//! After an election, a replica usually truncates a few recent batches. Restoring their producers' earlier state avoids
-//! a replay of the log, which remains the fallback when the information does not reach back far enough. Producers that
-//! were evicted meanwhile stay evicted.
+//! After an election, a replica usually truncates a few recent batches. Restoring their producers'
+//! earlier state avoids a replay of the log, which remains the fallback when the information does
+//! not reach back far enough. Producers that were evicted meanwhile stay evicted.
 
 use std::collections::VecDeque;
 
@@ -51,8 +51,8 @@ impl UndoLog {
     }
 }
 
-/// The changes that return the producer state to an earlier offset. They are copied out of the undo log, which may be
-/// trimmed while the truncation is prepared.
+/// The changes that return the producer state to an earlier offset. They are copied out of the undo
+/// log, which may be trimmed while the truncation is prepared.
 pub(crate) struct Rollback {
     offset: i64,
     entries: Vec<UndoEntry>,
@@ -80,7 +80,8 @@ impl ProducerStates {
         }
     }
 
-    /// Returns the rollback of all batches that are not entirely below `offset`, or `None` if that takes a replay.
+    /// Returns the rollback of all batches that are not entirely below `offset`, or `None` if that
+    /// takes a replay.
     pub(crate) fn rollback_to(&self, offset: i64) -> Option<Rollback> {
         let undo = self
             .undo
@@ -125,7 +126,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns batches of two offsets each from three producers, with transactions, markers and epoch bumps.
+    /// Returns batches of two offsets each from three producers, with transactions, markers and
+    /// epoch bumps.
     fn history(count: i64) -> Vec<BatchSummary> {
         let batch = |index: i64| {
             let producer_id = index % 3;

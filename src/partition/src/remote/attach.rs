@@ -1,4 +1,5 @@
-//! Replaces a log by the remote records: for a new replica, a leader that has lost its log, and a restore.
+//! Replaces a log by the remote records: for a new replica, a leader that has lost its log, and a
+//! restore.
 
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, count, wall_clock_ms};
@@ -9,12 +10,13 @@ use crate::producer_state::ProducerStates;
 use crate::{Partition, PartitionError};
 
 impl Partition {
-    /// Atomically and durably replaces the log by one that has the manifest's records, leader epochs and producer
-    /// state, and no local segment. Works in any role and can be repeated. Not cancellation safe.
+    /// Atomically and durably replaces the log by one that has the manifest's records, leader
+    /// epochs and producer state, and no local segment. Works in any role and can be repeated. Not
+    /// cancellation safe.
     ///
     /// # Errors
-    /// Fails without a change if the producer state cannot be loaded, or if the replica is unavailable or changes
-    /// meanwhile.
+    /// Fails without a change if the producer state cannot be loaded, or if the replica is
+    /// unavailable or changes meanwhile.
     pub async fn attach_remote(
         &self,
         bucket: &Bucket,
@@ -23,8 +25,8 @@ impl Partition {
         Box::pin(self.attach_from(bucket, manifest, manifest.log_start)).await
     }
 
-    /// Continues a follower's log at the end of the remote records (as in KIP-1023), after the leader has responded with
-    /// `OFFSET_MOVED_TO_TIERED_STORAGE`. Not cancellation safe.
+    /// Continues a follower's log at the end of the remote records (as in KIP-1023), after the
+    /// leader has responded with `OFFSET_MOVED_TO_TIERED_STORAGE`. Not cancellation safe.
     ///
     /// # Errors
     /// Fails like [`Self::attach_remote`], or if the current leader has not written a manifest yet.

@@ -84,12 +84,13 @@ impl Partition {
         self.pending_bucket_check(&replica)
     }
 
-    /// Lets a replica in [`unchecked_leaders`](crate::ReplicaContext::unchecked_leaders) lead, after taking over the
-    /// bucket's records if a reset allows that. Not cancellation safe.
+    /// Lets a replica in [`unchecked_leaders`](crate::ReplicaContext::unchecked_leaders) lead,
+    /// after taking over the bucket's records if a reset allows that. Not cancellation safe.
     ///
     /// # Errors
-    /// [`TieringError::BucketConflict`] until the controller has recorded the conflict. Also fails like
-    /// [`Self::attach_remote`]. The caller must retry, or [skip the check](Self::skip_optional_bucket_check).
+    /// [`TieringError::BucketConflict`] until the controller has recorded the conflict. Also fails
+    /// like [`Self::attach_remote`]. The caller must retry, or
+    /// [skip the check](Self::skip_optional_bucket_check).
     pub async fn check_bucket_and_lead(&self, bucket: &Bucket) -> Result<(), TieringError> {
         let version = self.version();
         let loading = Box::pin(self.load_for_comparison(bucket));
@@ -134,7 +135,8 @@ impl Partition {
         self.awaited_bucket_check() == Some(BucketCheck::Required)
     }
 
-    /// Lets the replica lead although the bucket is unavailable, unless its check is required. Returns whether it may.
+    /// Lets the replica lead although the bucket is unavailable, unless its check is required.
+    /// Returns whether it may.
     pub fn skip_optional_bucket_check(&self) -> bool {
         if self.requires_bucket_check() {
             return false;
@@ -156,7 +158,8 @@ impl Partition {
         self.is_behind_bucket.get() && self.is_leader()
     }
 
-    /// Makes the log count as [behind the bucket](Self::is_behind_bucket) until the two are compared.
+    /// Makes the log count as [behind the bucket](Self::is_behind_bucket) until the two are
+    /// compared.
     pub fn assume_behind_bucket(&self) {
         self.is_behind_bucket.set(true);
     }
@@ -164,7 +167,8 @@ impl Partition {
     /// Compares the log of a standalone broker with the bucket, which it only reads.
     ///
     /// # Errors
-    /// [`TieringError::ForeignManifest`] if the bucket is ahead. Also fails if a request does, or the log is unavailable.
+    /// [`TieringError::ForeignManifest`] if the bucket is ahead. Also fails if a request does, or
+    /// the log is unavailable.
     pub async fn compare_with_bucket(&self, bucket: &Bucket) -> Result<(), TieringError> {
         let manifest = self.load_for_comparison(bucket).await?;
         self.check_available()?;
@@ -239,8 +243,9 @@ impl Partition {
         Ok(self.lacks_records_of(manifest, upto) && may_replace)
     }
 
-    /// Checks that a leader of this cluster, in epoch `writer_epoch_max` or earlier, can have written the manifest.
-    /// `upto` is the [unforked end](Self::unforked_end). Returns whether a reset has discarded some of its records.
+    /// Checks that a leader of this cluster, in epoch `writer_epoch_max` or earlier, can have
+    /// written the manifest. `upto` is the [unforked end](Self::unforked_end). Returns whether a
+    /// reset has discarded some of its records.
     pub(crate) fn check_history(
         &self,
         manifest: &Manifest,
@@ -248,7 +253,8 @@ impl Partition {
         writer_epoch_max: i32,
     ) -> Result<bool, TieringError> {
         let last_epoch = manifest.epochs.last().map_or(-1, |(epoch, _)| *epoch);
-        // A log that was restored from a snapshot ends before it if compaction had removed the last batches.
+        // A log that was restored from a snapshot ends before it if compaction had removed the last
+        // batches.
         let is_restored_by = |epoch: i32| {
             manifest.kind == ManifestKind::Snapshot
                 && epoch.saturating_sub(last_epoch) >= LEADER_EPOCH_GAP
@@ -309,7 +315,8 @@ impl Partition {
         let diverges_at = if manifest.kind == ManifestKind::Tiered && !self.topic().config.compact {
             self.common_end_with(manifest, upto)
         } else {
-            // A replica of a compacted log does not know the epochs whose records were removed before it copied them.
+            // A replica of a compacted log does not know the epochs whose records were removed
+            // before it copied them.
             let last_epoch = manifest.epochs.last().map_or(i32::MAX, |(epoch, _)| *epoch);
             let later = self
                 .leader_epochs()
@@ -320,7 +327,8 @@ impl Partition {
         end > upto || diverges_at.max(start) < end
     }
 
-    /// Replaces the log by a snapshot. After an interruption the log ends before the snapshot, so this runs again.
+    /// Replaces the log by a snapshot. After an interruption the log ends before the snapshot, so
+    /// this runs again.
     async fn download_snapshot(
         &self,
         bucket: &Bucket,

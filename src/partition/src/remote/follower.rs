@@ -14,8 +14,8 @@ use crate::Partition;
 /// The longest wait between two reads of the manifest that free nothing, in task intervals.
 const WAIT_INTERVALS_MAX: u32 = 16;
 
-/// The tiering state of a follower. It never writes to the bucket, and reads the manifest only when it has something to
-/// delete.
+/// The tiering state of a follower. It never writes to the bucket, and reads the manifest only when
+/// it has something to delete.
 #[derive(Default)]
 pub struct FollowerTiering {
     next_check: Option<Instant>,
@@ -24,7 +24,8 @@ pub struct FollowerTiering {
 }
 
 impl FollowerTiering {
-    /// Deletes the expired local segments that the latest manifest covers, or follows the deletion of all remote records.
+    /// Deletes the expired local segments that the latest manifest covers, or follows the deletion
+    /// of all remote records.
     ///
     /// # Errors
     /// Fails if a request fails, if the manifest is lost, or if the replica's role changes.
@@ -67,8 +68,8 @@ impl FollowerTiering {
     }
 }
 
-/// Acts on the latest manifest. Neither the recorded manifest nor the topic's configuration justifies a deletion by
-/// itself, because a follower's view of both can be old.
+/// Acts on the latest manifest. Neither the recorded manifest nor the topic's configuration
+/// justifies a deletion by itself, because a follower's view of both can be old.
 async fn follow_manifest(partition: &Partition, bucket: &Bucket) -> Result<(), TieringError> {
     let log = partition.log();
     let version = partition.version();

@@ -21,8 +21,8 @@ use crate::Partition;
 /// sweep's duration. A sweep lists the whole partition, and no upload runs meanwhile.
 const SWEEP_PAUSE_FACTOR: u32 = 10;
 
-/// The tiering state of a leader in one leader epoch. It is the only writer of the partition's manifest, and its steps
-/// run one at a time.
+/// The tiering state of a leader in one leader epoch. It is the only writer of the partition's
+/// manifest, and its steps run one at a time.
 pub struct LeaderTiering {
     partition: Rc<Partition>,
     bucket: Bucket,
@@ -31,7 +31,8 @@ pub struct LeaderTiering {
     writer: Option<ManifestWriter>,
     /// The last writer session, or 0.
     session: u64,
-    /// Whether the recorded manifest has been confirmed in this leader epoch, so that local retention may rely on it.
+    /// Whether the recorded manifest has been confirmed in this leader epoch, so that local
+    /// retention may rely on it.
     is_reconciled: bool,
     /// Whether tiering is disabled and the bucket was found to have no tiered manifest.
     is_purged: bool,
@@ -46,7 +47,8 @@ pub struct LeaderTiering {
 impl LeaderTiering {
     /// Creates the state for the partition's current leader epoch. Does no I/O.
     pub fn new(partition: Rc<Partition>, bucket: Bucket) -> Self {
-        // Sweeps are spread over their interval, so that a restart does not list the whole bucket at once.
+        // Sweeps are spread over their interval, so that a restart does not list the whole bucket
+        // at once.
         let delay_ms = random_u64() % bucket.config().sweep_interval_ms.max(1);
         Self {
             version: partition.version(),
@@ -67,11 +69,12 @@ impl LeaderTiering {
         self.partition.version() == self.version
     }
 
-    /// Does what is due apart from uploads. An idle partition makes no request except for its fence and its sweeps.
-    /// Without `may_write`, only local steps run.
+    /// Does what is due apart from uploads. An idle partition makes no request except for its fence
+    /// and its sweeps. Without `may_write`, only local steps run.
     ///
     /// # Errors
-    /// Fails if a request fails, if the manifest is lost or foreign, or if the replica no longer leads.
+    /// Fails if a request fails, if the manifest is lost or foreign, or if the replica no longer
+    /// leads.
     pub async fn maintain(&mut self, may_write: bool) -> Result<(), TieringError> {
         let partition = Rc::clone(&self.partition);
         partition.check_version(self.version)?;
@@ -118,7 +121,8 @@ impl LeaderTiering {
         self.next_upload().is_some()
     }
 
-    /// Uploads and commits the next segment, if there is one. `producer_expiration_ms` is `producer.id.expiration.ms`.
+    /// Uploads and commits the next segment, if there is one. `producer_expiration_ms` is
+    /// `producer.id.expiration.ms`.
     ///
     /// # Errors
     /// Fails if a request or a read fails, or if the replica no longer leads.
@@ -159,8 +163,9 @@ impl LeaderTiering {
         Ok(())
     }
 
-    /// Returns the offsets from the end of the remote records to the end of a closed segment, if they are stable. The
-    /// start can be inside a local segment, because replicas roll at different offsets.
+    /// Returns the offsets from the end of the remote records to the end of a closed segment, if
+    /// they are stable. The start can be inside a local segment, because replicas roll at different
+    /// offsets.
     fn next_upload(&self) -> Option<(i64, i64)> {
         let partition = &self.partition;
         let writer = self.writer.as_ref().filter(|writer| writer.is_usable())?;
@@ -175,8 +180,8 @@ impl LeaderTiering {
         (is_copying && from >= partition.log_start() && upto <= stable_end).then_some((from, upto))
     }
 
-    /// Returns the writer, after starting a session if necessary. Returns `None` if tiering is disabled and the bucket
-    /// has nothing to delete.
+    /// Returns the writer, after starting a session if necessary. Returns `None` if tiering is
+    /// disabled and the bucket has nothing to delete.
     async fn take_writer(
         &mut self,
         mode: TieringMode,
@@ -214,7 +219,8 @@ impl LeaderTiering {
             session: &mut self.session,
         };
         let result = Box::pin(reconciliation.run(latest)).await;
-        // A bucket that only rejects requests still has what was uploaded, so local retention can go on.
+        // A bucket that only rejects requests still has what was uploaded, so local retention can
+        // go on.
         if !matches!(result, Err(TieringError::Remote(_))) {
             self.is_reconciled = result.is_ok() && mode != TieringMode::Delete;
         }
@@ -222,8 +228,8 @@ impl LeaderTiering {
         result.map(Some)
     }
 
-    /// Deletes the remote segments that are no longer wanted, aborts transactions whose markers were lost, and deletes
-    /// orphaned objects if a sweep is due.
+    /// Deletes the remote segments that are no longer wanted, aborts transactions whose markers
+    /// were lost, and deletes orphaned objects if a sweep is due.
     async fn clean_up(
         &mut self,
         writer: &mut ManifestWriter,
@@ -260,8 +266,8 @@ impl LeaderTiering {
         Ok(())
     }
 
-    /// Returns the log start offset that `retention.ms` and `retention.bytes` call for among the remote segments. Storage
-    /// applies them to a log that is entirely local.
+    /// Returns the log start offset that `retention.ms` and `retention.bytes` call for among the
+    /// remote segments. Storage applies them to a log that is entirely local.
     async fn retained_from(&mut self, manifest: &Manifest) -> Result<i64, TieringError> {
         let partition = &self.partition;
         let tp = self.partition.tp();

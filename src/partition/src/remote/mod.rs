@@ -83,7 +83,8 @@ pub enum TieringError {
         /// The evidence.
         reason: &'static str,
     },
-    /// The manifest is that of a later leader, or of another copy of the cluster. Only the controller can tell which.
+    /// The manifest is that of a later leader, or of another copy of the cluster. Only the
+    /// controller can tell which.
     #[error(
         "the bucket has records up to offset {remote_end} from leader epoch {remote_epoch}, which do not match this log up to offset {log_end} in epoch {leader_epoch}"
     )]
@@ -117,7 +118,8 @@ impl From<ReadError> for TieringError {
     }
 }
 
-/// The remote part of a tiered partition. A follower's totals are those of the last manifest that it read.
+/// The remote part of a tiered partition. A follower's totals are those of the last manifest that
+/// it read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RemoteStats {
     /// The size of the remote segments.
@@ -149,7 +151,8 @@ enum TieringMode {
     Compacted,
 }
 
-/// The leader epoch, role and timeline on which a decision was based. They can change during any request.
+/// The leader epoch, role and timeline on which a decision was based. They can change during any
+/// request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ReplicaVersion {
     leader_epoch: i32,
@@ -164,7 +167,8 @@ impl Partition {
         self.log().remote()
     }
 
-    /// Returns the lowest offset that can be read from the local disk. It is at least the log start offset.
+    /// Returns the lowest offset that can be read from the local disk. It is at least the log start
+    /// offset.
     #[inline]
     pub fn local_log_start(&self) -> i64 {
         self.log().local_log_start()
@@ -217,7 +221,8 @@ impl Partition {
         self.is_remote_conflicted.get()
     }
 
-    /// Closes the active segment of a tiered partition if it is old enough to be uploaded. Does not use the bucket.
+    /// Closes the active segment of a tiered partition if it is old enough to be uploaded. Does not
+    /// use the bucket.
     pub fn roll_for_upload(&self, bucket: &Bucket) {
         if self.tiering_mode() == TieringMode::Copy {
             let roll_ms = if self.is_diskless() {
@@ -231,8 +236,8 @@ impl Partition {
         }
     }
 
-    /// Drops the records that are only remote, if this replica leads and the topic's configuration deletes them. Does not
-    /// use the bucket.
+    /// Drops the records that are only remote, if this replica leads and the topic's configuration
+    /// deletes them. Does not use the bucket.
     ///
     /// # Errors
     /// Fails if the replica is unavailable.
@@ -297,7 +302,8 @@ impl Partition {
         }
     }
 
-    /// Checks that the replica is available and still at `version`. The result holds until the next await.
+    /// Checks that the replica is available and still at `version`. The result holds until the next
+    /// await.
     fn check_version(&self, version: ReplicaVersion) -> Result<(), PartitionError> {
         self.check_available()?;
         if self.version() == version {

@@ -14,8 +14,9 @@ use crate::Partition;
 use crate::producer_state::ProducerStates;
 
 impl Partition {
-    /// Loads the producer state at the end of the manifest, and rebuilds it if its object is missing or corrupt. With
-    /// `is_replica`, it can be rolled back. A snapshot has no producer state.
+    /// Loads the producer state at the end of the manifest, and rebuilds it if its object is
+    /// missing or corrupt. With `is_replica`, it can be rolled back. A snapshot has no producer
+    /// state.
     pub(super) async fn load_producers(
         &self,
         bucket: &Bucket,
@@ -42,7 +43,8 @@ impl Partition {
         Ok(producers)
     }
 
-    /// Computes the encoded producer state of `segment` from its batches and its predecessor's state.
+    /// Computes the encoded producer state of `segment` from its batches and its predecessor's
+    /// state.
     async fn rebuild_producers(
         &self,
         bucket: &Bucket,

@@ -18,8 +18,8 @@ use tailwater_tiered::{
 use super::{ReplicaVersion, TieringError, summary_of};
 use crate::Partition;
 
-/// Returns the offset below which two logs are identical, given their leader epochs and end offsets: the end of the
-/// latest epoch that both have (KIP-279). Returns 0 if there is none.
+/// Returns the offset below which two logs are identical, given their leader epochs and end
+/// offsets: the end of the latest epoch that both have (KIP-279). Returns 0 if there is none.
 pub(super) fn common_end(
     ours: &[(i32, i64)],
     our_end: i64,
@@ -64,7 +64,8 @@ impl Partition {
         Ok((end > start && manifest.kind == ManifestKind::Tiered).then_some(end))
     }
 
-    /// Fails if the log depends on remote records and the bucket's latest manifest is older than the recorded one.
+    /// Fails if the log depends on remote records and the bucket's latest manifest is older than
+    /// the recorded one.
     pub(super) fn check_manifest_exists(
         &self,
         latest: Option<&Manifest>,
@@ -124,8 +125,8 @@ impl Partition {
     }
 }
 
-/// The start of a leader's session: it fences earlier writers, and makes the manifest a prefix of the log that reaches
-/// the local log start offset.
+/// The start of a leader's session: it fences earlier writers, and makes the manifest a prefix of
+/// the log that reaches the local log start offset.
 pub(super) struct Reconciliation<'a> {
     pub(super) partition: &'a Partition,
     pub(super) bucket: &'a Bucket,
@@ -135,8 +136,8 @@ pub(super) struct Reconciliation<'a> {
 }
 
 impl Reconciliation<'_> {
-    /// Returns the writer of the new session, whose manifest the log has recorded. Writes nothing if the latest manifest
-    /// is lost or foreign.
+    /// Returns the writer of the new session, whose manifest the log has recorded. Writes nothing
+    /// if the latest manifest is lost or foreign.
     pub(super) async fn run(
         self,
         latest: Option<Rc<Manifest>>,
@@ -187,8 +188,9 @@ impl Reconciliation<'_> {
         Ok(writer)
     }
 
-    /// On a standalone broker, durably records a manifest's number before its successor is written. This keeps the bucket
-    /// at most one manifest ahead of the checkpoint, also over repeated crashes.
+    /// On a standalone broker, durably records a manifest's number before its successor is written.
+    /// This keeps the bucket at most one manifest ahead of the checkpoint, also over repeated
+    /// crashes.
     async fn record_number(&self, manifest: u64) -> Result<(), TieringError> {
         let log = self.partition.log();
         if let Some(recorded) = log
@@ -208,7 +210,8 @@ impl Reconciliation<'_> {
         self.partition.replica().is_none()
     }
 
-    /// Returns whether the manifest has records at or above the log start offset that the log does not have.
+    /// Returns whether the manifest has records at or above the log start offset that the log does
+    /// not have.
     fn diverges(&self, manifest: &Manifest, kept_end: Option<i64>) -> bool {
         let start = manifest.log_start.max(self.partition.log_start());
         kept_end.unwrap_or(start).max(start) < manifest.end_offset()
@@ -252,7 +255,8 @@ impl Reconciliation<'_> {
         }
     }
 
-    /// Checks that `latest` has the records that are not local, unless another leader can have deleted them.
+    /// Checks that `latest` has the records that are not local, unless another leader can have
+    /// deleted them.
     fn check_coverage(&self, latest: &Manifest, kept_end: Option<i64>) -> Result<(), TieringError> {
         let log = self.partition.log();
         let expected = log.remote().map_or(0, |summary| summary.manifest);
@@ -264,8 +268,8 @@ impl Reconciliation<'_> {
         }
     }
 
-    /// Resolves the differences between the log and the fenced manifest, whose segments match up to `kept_end`.
-    /// `recorded` is the number of the manifest on which the log has relied so far.
+    /// Resolves the differences between the log and the fenced manifest, whose segments match up to
+    /// `kept_end`. `recorded` is the number of the manifest on which the log has relied so far.
     async fn repair(
         &self,
         writer: &mut ManifestWriter,
@@ -320,8 +324,8 @@ impl Reconciliation<'_> {
             .await
     }
 
-    /// Returns whether all segments were uploaded in sessions after manifest `recorded`, as when tiering was disabled and
-    /// enabled again without this replica.
+    /// Returns whether all segments were uploaded in sessions after manifest `recorded`, as when
+    /// tiering was disabled and enabled again without this replica.
     async fn was_replaced_since(
         &self,
         manifest: &Manifest,

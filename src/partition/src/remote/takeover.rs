@@ -135,7 +135,8 @@ pub async fn take_over(
     failed
 }
 
-/// Records the new marks of all `takeovers` in one request, and returns the partitions that still do not serve.
+/// Records the new marks of all `takeovers` in one request, and returns the partitions that still
+/// do not serve.
 async fn mark_and_serve(
     marks: &dyn MarkStore,
     takeovers: Vec<UnmarkedTakeover<'_>>,
@@ -353,8 +354,8 @@ impl<'a> Takeover<'a> {
 }
 
 impl Partition {
-    /// Appends the output of a [`JournalReader`] to a log that has [attached](Self::attach_remote) the same manifest.
-    /// Works in any role. Not cancellation safe.
+    /// Appends the output of a [`JournalReader`] to a log that has [attached](Self::attach_remote)
+    /// the same manifest. Works in any role. Not cancellation safe.
     ///
     /// # Errors
     /// Fails if the partition is unavailable, or if storage rejects a batch.
@@ -411,7 +412,8 @@ impl Partition {
         journal: &Journal,
     ) -> Result<(), TieringError> {
         let recorded = self.remote_summary().map_or(0, |summary| summary.manifest);
-        // The summary is durable only after a checkpoint, but any record shows that there was a manifest.
+        // The summary is durable only after a checkpoint, but any record shows that there was a
+        // manifest.
         let expected = recorded.max((self.log_end() > 0).into());
         if latest.map_or(0, |manifest| manifest.number) < expected
             && !self.topic().config.unclean_leader_election

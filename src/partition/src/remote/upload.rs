@@ -14,13 +14,13 @@ use crate::{Partition, PartitionError};
 const READ_BYTES: usize = 2 << 20;
 
 impl Partition {
-    /// Uploads the batches in `from..upto`, which must be below the last stable offset, and returns the segment for the
-    /// caller to commit. If `from` is inside a batch, the segment starts with that batch. A segment of a snapshot has no
-    /// producer state.
+    /// Uploads the batches in `from..upto`, which must be below the last stable offset, and returns
+    /// the segment for the caller to commit. If `from` is inside a batch, the segment starts with
+    /// that batch. A segment of a snapshot has no producer state.
     ///
     /// # Errors
-    /// Fails if a request fails, the records are deleted or corrupt, or the replica's role changes. The next sweep removes
-    /// what was uploaded.
+    /// Fails if a request fails, the records are deleted or corrupt, or the replica's role changes.
+    /// The next sweep removes what was uploaded.
     pub async fn upload_range(
         &self,
         writer: &ManifestWriter,
@@ -105,8 +105,8 @@ impl Partition {
         Ok(upload.finish(upto, newest_ms, aborted, producers).await?)
     }
 
-    /// Loads the producer state of the last remote segment. A state that cannot be rebuilt must not stop uploads for good,
-    /// so it is treated as if its producers had expired.
+    /// Loads the producer state of the last remote segment. A state that cannot be rebuilt must not
+    /// stop uploads for good, so it is treated as if its producers had expired.
     async fn producers_at_remote_end(
         &self,
         writer: &ManifestWriter,

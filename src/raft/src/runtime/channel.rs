@@ -136,7 +136,8 @@ struct Watched<T> {
     changed: Notify,
 }
 
-/// The part that all senders of a watched value share. Every other reference to the value is a receiver.
+/// The part that all senders of a watched value share. Every other reference to the value is a
+/// receiver.
 struct WatchInput<T> {
     watched: Rc<Watched<T>>,
 }

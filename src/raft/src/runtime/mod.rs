@@ -1,4 +1,5 @@
-//! openraft's runtime on the current shard, so that it uses no thread, clock or random generator of its own.
+//! openraft's runtime on the current shard, so that it uses no thread, clock or random generator of
+//! its own.
 
 mod channel;
 mod clock;
@@ -186,11 +187,13 @@ impl<T> Drop for JoinHandle<T> {
 }
 
 thread_local! {
-    /// Tells the [`Timeout`] that is being polled that its future is waiting in [`without_timeout`].
+    /// Tells the [`Timeout`] that is being polled that its future is waiting in
+    /// [`without_timeout`].
     static IGNORES_DEADLINE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `future`, which must limit its own duration, without the timeout that openraft has put around the caller.
+/// Runs `future`, which must limit its own duration, without the timeout that openraft has put
+/// around the caller.
 pub(crate) async fn without_timeout<F: Future>(future: F) -> F::Output {
     let mut future = pin!(future);
     std::future::poll_fn(|cx| {

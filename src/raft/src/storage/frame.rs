@@ -1,5 +1,5 @@
-//! Frames, the unit of all writes: a `u32` length, a CRC-32C of the length and the payload, the payload, and zeros up to
-//! the end of a block.
+//! Frames, the unit of all writes: a `u32` length, a CRC-32C of the length and the payload, the
+//! payload, and zeros up to the end of a block.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -50,7 +50,8 @@ struct Header {
     vote: Option<Vote>,
     /// The end of the last frame.
     end: u64,
-    /// A checksum over all frames, which detects a valid frame that was left by an earlier torn write.
+    /// A checksum over all frames, which detects a valid frame that was left by an earlier torn
+    /// write.
     frames_checksum: u32,
 }
 
@@ -168,7 +169,8 @@ impl LogFile {
         self.header.vote
     }
 
-    /// Durably appends `records`, which may be empty, and sets the vote. Does no I/O if neither changes the file.
+    /// Durably appends `records`, which may be empty, and sets the vote. Does no I/O if neither
+    /// changes the file.
     pub(super) async fn append(&mut self, records: &[u8], vote: Option<Vote>) -> io::Result<()> {
         let leader_of = |vote: Option<Vote>| vote.map(|vote| vote.leader_id);
         if records.is_empty() && leader_of(vote) == leader_of(self.header.vote) {
@@ -190,7 +192,8 @@ impl LogFile {
         self.file.sync(IoClass::Wal).await
     }
 
-    /// Replaces the file with one that holds `frames`. Returns false, and keeps the file, if the disk is full.
+    /// Replaces the file with one that holds `frames`. Returns false, and keeps the file, if the
+    /// disk is full.
     pub(super) async fn rewrite(
         &mut self,
         frames: impl Iterator<Item = Vec<u8>>,
@@ -211,7 +214,8 @@ impl LogFile {
         }
     }
 
-    /// Allocates space ahead once half of the reserve is used. A failure matters only when a write fails too.
+    /// Allocates space ahead once half of the reserve is used. A failure matters only when a write
+    /// fails too.
     pub(super) async fn reserve(&mut self) {
         if self.header.end + RESERVE_BYTES / 2 > self.reserved {
             self.reserved = self.header.end + RESERVE_BYTES;

@@ -133,7 +133,8 @@ impl Log {
     }
 }
 
-/// The changes that the writer has not started on. Every caller waits for its change, which limits their number.
+/// The changes that the writer has not started on. Every caller waits for its change, which limits
+/// their number.
 #[derive(Default)]
 struct Pending {
     records: Writer,
@@ -203,8 +204,8 @@ impl LogStore {
         let writer = spawn("raft log", write_changes(store.0.clone(), file));
         store.0.writer.set(Some(writer));
 
-        // If the log does not lead up to the snapshot, a crash interrupted the snapshot's installation. Finish it by
-        // dropping all entries.
+        // If the log does not lead up to the snapshot, a crash interrupted the snapshot's
+        // installation. Finish it by dropping all entries.
         if let Some(end) = snapshot_end
             && !is_log_connected
         {
@@ -234,8 +235,9 @@ impl LogStore {
         since.map_or(Duration::ZERO, Instant::elapsed)
     }
 
-    /// Returns whether the last election may still be waiting for a disk: this member is syncing its vote, or did so
-    /// within twice the time that the sync took. The other voters' disks are probably as slow.
+    /// Returns whether the last election may still be waiting for a disk: this member is syncing
+    /// its vote, or did so within twice the time that the sync took. The other voters' disks are
+    /// probably as slow.
     pub(crate) fn is_election_in_progress(&self) -> bool {
         now() < self.0.election_until.get()
     }
@@ -272,8 +274,8 @@ impl LogStore {
     }
 }
 
-/// Writes batches of changes until the log is closed. After a failure the file's state is unknown, so every later change
-/// fails too.
+/// Writes batches of changes until the log is closed. After a failure the file's state is unknown,
+/// so every later change fails too.
 async fn write_changes(shared: Rc<Shared>, mut file: LogFile) {
     let mut result = Ok(());
     loop {

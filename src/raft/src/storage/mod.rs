@@ -1,6 +1,7 @@
 //! A member's two files: `log`, with its identity, vote and entries, and `snapshot`.
 //!
-//! Because the identity is in the same file as the vote and the entries, a node cannot lose those and keep its identity.
+//! Because the identity is in the same file as the vote and the entries, a node cannot lose those
+//! and keep its identity.
 
 mod frame;
 mod log_file;

@@ -20,7 +20,8 @@ use crate::types::{LogId, Snapshot, SnapshotMeta};
 const VERSION: u16 = 1;
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The latest durable snapshot. It is also kept in memory, where all transfers to other members share it.
+/// The latest durable snapshot. It is also kept in memory, where all transfers to other members
+/// share it.
 pub(crate) struct SnapshotStore {
     dir: PathBuf,
     latest: RefCell<Option<Snapshot>>,

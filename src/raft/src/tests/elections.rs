@@ -119,7 +119,8 @@ fn resigning_hands_over_without_an_election_timeout() {
     });
 }
 
-/// Returns whether a voter that lacks a committed entry is elected with the help of one that lost its disk.
+/// Returns whether a voter that lacks a committed entry is elected with the help of one that lost
+/// its disk.
 async fn stale_voter_is_elected(q: Quorum) -> bool {
     let leader = q.form(3).await;
     let [stale, wiped] = others(leader);

@@ -1,10 +1,10 @@
-//! The gzip codec (RFC 1952). Memory use is independent of the input: a 16 KiB output chunk plus deflate's 32 KiB
-//! window and tables.
+//! The gzip codec (RFC 1952). Memory use is independent of the input: a 16 KiB output chunk plus
+//! deflate's 32 KiB window and tables.
 //!
-//! This module parses the gzip member framing itself and uses the library only for deflate, because clients disagree
-//! about the framing: librdkafka reads only the first member, Java ignores trailing bytes, and Go rejects them. A
-//! producer must therefore send exactly one member and nothing else. Batches already in a log may contain several
-//! members.
+//! This module parses the gzip member framing itself and uses the library only for deflate, because
+//! clients disagree about the framing: librdkafka reads only the first member, Java ignores
+//! trailing bytes, and Go rejects them. A producer must therefore send exactly one member and
+//! nothing else. Batches already in a log may contain several members.
 
 use std::io::Write as _;
 
@@ -16,7 +16,8 @@ use crate::crc::crc32_ieee_append;
 use crate::error::RecordError;
 use crate::workspace::Decoding;
 
-/// The size of an output chunk. Callers can yield only between chunks, and this is the slowest codec.
+/// The size of an output chunk. Callers can yield only between chunks, and this is the slowest
+/// codec.
 const CHUNK_BYTES: usize = 16 << 10;
 
 const MAGIC: [u8; 2] = [0x1f, 0x8b];

@@ -1,13 +1,14 @@
-//! The LZ4 frame format, version 1, as written by the Java, librdkafka and Go clients. The encoder matches Java's: one
-//! frame of independent 64 KiB blocks without checksums.
+//! The LZ4 frame format, version 1, as written by the Java, librdkafka and Go clients. The encoder
+//! matches Java's: one frame of independent 64 KiB blocks without checksums.
 //!
-//! The Java client reads only one frame of independent blocks and stops at the first empty block, so producers may send
-//! nothing else. For batches already in a log, linked blocks, additional frames and skippable frames are also accepted.
+//! The Java client reads only one frame of independent blocks and stops at the first empty block,
+//! so producers may send nothing else. For batches already in a log, linked blocks, additional
+//! frames and skippable frames are also accepted.
 //!
-//! This module parses frames itself and uses the library only for blocks, because the library's frame decoder always
-//! allocates the maximum block size (4 MiB for a 100-byte batch) and ignores truncation. Memory use is one block's
-//! output, limited to 255 times its input and to the frame's block size (at most 4 MiB), plus 64 KiB of history for
-//! linked blocks.
+//! This module parses frames itself and uses the library only for blocks, because the library's
+//! frame decoder always allocates the maximum block size (4 MiB for a 100-byte batch) and ignores
+//! truncation. Memory use is one block's output, limited to 255 times its input and to the frame's
+//! block size (at most 4 MiB), plus 64 KiB of history for linked blocks.
 
 use std::hash::Hasher as _;
 
@@ -234,7 +235,8 @@ impl Frame {
     }
 }
 
-/// Reads the block whose length field is `length_field`. A compressed block is decompressed into `out`.
+/// Reads the block whose length field is `length_field`. A compressed block is decompressed into
+/// `out`.
 fn read_block<'a>(
     frame: &mut Frame,
     length_field: u32,

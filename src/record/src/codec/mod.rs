@@ -1,7 +1,8 @@
 //! The five compression codecs, behind one memory-limited reader and one writer.
 //!
-//! A [`Decompressor`] yields chunks from borrowed buffers, at most [`Limits::decompressed_bytes_max`] bytes in total.
-//! Allocation sizes never rely on lengths declared in the input; each codec's module documents its memory limit.
+//! A [`Decompressor`] yields chunks from borrowed buffers, at most
+//! [`Limits::decompressed_bytes_max`] bytes in total. Allocation sizes never rely on lengths
+//! declared in the input; each codec's module documents its memory limit.
 
 mod gzip;
 mod lz4;
@@ -117,9 +118,10 @@ impl Compression {
         Compression { codec, level }
     }
 
-    /// Returns `codec` at a level as defined by `compression.gzip.level` (1 to 9, or -1 for the default),
-    /// `compression.lz4.level` (1 to 17) or `compression.zstd.level` (-131072 to 22). The level is ignored for none and
-    /// snappy. lz4 accepts Kafka's levels but compresses the same at all of them.
+    /// Returns `codec` at a level as defined by `compression.gzip.level` (1 to 9, or -1 for the
+    /// default), `compression.lz4.level` (1 to 17) or `compression.zstd.level` (-131072 to 22). The
+    /// level is ignored for none and snappy. lz4 accepts Kafka's levels but compresses the same at
+    /// all of them.
     ///
     /// # Errors
     /// The level is outside the codec's range.
@@ -157,18 +159,21 @@ impl Compression {
 /// Resource limits for decompressing a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// The maximum decompressed size of all records in a batch. Limits CPU time, and memory for snappy and zstd.
+    /// The maximum decompressed size of all records in a batch. Limits CPU time, and memory for
+    /// snappy and zstd.
     pub decompressed_bytes_max: u64,
-    /// The maximum size of one compressed batch's record in [`crate::RecordStream`], which assembles it in memory.
-    /// Validation does not buffer records, so this limit does not apply to it.
+    /// The maximum size of one compressed batch's record in [`crate::RecordStream`], which
+    /// assembles it in memory. Validation does not buffer records, so this limit does not apply to
+    /// it.
     pub record_bytes_max: usize,
-    /// The base-2 logarithm of the largest allowed zstd window. Window memory is only touched as output fills it.
+    /// The base-2 logarithm of the largest allowed zstd window. Window memory is only touched as
+    /// output fills it.
     pub zstd_window_log_max: u32,
 }
 
 impl Default for Limits {
-    /// Returns limits of 128 MiB per batch and per record, so that every batch that passed validation can be read, and
-    /// a 128 MiB window, which zstd level 22 needs.
+    /// Returns limits of 128 MiB per batch and per record, so that every batch that passed
+    /// validation can be read, and a 128 MiB window, which zstd level 22 needs.
     fn default() -> Limits {
         Limits {
             decompressed_bytes_max: 128 << 20,
@@ -178,16 +183,19 @@ impl Default for Limits {
     }
 }
 
-/// Where a compressed batch came from (a producer or a log), which determines the format variants that are accepted.
+/// Where a compressed batch came from (a producer or a log), which determines the format variants
+/// that are accepted.
 ///
-/// The compression formats allow more than Kafka clients can decode: Java fails on linked lz4 blocks, and librdkafka on
-/// a second gzip member. `testdata/codec-variants.txt` lists which client reads which variant.
+/// The compression formats allow more than Kafka clients can decode: Java fails on linked lz4
+/// blocks, and librdkafka on a second gzip member. `testdata/codec-variants.txt` lists which client
+/// reads which variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// The batch comes from a produce request. Only format variants that every client can read are accepted.
+    /// The batch comes from a produce request. Only format variants that every client can read are
+    /// accepted.
     Producer,
-    /// The batch comes from a log. Every valid format variant is accepted, because the batch has already been
-    /// acknowledged.
+    /// The batch comes from a log. Every valid format variant is accepted, because the batch has
+    /// already been acknowledged.
     Log,
 }
 
@@ -195,7 +203,8 @@ pub enum Origin {
 /// millions of pauses.
 const STEP_BYTES_MIN: u64 = 16 << 10;
 
-/// Returns the first `len` bytes of `buffer`, growing it if needed. Another codec may have left the buffer larger.
+/// Returns the first `len` bytes of `buffer`, growing it if needed. Another codec may have left the
+/// buffer larger.
 fn chunk_buffer(buffer: &mut Vec<u8>, len: usize) -> &mut [u8] {
     if buffer.len() < len {
         buffer.resize(len, 0);
@@ -203,8 +212,8 @@ fn chunk_buffer(buffer: &mut Vec<u8>, len: usize) -> &mut [u8] {
     buffer.get_mut(..len).expect("the buffer was just resized")
 }
 
-/// A codec-specific decoder. `advance` decompresses the next chunk and returns its length, or 0 at the end; `chunk`
-/// borrows that chunk.
+/// A codec-specific decoder. `advance` decompresses the next chunk and returns its length, or 0 at
+/// the end; `chunk` borrows that chunk.
 enum Source<'a> {
     Plain(&'a [u8]),
     Gzip(Box<gzip::GzipSource<'a>>),
@@ -259,7 +268,8 @@ impl<'a> Decompressor<'a> {
             Codec::Zstd => Source::Zstd(zstd::ZstdSource::new(payload, limits, decoding)?),
         };
 
-        // An uncompressed payload is a single chunk, whose size is limited by the frame it arrived in.
+        // An uncompressed payload is a single chunk, whose size is limited by the frame it arrived
+        // in.
         let len = if codec == Codec::None {
             payload.len()
         } else {
@@ -275,8 +285,8 @@ impl<'a> Decompressor<'a> {
         })
     }
 
-    /// Returns the decompressed bytes not yet consumed, decompressing the next chunk if there are none. The result is
-    /// empty only at the end of the input.
+    /// Returns the decompressed bytes not yet consumed, decompressing the next chunk if there are
+    /// none. The result is empty only at the end of the input.
     ///
     /// # Errors
     /// `Decompress` for invalid input; `DecompressedTooLarge` if the output exceeds the limit.
@@ -288,7 +298,8 @@ impl<'a> Decompressor<'a> {
         Ok(self.buffered())
     }
 
-    /// Decompresses the next chunk. Never inlined, because every call site would get a copy of all four codecs.
+    /// Decompresses the next chunk. Never inlined, because every call site would get a copy of all
+    /// four codecs.
     #[inline(never)]
     fn next_chunk(&mut self) -> Result<(), RecordError> {
         let left = self.bytes_max - self.produced;
@@ -314,7 +325,8 @@ impl<'a> Decompressor<'a> {
         Ok(())
     }
 
-    /// Returns the bytes that [`Decompressor::fill`] has decompressed and that are not yet consumed.
+    /// Returns the bytes that [`Decompressor::fill`] has decompressed and that are not yet
+    /// consumed.
     pub(crate) fn buffered(&self) -> &[u8] {
         let chunk = match &self.source {
             Source::Plain(payload) => payload,
@@ -424,7 +436,8 @@ impl<'a> Compressor<'a> {
         }
     }
 
-    /// Returns the current length of the output buffer, excluding bytes still buffered inside the codec.
+    /// Returns the current length of the output buffer, excluding bytes still buffered inside the
+    /// codec.
     pub(crate) fn out_len(&self) -> usize {
         match self {
             Compressor::Plain(out) => out.len(),
@@ -446,7 +459,8 @@ impl<'a> Compressor<'a> {
     }
 }
 
-/// Calls `block` for each complete block of `N` bytes and keeps the remainder in `pending` for the next call.
+/// Calls `block` for each complete block of `N` bytes and keeps the remainder in `pending` for the
+/// next call.
 fn in_blocks<const N: usize>(
     pending: &mut Vec<u8>,
     mut bytes: &[u8],

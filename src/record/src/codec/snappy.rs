@@ -1,11 +1,12 @@
-//! The snappy codec. Decodes both the framing of Java's `SnappyOutputStream` (a 16-byte header, then length-prefixed
-//! blocks) and the unframed blocks that librdkafka writes. Encodes with Java's framing.
+//! The snappy codec. Decodes both the framing of Java's `SnappyOutputStream` (a 16-byte header,
+//! then length-prefixed blocks) and the unframed blocks that librdkafka writes. Encodes with Java's
+//! framing.
 //!
-//! librdkafka cannot read a second header between blocks, and aiokafka cannot read other header versions, so both are
-//! rejected from producers but accepted in batches already in a log.
+//! librdkafka cannot read a second header between blocks, and aiokafka cannot read other header
+//! versions, so both are rejected from producers but accepted in batches already in a log.
 //!
-//! Memory use is one block's output. A block's declared output length is trusted only up to snappy's maximum expansion:
-//! 64 bytes from a 3-byte element.
+//! Memory use is one block's output. A block's declared output length is trusted only up to
+//! snappy's maximum expansion: 64 bytes from a 3-byte element.
 
 use super::{Codec, Origin};
 use crate::error::RecordError;
@@ -62,8 +63,9 @@ impl<'a> SnappySource<'a> {
         })
     }
 
-    /// Decompresses the next block and returns its length. `bytes_max` is the remaining output limit; for a block that
-    /// declares more, the declared length is returned without decompressing.
+    /// Decompresses the next block and returns its length. `bytes_max` is the remaining output
+    /// limit; for a block that declares more, the declared length is returned without
+    /// decompressing.
     pub(super) fn advance(&mut self, bytes_max: u64) -> Result<usize, RecordError> {
         while !self.rest.is_empty() {
             let block = self.take_block()?;
@@ -95,7 +97,8 @@ impl<'a> SnappySource<'a> {
         if !self.framed {
             return Ok(std::mem::take(&mut self.rest));
         }
-        // Concatenated streams contain a second header, which would otherwise parse as a negative block length.
+        // Concatenated streams contain a second header, which would otherwise parse as a negative
+        // block length.
         if self.origin == Origin::Log
             && let Some((header, rest)) = self.rest.split_first_chunk::<16>()
             && header.first_chunk::<MAGIC_BYTES>() == HEADER.first_chunk()

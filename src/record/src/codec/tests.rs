@@ -153,7 +153,8 @@ fn truncated_input_fails_or_yields_short_output() {
         let compressed = compressed(Compression::of(codec), &bytes);
         let ends = (1..100).chain(compressed.len() - 100..compressed.len());
         for end in ends {
-            // Snappy has no end marker, so truncation between blocks is only detected by the record count.
+            // Snappy has no end marker, so truncation between blocks is only detected by the record
+            // count.
             let Ok(short) = decompressed(codec, &compressed[..end]) else {
                 continue;
             };

@@ -1,5 +1,5 @@
-//! Tests every codec format variant in `testdata/codec-variants.txt`: each variant accepted from producers must be
-//! readable by every client, and variants already in a log must stay readable.
+//! Tests every codec format variant in `testdata/codec-variants.txt`: each variant accepted from
+//! producers must be readable by every client, and variants already in a log must stay readable.
 
 use super::{Codec, Decompressor, Limits, Origin};
 use crate::builder::{BatchBuilder, NewRecord};

@@ -1,5 +1,6 @@
-//! The zstd codec. Memory use is a 64 KiB output chunk, a context of about 160 KiB and the frame's window. Windows
-//! larger than [`Limits::zstd_window_log_max`] are rejected, and window pages are only touched as output fills them.
+//! The zstd codec. Memory use is a 64 KiB output chunk, a context of about 160 KiB and the frame's
+//! window. Windows larger than [`Limits::zstd_window_log_max`] are rejected, and window pages are
+//! only touched as output fills them.
 
 use zstd::zstd_safe::{
     self, CCtx, CParameter, DCtx, DParameter, InBuffer, OutBuffer, ResetDirective, get_error_name,
@@ -81,8 +82,8 @@ impl<'a> ZstdSource<'a> {
     }
 }
 
-/// Returns whether `frame` has the magic number of zstd 0.1 to 0.7. Any crate in the build can enable the decoders for
-/// those formats, which ignore the window limit.
+/// Returns whether `frame` has the magic number of zstd 0.1 to 0.7. Any crate in the build can
+/// enable the decoders for those formats, which ignore the window limit.
 fn is_legacy_frame(frame: &[u8]) -> bool {
     matches!(
         frame,

@@ -272,7 +272,8 @@ fn offset_deltas_count_from_0() {
         let good = batch().compression(Compression::of(codec)).build();
         assert!(check(&good).is_ok());
     }
-    // Fields: length, attributes, timestamp delta 0, offset delta 1 (zigzag 2), null key, null value, no headers.
+    // Fields: length, attributes, timestamp delta 0, offset delta 1 (zigzag 2), null key, null
+    // value, no headers.
     let bytes = with_records(&[12, 0, 0, 2, 1, 1, 0]);
     assert_eq!(
         check(&bytes),

@@ -109,8 +109,9 @@ pub struct Decoded {
 
 /// A blocking registry client. Clones share connections and a bounded cache.
 ///
-/// Every method that sends a request fails with [`RegistryError::Unreachable`], [`RegistryError::Rejected`] or
-/// [`RegistryError::InvalidResponse`]. Redirects are not followed, so credentials reach no other server.
+/// Every method that sends a request fails with [`RegistryError::Unreachable`],
+/// [`RegistryError::Rejected`] or [`RegistryError::InvalidResponse`]. Redirects are not followed,
+/// so credentials reach no other server.
 #[derive(Debug, Clone)]
 pub struct RegistryClient {
     rest: RestClient,
@@ -121,7 +122,8 @@ pub struct RegistryClient {
 }
 
 impl RegistryClient {
-    /// Creates a client without connecting. HTTPS trusts the certificates in `trust`, or else the system's CAs.
+    /// Creates a client without connecting. HTTPS trusts the certificates in `trust`, or else the
+    /// system's CAs.
     ///
     /// # Errors
     /// The URL or the truststore is invalid.
@@ -191,7 +193,8 @@ impl RegistryClient {
         }
     }
 
-    /// Returns why a schema could not be registered under the subject's compatibility level, or nothing if it could.
+    /// Returns why a schema could not be registered under the subject's compatibility level, or
+    /// nothing if it could.
     pub fn check(&self, subject: &str, source: &SchemaSource) -> Result<Vec<String>> {
         #[derive(Deserialize)]
         struct Response {
@@ -212,8 +215,8 @@ impl RegistryClient {
         Ok(response.messages)
     }
 
-    /// Deletes one version or a whole subject, and returns the deleted versions. A permanent deletion must follow a
-    /// soft one.
+    /// Deletes one version or a whole subject, and returns the deleted versions. A permanent
+    /// deletion must follow a soft one.
     pub fn delete(&self, subject: &str, version: Option<i32>, permanent: bool) -> Result<Vec<i32>> {
         let subject = escape(subject);
         let Some(version) = version else {
@@ -252,7 +255,8 @@ impl RegistryClient {
         self.call(Method::GET, &format!("/schemas/ids/{id}"), String::new())
     }
 
-    /// Returns the parsed schema with this id. Failures are cached too, because any record may look as if it had an id.
+    /// Returns the parsed schema with this id. Failures are cached too, because any record may look
+    /// as if it had an id.
     pub fn schema(&self, id: i32) -> Result<RegisteredSchema> {
         if let Some(cached) = self.by_id.get(&id, Instant::now()) {
             return cached;
@@ -267,7 +271,8 @@ impl RegistryClient {
         loaded
     }
 
-    /// Returns whether a version of the subject has the schema with this id. A deletion may go unnoticed for ten seconds.
+    /// Returns whether a version of the subject has the schema with this id. A deletion may go
+    /// unnoticed for ten seconds.
     pub fn has_schema(&self, subject: &str, id: i32) -> Result<bool> {
         let key = (subject.to_owned(), id);
         if self.uses.get(&key, Instant::now()).is_some() {
@@ -300,8 +305,8 @@ impl RegistryClient {
         self.schema(id)
     }
 
-    /// Converts a key or value to JSON, given its [`schema_id_header`](crate::schema_id_header) if it has one. Returns
-    /// `None` if it has no schema id.
+    /// Converts a key or value to JSON, given its [`schema_id_header`](crate::schema_id_header) if
+    /// it has one. Returns `None` if it has no schema id.
     pub fn decode(&self, bytes: &[u8], header: Option<&[u8]>) -> Result<Option<Decoded>> {
         let Some((id, payload)) = split_schema_id(bytes, header) else {
             return Ok(None);

@@ -1,4 +1,5 @@
-//! Avro, Protobuf and JSON schemas behind one type, Confluent's wire format, and a schema registry client.
+//! Avro, Protobuf and JSON schemas behind one type, Confluent's wire format, and a schema registry
+//! client.
 //!
 //! ```
 //! use tailwater_schema::{CompatibilityLevel, Schema, SchemaType};

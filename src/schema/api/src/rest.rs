@@ -1,4 +1,5 @@
-//! The HTTP transport of the clients for the schema registry and for services with the same error format.
+//! The HTTP transport of the clients for the schema registry and for services with the same error
+//! format.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -27,7 +28,8 @@ pub enum RestError {
     InvalidResponse(String),
 }
 
-/// A blocking client for the paths below one URL. It follows no redirects, so credentials reach no other server.
+/// A blocking client for the paths below one URL. It follows no redirects, so credentials reach no
+/// other server.
 #[derive(Debug, Clone)]
 pub struct RestClient {
     agent: ureq::Agent,
@@ -40,7 +42,8 @@ pub struct RestClient {
 }
 
 impl RestClient {
-    /// Creates a client without connecting. HTTPS trusts the certificates in `trust`, or else the system's CAs.
+    /// Creates a client without connecting. HTTPS trusts the certificates in `trust`, or else the
+    /// system's CAs.
     ///
     /// # Errors
     /// The URL or the truststore is invalid.
@@ -137,7 +140,8 @@ pub fn authorization(credentials: &SaslCredentials) -> Option<Secret> {
     }))
 }
 
-/// Returns whether requests to `url` cannot be read on the network, because it is HTTPS or on loopback.
+/// Returns whether requests to `url` cannot be read on the network, because it is HTTPS or on
+/// loopback.
 pub fn is_confidential(url: &str) -> bool {
     url.parse::<Uri>().is_ok_and(|url| {
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']);

@@ -60,7 +60,8 @@ impl FromStr for SchemaType {
 /// A schema's reference to a version of another subject.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Reference {
-    /// The name that the schema uses: an Avro type's full name, a Protobuf import path, or a JSON Schema URI.
+    /// The name that the schema uses: an Avro type's full name, a Protobuf import path, or a JSON
+    /// Schema URI.
     pub name: String,
     /// The subject of the referenced schema.
     pub subject: String,
@@ -142,7 +143,8 @@ impl Schema {
         }
     }
 
-    /// Returns an estimate of the schema's memory, for a cache. `text_bytes` includes the texts of its dependencies.
+    /// Returns an estimate of the schema's memory, for a cache. `text_bytes` includes the texts of
+    /// its dependencies.
     pub fn memory_bytes(&self, text_bytes: usize) -> usize {
         let compiled = match self {
             Self::Json(schema) => schema.memory_bytes(),
@@ -160,7 +162,8 @@ impl Schema {
         }
     }
 
-    /// Returns the text that a registry stores. Two schemas are the same if this and their references are equal.
+    /// Returns the text that a registry stores. Two schemas are the same if this and their
+    /// references are equal.
     pub fn canonical(&self) -> &str {
         match self {
             Self::Avro(schema) => schema.canonical(),
@@ -231,8 +234,8 @@ impl Schema {
         }
     }
 
-    /// Converts a payload to the JSON that its format specifies: Avro's unions are tagged, and Protobuf's fields have
-    /// their JSON names.
+    /// Converts a payload to the JSON that its format specifies: Avro's unions are tagged, and
+    /// Protobuf's fields have their JSON names.
     ///
     /// # Errors
     /// The payload is malformed, or exceeds a limit.
@@ -243,7 +246,8 @@ impl Schema {
         }
     }
 
-    /// Converts a payload to JSON with Avro's logical types applied, which [`Schema::encode`] does not accept.
+    /// Converts a payload to JSON with Avro's logical types applied, which [`Schema::encode`] does
+    /// not accept.
     ///
     /// # Errors
     /// The payload is malformed, or exceeds a limit.
@@ -254,7 +258,8 @@ impl Schema {
         }
     }
 
-    /// Returns the type of the JSON from [`Schema::decode_logical`]. For Protobuf, `payload` selects the message.
+    /// Returns the type of the JSON from [`Schema::decode_logical`]. For Protobuf, `payload`
+    /// selects the message.
     pub fn value_type(&self, payload: Option<&[u8]>) -> ValueType {
         match self {
             Self::Avro(schema) => schema.value_type(),

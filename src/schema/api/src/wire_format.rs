@@ -1,4 +1,5 @@
-//! Confluent's wire format: a zero byte and the schema id in four big-endian bytes, before the payload or in a header.
+//! Confluent's wire format: a zero byte and the schema id in four big-endian bytes, before the
+//! payload or in a header.
 
 use std::sync::Arc;
 
@@ -40,8 +41,8 @@ pub fn schema_id_header(is_key: bool) -> &'static str {
     }
 }
 
-/// Returns the schema id and the payload of a key or value, given its [`schema_id_header`] if it has one. In a header,
-/// Protobuf's message indexes follow the id, and are put before the payload.
+/// Returns the schema id and the payload of a key or value, given its [`schema_id_header`] if it
+/// has one. In a header, Protobuf's message indexes follow the id, and are put before the payload.
 pub fn split_schema_id(bytes: &[u8], header: Option<&[u8]>) -> Option<(i32, Vec<u8>)> {
     if let Some((id, message_indexes)) = header.and_then(split_id_prefix) {
         return Some((id, [message_indexes, bytes].concat()));
@@ -55,7 +56,8 @@ fn split_id_prefix(bytes: &[u8]) -> Option<(i32, &[u8])> {
     let (id, rest) = bytes.strip_prefix(&[MAGIC])?.split_first_chunk()?;
     let id = i32::from_be_bytes(*id);
 
-    // Reject 0, which no registry assigns. A small big-endian number would otherwise look like an id.
+    // Reject 0, which no registry assigns. A small big-endian number would otherwise look like an
+    // id.
     (id > 0).then_some((id, rest))
 }
 

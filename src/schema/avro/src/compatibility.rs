@@ -53,7 +53,8 @@ enum Check<'a> {
     Nested(Segment, Pair),
     /// Holds if the reader's union can read the writer's branch with this index.
     WriterBranch(usize, Pair),
-    /// A branch of the reader's union. If it is compatible, so is the union, whatever the other checks say.
+    /// A branch of the reader's union. If it is compatible, so is the union, whatever the other
+    /// checks say.
     ReaderBranch(Pair),
 }
 
@@ -199,7 +200,8 @@ impl<'a> Checker<'a> {
             }
             // The reader needs one branch that fits. The final failure remains only if none does.
             (Kind::Union(branches), _) => {
-                // Skipping other names keeps two unions of many records from comparing the fields of every pair.
+                // Skipping other names keeps two unions of many records from comparing the fields
+                // of every pair.
                 let candidates = branches.iter().filter(|&&branch| {
                     let branch = &self.reader[branch];
                     self.names_match(branch, writer) && kinds_match(&branch.kind, &writer.kind)
@@ -313,7 +315,8 @@ impl<'a> Checker<'a> {
         found
     }
 
-    /// Describes a problem. For a union, it adds why the first branch of the right name and kind does not match.
+    /// Describes a problem. For a union, it adds why the first branch of the right name and kind
+    /// does not match.
     fn explain(&self, path: &[Segment], mut pair: Pair, problem: Problem<'_>) -> Incompatibility {
         let Description {
             kind,
@@ -382,7 +385,8 @@ impl<'a> Checker<'a> {
                 ),
             ),
             Problem::NoDefault(index, Field { name, type_id, .. }) => {
-                // Java reports a type mismatch if the field's type is an enum with a default of its own.
+                // Java reports a type mismatch if the field's type is an enum with a default of its
+                // own.
                 let (kind, suffix) = match &self.reader[*type_id].kind {
                     Kind::Enum(symbols) if symbols.default.is_some() => ("TYPE_MISMATCH", "/type"),
                     _ => ("READER_FIELD_MISSING_DEFAULT_VALUE", ""),

@@ -159,7 +159,8 @@ impl<'a> Decoder<'a> {
         Ok(())
     }
 
-    /// Reads the header of a block of items. A negative count is followed by the block's size in bytes.
+    /// Reads the header of a block of items. A negative count is followed by the block's size in
+    /// bytes.
     fn block_count(&mut self) -> Result<'a, u64> {
         let count = self.long()?;
         if count < 0 {
@@ -278,8 +279,8 @@ fn truncated<'a>() -> RecordError<'a> {
 
 /// Returns the double with the float's shortest decimal digits: 0.1, not 0.10000000149011612.
 pub(crate) fn widen(value: f32) -> f64 {
-    // Check that the digits convert back to the same float. Rounding twice can end on a neighbouring
-    // float, which would change the value when it is encoded again.
+    // Check that the digits convert back to the same float. Rounding twice can end on a
+    // neighbouring float, which would change the value when it is encoded again.
     match format!("{value:e}").parse::<f64>() {
         Ok(shortest) if shortest as f32 == value => shortest,
         _ => value.into(),

@@ -12,8 +12,8 @@ use crate::record_error::{RecordError, Segment, check_depth};
 use crate::types::{Kind, Record, Type, TypeId, TypeTable, quote};
 use crate::{AvroSchema, UnionStyle, check_record_size};
 
-/// Steps that any record may take. Trying the branches of nested unions, and expanding nested defaults, can both take
-/// exponential time without writing anything.
+/// Steps that any record may take. Trying the branches of nested unions, and expanding nested
+/// defaults, can both take exponential time without writing anything.
 const STEPS_BASE: usize = 1 << 20;
 /// Further steps for each byte of JSON text.
 const STEPS_PER_BYTE: usize = 16;
@@ -180,7 +180,8 @@ impl<'a> Encoder<'a> {
             self.spend(1 + name.len() / BYTES_PER_STEP)?;
             match record.positions.get(name) {
                 Some(&position) => values[position] = Some(value),
-                // Java ignores extra members of a default, and the record's sender cannot remove them.
+                // Java ignores extra members of a default, and the record's sender cannot remove
+                // them.
                 None if source == Source::Default => {}
                 None => {
                     return Err(RecordError::invalid(format!(
@@ -207,8 +208,8 @@ impl<'a> Encoder<'a> {
         Ok(())
     }
 
-    /// Encodes a union's value with the first branch that accepts it. If no branch does, returns the error of the
-    /// likeliest branch.
+    /// Encodes a union's value with the first branch that accepts it. If no branch does, returns
+    /// the error of the likeliest branch.
     fn union(
         &mut self,
         branches: &[TypeId],
@@ -291,7 +292,8 @@ impl<'a> Encoder<'a> {
         candidates
     }
 
-    /// Returns the index of the branch that the only member of an object names, and the member's value.
+    /// Returns the index of the branch that the only member of an object names, and the member's
+    /// value.
     fn tagged_branch(&self, branches: &[TypeId], value: &'a Json) -> Option<(usize, &'a Json)> {
         let Json::Object(members) = value else {
             return None;

@@ -1,7 +1,7 @@
 //! Avro schemas: parsing, compatibility, and conversion of records to and from JSON.
 //!
-//! The reference is Apache Avro's Java library, as Confluent's registry uses it. `tests/schemas/avro-oracle` compares
-//! the two on generated schemas.
+//! The reference is Apache Avro's Java library, as Confluent's registry uses it.
+//! `tests/schemas/avro-oracle` compares the two on generated schemas.
 //!
 //! ```
 //! use tailwater_schema_avro::{AvroSchema, UnionStyle};
@@ -39,7 +39,8 @@ use crate::types::{Kind, TypeId, TypeTable};
 /// The JSON form of a union's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnionStyle {
-    /// The bare value, `"a"`. Encoding picks the first branch that holds it best, and also accepts the tagged form.
+    /// The bare value, `"a"`. Encoding picks the first branch that holds it best, and also accepts
+    /// the tagged form.
     Plain,
     /// The Avro specification's JSON encoding, `{"string":"a"}`, in which only `null` is bare.
     Tagged,
@@ -47,8 +48,9 @@ pub enum UnionStyle {
 
 /// A parsed Avro schema, with the types of the schemas that it references.
 ///
-/// In JSON, `bytes` and `fixed` are strings with one character (U+0000 to U+00FF) per byte, a logical type is its
-/// underlying type, and non-finite numbers are `"NaN"`, `"Infinity"` and `"-Infinity"`.
+/// In JSON, `bytes` and `fixed` are strings with one character (U+0000 to U+00FF) per byte, a
+/// logical type is its underlying type, and non-finite numbers are `"NaN"`, `"Infinity"` and
+/// `"-Infinity"`.
 #[derive(Debug)]
 pub struct AvroSchema {
     types: TypeTable,
@@ -61,8 +63,8 @@ pub struct AvroSchema {
 impl AvroSchema {
     /// Parses a schema. `dependencies` has every schema after those that it references.
     ///
-    /// Defaults and logical types are not validated, because a registry may already store such a schema. An invalid
-    /// default fails the encoding of a record that needs it.
+    /// Defaults and logical types are not validated, because a registry may already store such a
+    /// schema. An invalid default fails the encoding of a record that needs it.
     ///
     /// # Errors
     /// The schema or a dependency is invalid, or exceeds a limit.
@@ -92,7 +94,8 @@ impl AvroSchema {
 
         // Printing moves each definition to its type's first use. Check that this has not nested
         // the canonical text too deeply to be parsed again.
-        // A definition moves to its type's first use, which can nest it too deeply to be parsed again.
+        // A definition moves to its type's first use, which can nest it too deeply to be parsed
+        // again.
         if parser.has_forward_references {
             Json::parse(&schema.canonical).map_err(|error| {
                 SchemaError::InvalidSchema(format!("with types defined at first use: {error}"))
@@ -101,7 +104,8 @@ impl AvroSchema {
         Ok(schema)
     }
 
-    /// Checks that each field's default is a value of the field's type, as a registry does for a new schema.
+    /// Checks that each field's default is a value of the field's type, as a registry does for a
+    /// new schema.
     ///
     /// # Errors
     /// A default is invalid, or the check exceeds its work limit.
@@ -109,14 +113,16 @@ impl AvroSchema {
         defaults::check(self)
     }
 
-    /// Returns the text of Java's `Schema.toString()`, with the types of dependencies left as names.
+    /// Returns the text of Java's `Schema.toString()`, with the types of dependencies left as
+    /// names.
     ///
     /// Unlike the Parsing Canonical Form, it keeps documentation, defaults, aliases and properties.
     pub fn canonical(&self) -> &str {
         &self.canonical
     }
 
-    /// Returns the canonical text with aliases, properties, and the members of objects in properties and defaults sorted.
+    /// Returns the canonical text with aliases, properties, and the members of objects in
+    /// properties and defaults sorted.
     pub fn normalized(&self) -> String {
         print::print(self, MemberOrder::Sorted)
             .expect("sorting changes neither the size nor the depth of the canonical text")
@@ -128,10 +134,11 @@ impl AvroSchema {
         matches!(root.kind, Kind::Record(_)).then(|| root.full_name().to_owned())
     }
 
-    /// Returns why this schema cannot read data written with `writer`, by the rules of Java's `SchemaCompatibility`.
+    /// Returns why this schema cannot read data written with `writer`, by the rules of Java's
+    /// `SchemaCompatibility`.
     ///
-    /// Paths point into this schema, except that the index of a union's branch is the writer's. A problem in a named
-    /// type is reported once, at the type's first use.
+    /// Paths point into this schema, except that the index of a union's branch is the writer's. A
+    /// problem in a named type is reported once, at the type's first use.
     ///
     /// # Errors
     /// The comparison exceeds a work limit.
@@ -144,7 +151,8 @@ impl AvroSchema {
     /// A top-level `bytes` value has no length prefix, as in Confluent's serializers.
     ///
     /// # Errors
-    /// The text is not a value of the schema, has a field that the schema lacks, or exceeds a limit.
+    /// The text is not a value of the schema, has a field that the schema lacks, or exceeds a
+    /// limit.
     pub fn encode(&self, json: &str, unions: UnionStyle) -> Result<Vec<u8>, SchemaError> {
         check_record_size(json.len())?;
         encode::encode(self, json, unions)
@@ -159,8 +167,9 @@ impl AvroSchema {
         decode::decode(self, payload, unions, false)
     }
 
-    /// Converts Avro's binary encoding to JSON that can be interpreted without the schema: decimals are numbers, dates
-    /// and timestamps are ISO 8601 strings, other bytes are in Base64, and unions are plain.
+    /// Converts Avro's binary encoding to JSON that can be interpreted without the schema: decimals
+    /// are numbers, dates and timestamps are ISO 8601 strings, other bytes are in Base64, and
+    /// unions are plain.
     ///
     /// # Errors
     /// Fails like [`AvroSchema::decode`], and if a decimal needs more than 128 bits.

@@ -43,7 +43,8 @@ impl LogicalType {
             (Kind::Bytes | Kind::Fixed(_), "decimal") => {
                 let precision = digits(property("precision")?)?;
                 let scale = property("scale").map_or(Some(0), digits)?;
-                // Kafka Connect declares 64 digits by default. Only values that need more than 38 are errors.
+                // Kafka Connect declares 64 digits by default. Only values that need more than 38
+                // are errors.
                 let precision = precision.min(ValueType::PRECISION_MAX);
                 (precision >= scale.max(1)).then_some(Self::Decimal { precision, scale })
             }
@@ -65,7 +66,8 @@ impl LogicalType {
         }
     }
 
-    /// Returns a date or timestamp as a JSON string, or `None` if its year has more than four digits.
+    /// Returns a date or timestamp as a JSON string, or `None` if its year has more than four
+    /// digits.
     pub(crate) fn format_time(self, value: i64) -> Option<String> {
         match self {
             Self::Date => {
@@ -84,7 +86,8 @@ impl LogicalType {
     }
 }
 
-/// Returns a big-endian two's complement decimal as a JSON number, or `None` if it needs more than 128 bits.
+/// Returns a big-endian two's complement decimal as a JSON number, or `None` if it needs more than
+/// 128 bits.
 pub(crate) fn format_decimal(bytes: &[u8], scale: u8) -> Option<String> {
     // Start from the sign extension, and shift each byte in.
     let is_negative = bytes.first().is_some_and(|&byte| byte >= 0x80);

@@ -19,7 +19,8 @@ use crate::types::{
     Enum, Field, Kind, Properties, Record, Type, TypeId, TypeName, TypeTable, quote, split_name,
 };
 
-/// Maximum size of a full name, field name, alias or symbol. It bounds the cost of comparing two of them.
+/// Maximum size of a full name, field name, alias or symbol. It bounds the cost of comparing two of
+/// them.
 const NAME_BYTES_MAX: usize = 1024;
 /// Maximum total size of full names, each of which repeats a namespace that the text has only once.
 const FULL_NAMES_BYTES_MAX: usize = 32 << 20;
@@ -209,7 +210,8 @@ impl Parser {
                 parse_enum(json, &full)?
             }
             "fixed" => parse_fixed(json, &full)?,
-            // A record remains a placeholder while its fields are parsed, so no definition among them equals it.
+            // A record remains a placeholder while its fields are parsed, so no definition among
+            // them equals it.
             _ => Kind::Record(Box::new(Record {
                 is_error: keyword == "error",
                 ..self.parse_record(json, &full, depth)?
@@ -426,7 +428,8 @@ fn check_identifier(name: &str, what: &str) -> Result<()> {
     }
 }
 
-/// Replaces `//` and `/* */` comments, which Java allows, with spaces, so that errors keep their positions.
+/// Replaces `//` and `/* */` comments, which Java allows, with spaces, so that errors keep their
+/// positions.
 fn strip_comments(text: &str) -> Cow<'_, str> {
     if !text.contains('/') {
         return Cow::Borrowed(text);

@@ -234,8 +234,8 @@ impl<'a> Printer<'a> {
 
 /// Returns the shortest way to write a full name inside `enclosing`.
 ///
-/// A name without a namespace gets a leading dot if it would otherwise be read as one in `enclosing`. Java omits the
-/// dot, which changes the schema's meaning.
+/// A name without a namespace gets a leading dot if it would otherwise be read as one in
+/// `enclosing`. Java omits the dot, which changes the schema's meaning.
 fn relative_name(full: &str, enclosing: &str, is_shadowed: bool) -> String {
     let (namespace, simple) = split_name(full);
     let is_keyword = Kind::primitive(simple).is_some()

@@ -1,4 +1,5 @@
-//! The types of a schema, in a flat table so that no chain of references makes `Drop` or `Debug` recurse.
+//! The types of a schema, in a flat table so that no chain of references makes `Drop` or `Debug`
+//! recurse.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -39,8 +40,9 @@ impl TypeTable {
         id
     }
 
-    /// Returns whether two definitions are equal by Java's `Schema.equals`, which ignores documentation and aliases.
-    /// It does not follow named types, so the parser's depth limit bounds the recursion.
+    /// Returns whether two definitions are equal by Java's `Schema.equals`, which ignores
+    /// documentation and aliases. It does not follow named types, so the parser's depth limit
+    /// bounds the recursion.
     pub(crate) fn are_equal(&self, left: &Kind, right: &Kind) -> bool {
         match (left, right) {
             (&Kind::Array(left), &Kind::Array(right)) | (&Kind::Map(left), &Kind::Map(right)) => {
@@ -94,7 +96,8 @@ impl IndexMut<TypeId> for TypeTable {
     }
 }
 
-/// Attributes that Avro's type system does not interpret, including `logicalType`, in the order written.
+/// Attributes that Avro's type system does not interpret, including `logicalType`, in the order
+/// written.
 pub(crate) type Properties = Vec<(String, Json)>;
 
 /// An Avro type.

@@ -7,9 +7,11 @@ use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde::{Serialize, Serializer};
 use serde_json::Number;
 
-/// A JSON value whose objects keep the order in which their members were written, unlike `serde_json::Value`.
+/// A JSON value whose objects keep the order in which their members were written, unlike
+/// `serde_json::Value`.
 ///
-/// A registry returns a schema with its properties in their author's order. `Display` writes compact JSON.
+/// A registry returns a schema with its properties in their author's order. `Display` writes
+/// compact JSON.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Json {
     /// `null`.
@@ -22,7 +24,8 @@ pub enum Json {
     String(String),
     /// An array.
     Array(Vec<Json>),
-    /// An object. Of members with the same name, parsing keeps the first position and the last value.
+    /// An object. Of members with the same name, parsing keeps the first position and the last
+    /// value.
     Object(Vec<(String, Json)>),
 }
 
@@ -30,7 +33,8 @@ impl Json {
     /// Parses JSON text.
     ///
     /// # Errors
-    /// The text is malformed or nested more than 127 levels deep. The error has the line and column.
+    /// The text is malformed or nested more than 127 levels deep. The error has the line and
+    /// column.
     pub fn parse(text: &str) -> Result<Self, serde_json::Error> {
         serde_json::from_str(text)
     }

@@ -1,10 +1,12 @@
 //! The types and limits that the schema formats share.
 //!
-//! Each format is a crate whose schema type has the same methods: `parse`, `canonical`, `normalized`,
-//! `incompatibilities`, `encode` and `decode`. `tailwater-schema` puts them behind one type.
+//! Each format is a crate whose schema type has the same methods: `parse`, `canonical`,
+//! `normalized`, `incompatibilities`, `encode` and `decode`. `tailwater-schema` puts them behind
+//! one type.
 //!
-//! Schemas and records are untrusted. A stack overflow cannot be caught, so every format limits nesting before or
-//! while it recurses, and stays within the 2 MiB stack of a thread in an unoptimized build.
+//! Schemas and records are untrusted. A stack overflow cannot be caught, so every format limits
+//! nesting before or while it recurses, and stays within the 2 MiB stack of a thread in an
+//! unoptimized build.
 
 mod json;
 mod value_type;
@@ -30,7 +32,8 @@ pub const INCOMPATIBILITIES_MAX: usize = 100;
 /// A schema that another one references, directly or indirectly.
 #[derive(Debug, Clone, Copy)]
 pub struct Dependency<'a> {
-    /// The name of the reference: an Avro type's full name, a Protobuf import path, or a JSON Schema URI.
+    /// The name of the reference: an Avro type's full name, a Protobuf import path, or a JSON
+    /// Schema URI.
     pub name: &'a str,
     /// The schema's text, or for Protobuf also a `FileDescriptorProto` in Base64.
     pub text: &'a str,
@@ -75,7 +78,8 @@ pub enum SchemaError {
 /// Checks the sizes of a schema and its dependencies, before any of them is parsed.
 ///
 /// # Errors
-/// [`SchemaError::LimitExceeded`] above [`SCHEMA_BYTES_MAX`], [`DEPENDENCIES_MAX`] or [`DEPENDENCY_BYTES_MAX`].
+/// [`SchemaError::LimitExceeded`] above [`SCHEMA_BYTES_MAX`], [`DEPENDENCIES_MAX`] or
+/// [`DEPENDENCY_BYTES_MAX`].
 pub fn check_sizes(text: &str, dependencies: &[Dependency<'_>]) -> Result<(), SchemaError> {
     let dependency_bytes = dependencies
         .iter()

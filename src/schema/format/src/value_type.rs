@@ -2,10 +2,12 @@
 
 /// Maximum number of types and references on a path from the root.
 const PATH_LENGTH_MAX: usize = 48;
-/// Maximum number of types that are visited. Shared definitions can make the tree exponentially large.
+/// Maximum number of types that are visited. Shared definitions can make the tree exponentially
+/// large.
 const STEPS_MAX: usize = 20_000;
 
-/// The type of the JSON to which records are decoded, as a finite tree. Every value may also be null.
+/// The type of the JSON to which records are decoded, as a finite tree. Every value may also be
+/// null.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum ValueType {
     /// Only null.
@@ -79,7 +81,8 @@ impl ValueType {
     }
 }
 
-/// The state of expanding a schema, which is a graph of types identified by `Id`, into a [`ValueType`].
+/// The state of expanding a schema, which is a graph of types identified by `Id`, into a
+/// [`ValueType`].
 #[derive(Debug)]
 pub struct TypeExpansion<Id> {
     /// The types that are being expanded, outermost first.
@@ -97,7 +100,8 @@ impl<Id> Default for TypeExpansion<Id> {
 }
 
 impl<Id: PartialEq> TypeExpansion<Id> {
-    /// Returns the result of `expand`, or [`ValueType::Any`] if `id` contains itself or a limit is reached.
+    /// Returns the result of `expand`, or [`ValueType::Any`] if `id` contains itself or a limit is
+    /// reached.
     pub fn visit(&mut self, id: Id, expand: impl FnOnce(&mut Self) -> ValueType) -> ValueType {
         self.steps += 1;
         if self.steps > STEPS_MAX || self.path.len() == PATH_LENGTH_MAX || self.path.contains(&id) {

@@ -113,7 +113,8 @@ impl Graph {
         self.nodes.len() == other.nodes.len() && self.nodes.iter().zip(&other.nodes).all(same)
     }
 
-    /// Rejects cycles and long chains of subschemas that do not descend into the record, by a topological sort.
+    /// Rejects cycles and long chains of subschemas that do not descend into the record, by a
+    /// topological sort.
     pub(crate) fn check_chains(&self) -> Result<(), SchemaError> {
         // Count the in-place edges that lead to each node.
         let mut incoming = vec![0_usize; self.nodes.len()];

@@ -1,10 +1,12 @@
 //! JSON Schema: parsing, compatibility, and validation of records.
 //!
-//! Drafts 4, 6, 7, 2019-09 and 2020-12 are supported, and a schema that names none of them is draft 7. A `$ref`
-//! resolves within the schema or to a dependency, and is never fetched. Compatibility follows Confluent's rules.
+//! Drafts 4, 6, 7, 2019-09 and 2020-12 are supported, and a schema that names none of them is
+//! draft 7. A `$ref` resolves within the schema or to a dependency, and is never fetched.
+//! Compatibility follows Confluent's rules.
 //!
-//! The `jsonschema` crate checks each subschema against its meta-schema, and evaluates patterns, formats and bounds.
-//! This crate follows references and applies subschemas itself, so that it can limit the work and the recursion.
+//! The `jsonschema` crate checks each subschema against its meta-schema, and evaluates patterns,
+//! formats and bounds. This crate follows references and applies subschemas itself, so that it can
+//! limit the work and the recursion.
 //!
 //! ```
 //! use tailwater_schema_json::JsonSchema;
@@ -46,12 +48,13 @@ pub struct JsonSchema {
 }
 
 impl JsonSchema {
-    /// Parses a schema. A `$ref` finds a dependency by its name, by its name relative to the schema's `$id`, or by
-    /// the dependency's own `$id`.
+    /// Parses a schema. A `$ref` finds a dependency by its name, by its name relative to the
+    /// schema's `$id`, or by the dependency's own `$id`.
     ///
     /// # Errors
-    /// [`SchemaError::InvalidSchema`] if a text is not a schema, a `$ref` has no target, or references form a cycle
-    /// that never descends into the record. [`SchemaError::LimitExceeded`] if it is too large or too complex.
+    /// [`SchemaError::InvalidSchema`] if a text is not a schema, a `$ref` has no target, or
+    /// references form a cycle that never descends into the record. [`SchemaError::LimitExceeded`]
+    /// if it is too large or too complex.
     pub fn parse(text: &str, dependencies: &[Dependency<'_>]) -> Result<Self, SchemaError> {
         check_sizes(text, dependencies)?;
         let json = parse_document(text, "the schema")?;
@@ -97,7 +100,8 @@ impl JsonSchema {
     /// Returns the reasons why this schema, as the reader, does not accept all records of `writer`.
     ///
     /// # Errors
-    /// [`SchemaError::LimitExceeded`] if the comparison takes too many steps or recurses too deeply.
+    /// [`SchemaError::LimitExceeded`] if the comparison takes too many steps or recurses too
+    /// deeply.
     pub fn incompatibilities(&self, writer: &Self) -> Result<Vec<Incompatibility>, SchemaError> {
         // An unchanged schema is compatible even if it is too complex to compare.
         if self.canonical == writer.canonical && self.graph.has_same_nodes(&writer.graph) {
@@ -106,10 +110,12 @@ impl JsonSchema {
         compatibility::compare(&writer.graph, &self.graph)
     }
 
-    /// Validates a record and removes its insignificant whitespace. Numbers and member order are unchanged.
+    /// Validates a record and removes its insignificant whitespace. Numbers and member order are
+    /// unchanged.
     ///
     /// # Errors
-    /// [`SchemaError::InvalidRecord`], with the path of the first invalid value, or [`SchemaError::LimitExceeded`].
+    /// [`SchemaError::InvalidRecord`], with the path of the first invalid value, or
+    /// [`SchemaError::LimitExceeded`].
     pub fn encode(&self, json: &str) -> Result<Vec<u8>, SchemaError> {
         check_limit(RECORD_SIZE, json.len(), RECORD_BYTES_MAX)?;
         let compact = text::compact(json, "the record's nesting depth")?;
@@ -127,10 +133,12 @@ impl JsonSchema {
         Ok(compact.text.into_bytes())
     }
 
-    /// Returns a payload as compact JSON. Like Confluent's deserializer by default, it does not validate the record.
+    /// Returns a payload as compact JSON. Like Confluent's deserializer by default, it does not
+    /// validate the record.
     ///
     /// # Errors
-    /// [`SchemaError::InvalidRecord`] if the payload is not JSON, or [`SchemaError::LimitExceeded`].
+    /// [`SchemaError::InvalidRecord`] if the payload is not JSON, or
+    /// [`SchemaError::LimitExceeded`].
     pub fn decode(&self, payload: &[u8]) -> Result<String, SchemaError> {
         check_limit(RECORD_SIZE, payload.len(), RECORD_BYTES_MAX)?;
         let json = str::from_utf8(payload).map_err(malformed_record)?;

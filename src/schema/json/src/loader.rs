@@ -26,7 +26,8 @@ use crate::uri;
 const SUBSCHEMAS_MAX: usize = 50_000;
 const URI_BYTES_MAX: usize = 2048;
 const PATTERN_MEMORY_BYTES_MAX: usize = 32 << 20;
-/// Maximum size of the keywords of all subschemas. References to overlapping places count the same text repeatedly.
+/// Maximum size of the keywords of all subschemas. References to overlapping places count the same
+/// text repeatedly.
 const KEYWORD_BYTES_MAX: usize = 16 << 20;
 /// The size that the keywords may have in addition to twice the size of the documents, up to
 /// [`KEYWORD_BYTES_MAX`]. The limit is this tight because parsed JSON can take a hundred times the
@@ -214,7 +215,8 @@ impl<'a> Loader<'a> {
         Ok(Scope { base, draft })
     }
 
-    /// Loads the subschemas in a keyword's value into `found`, and returns the value with `{}` in their place.
+    /// Loads the subschemas in a keyword's value into `found`, and returns the value with `{}` in
+    /// their place.
     fn keyword(
         &mut self,
         keyword: &str,
@@ -412,7 +414,8 @@ impl<'a> Loader<'a> {
         self.subschema(document.pointer(&fragment).ok_or_else(missing)?, &scope)
     }
 
-    /// Returns the subschema of the root schema that has the same dynamic or recursive anchor as `target`.
+    /// Returns the subschema of the root schema that has the same dynamic or recursive anchor as
+    /// `target`.
     fn outermost_anchor(&self, target: NodeId) -> Option<NodeId> {
         let keyword = |id: NodeId, name| self.nodes[id].keywords.get(name);
         let is_recursive_anchor = |id| keyword(id, "$recursiveAnchor") == Some(&Value::Bool(true));
@@ -506,7 +509,8 @@ fn set_subschemas(node: &mut Node, children: &Children<'_>) {
         node.dependent_schemas.entry(name).or_default().push(id);
     }
 
-    // The keywords of arrays. A tuple is `prefixItems` in draft 2020-12, and an array of `items` before.
+    // The keywords of arrays. A tuple is `prefixItems` in draft 2020-12, and an array of `items`
+    // before.
     node.contains = single("contains");
     node.unevaluated_items = single("unevaluatedItems");
     if single("prefixItems").is_some() {

@@ -45,7 +45,8 @@ pub(crate) fn compact(json: &str, depth_name: &'static str) -> Result<Compact, S
     Ok(Compact { text, members })
 }
 
-/// Converts parsed JSON. `Value`'s own parser is avoided because it gives some member names a special meaning.
+/// Converts parsed JSON. `Value`'s own parser is avoided because it gives some member names a
+/// special meaning.
 pub(crate) fn to_value(json: Json) -> Value {
     match json {
         Json::Null => Value::Null,
@@ -71,7 +72,8 @@ pub(crate) fn count_members(value: &Value) -> usize {
     }
 }
 
-/// Returns JSON text that is equal for values that JSON Schema considers equal, such as `1` and `1.0`.
+/// Returns JSON text that is equal for values that JSON Schema considers equal, such as `1` and
+/// `1.0`.
 pub(crate) fn equality_key(value: &Value) -> String {
     fn normalize(value: &mut Value) {
         match value {

@@ -1,4 +1,5 @@
-//! Resolution of URI references (RFC 3986, section 5). It accepts any text, because a dependency's name need not be a URI.
+//! Resolution of URI references (RFC 3986, section 5). It accepts any text, because a dependency's
+//! name need not be a URI.
 
 /// Resolves `reference` against `base`. Neither has a fragment.
 pub(crate) fn join(base: &str, reference: &str) -> String {

@@ -127,7 +127,8 @@ impl Validation<'_> {
         let node = &self.graph.nodes[id];
         self.assertions(node, value)?;
 
-        // Track what is evaluated only if this subschema or an enclosing one has an `unevaluated*` keyword.
+        // Track what is evaluated only if this subschema or an enclosing one has an `unevaluated*`
+        // keyword.
         let needs_positions = outer.is_tracked()
             || node.unevaluated_items.is_some()
             || node.unevaluated_properties.is_some();
@@ -347,7 +348,8 @@ impl Validation<'_> {
         let mut any = node.any_of.is_empty();
         for &id in &node.any_of {
             any |= self.matches(id, value, evaluated)?;
-            // Every matching branch adds evaluated positions, so stop early only if none are tracked.
+            // Every matching branch adds evaluated positions, so stop early only if none are
+            // tracked.
             if any && !evaluated.is_tracked() {
                 break;
             }
@@ -372,7 +374,8 @@ impl Validation<'_> {
         members: &Map<String, Value>,
         evaluated: &mut Evaluated,
     ) -> Outcome {
-        // Scalars come first, so that an alternative with the wrong discriminator fails before it descends.
+        // Scalars come first, so that an alternative with the wrong discriminator fails before it
+        // descends.
         for containers in [false, true] {
             self.steps.spend(members.len() / ELEMENTS_PER_STEP)?;
             for (position, (name, value)) in members.iter().enumerate() {

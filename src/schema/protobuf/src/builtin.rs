@@ -11,7 +11,8 @@ pub(crate) fn well_known(name: &str) -> Option<FileDescriptorProto> {
     Some(file.file_descriptor_proto().clone())
 }
 
-/// Returns the text of a file that Confluent's registry has built in, reduced to what determines the encoding.
+/// Returns the text of a file that Confluent's registry has built in, reduced to what determines
+/// the encoding.
 pub(crate) fn source(name: &str) -> Option<String> {
     let (package, body) = match name {
         CONFLUENT_META => ("confluent", META),

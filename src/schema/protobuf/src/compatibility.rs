@@ -71,7 +71,8 @@ struct Pair {
 struct User {
     /// The position of the dependent pair in [`Comparison::pairs`].
     position: usize,
-    /// The reader's field whose type is the other pair, or `None` if the other pair is a nested message.
+    /// The reader's field whose type is the other pair, or `None` if the other pair is a nested
+    /// message.
     field: Option<FieldDescriptor>,
 }
 
@@ -208,7 +209,8 @@ impl Comparison {
 
         // The reader must not put fields in one oneof that the writer can set together.
         for oneof in reader.oneofs() {
-            // The writer sets at most one of the members only if they are one field, or come from one oneof.
+            // The writer sets at most one of the members only if they are one field, or come from
+            // one oneof.
             let mut independent = 0;
             let mut origins = BTreeSet::new();
             for old in oneof
@@ -243,7 +245,8 @@ impl Comparison {
             return self.report_types("FIELD_KIND_CHANGED", new, old);
         }
 
-        // Compare the types, which for a map are those of its key and its value. Labels matter only for numeric types.
+        // Compare the types, which for a map are those of its key and its value. Labels matter only
+        // for numeric types.
         if new.is_map()
             && let Kind::Message(new_entry) = new.kind()
             && let Kind::Message(old_entry) = old.kind()
@@ -346,7 +349,8 @@ fn declared_oneof(field: &FieldDescriptor) -> Option<OneofDescriptor> {
         .filter(|oneof| !oneof.is_synthetic())
 }
 
-/// Returns the label that is written before a field. Confluent compares labels only if both fields have one.
+/// Returns the label that is written before a field. Confluent compares labels only if both fields
+/// have one.
 fn declared_label(field: &FieldDescriptor) -> Option<&'static str> {
     match field.cardinality() {
         Cardinality::Repeated => Some("repeated"),

@@ -28,14 +28,16 @@ use crate::{ProtobufSchema, builtin, invalid_schema, scanner};
 
 /// Maximum number of named definitions in a schema and its dependencies together.
 const DEFINITIONS_MAX: usize = 100_000;
-/// Maximum number of enum values that the pool may compare with defaults, each of which it finds by linear search.
+/// Maximum number of enum values that the pool may compare with defaults, each of which it finds by
+/// linear search.
 const DEFAULT_COMPARISONS_MAX: usize = 20_000_000;
 /// The schema's file name in the pool. No import can have it.
 const ROOT_NAME: &str = "";
 /// The schema's file name in its serialized form.
 const SERIALIZED_NAME: &str = "default";
 
-/// The files that have been compiled so far. Imports are never followed: each file must come after its imports.
+/// The files that have been compiled so far. Imports are never followed: each file must come after
+/// its imports.
 #[derive(Default, Clone)]
 pub(crate) struct Compiler {
     pool: DescriptorPool,
@@ -57,7 +59,8 @@ struct CompiledFile {
 }
 
 impl Compiler {
-    /// Compiles a referenced schema. The built-in well-known types take precedence over a client's copies.
+    /// Compiles a referenced schema. The built-in well-known types take precedence over a client's
+    /// copies.
     pub(crate) fn add_dependency(
         &mut self,
         dependency: &Dependency<'_>,
@@ -161,7 +164,8 @@ impl Compiler {
         print(&decode_descriptor(&scratch.pool, &bytes)?, Order::Declared)
     }
 
-    /// Parses and checks a file, and adds it to the pool. Its imports must be in the pool or built in.
+    /// Parses and checks a file, and adds it to the pool. Its imports must be in the pool or built
+    /// in.
     fn add_text(&mut self, name: &str, text: &str) -> Result<CompiledFile, SchemaError> {
         let mut file = parse_text(name, text)?;
 
@@ -197,7 +201,8 @@ impl Compiler {
             self.enum_defaults * self.largest_enum,
             DEFAULT_COMPARISONS_MAX,
         )?;
-        // Confluent's registry accepts these options without their import, and Kafka Connect relies on that.
+        // Confluent's registry accepts these options without their import, and Kafka Connect relies
+        // on that.
         if uses_confluent_meta && file.package() != "confluent" && !self.sees_confluent_meta(&file)
         {
             self.require(builtin::CONFLUENT_META)?;
@@ -229,9 +234,11 @@ impl Compiler {
         })
     }
 
-    /// Replaces public imports by direct ones, and returns a descriptor that has only the original imports.
+    /// Replaces public imports by direct ones, and returns a descriptor that has only the original
+    /// imports.
     ///
-    /// The pool takes exponential time on some graphs of public imports, and does not follow their chains.
+    /// The pool takes exponential time on some graphs of public imports, and does not follow their
+    /// chains.
     fn flatten_imports(
         &mut self,
         name: &str,
@@ -308,7 +315,8 @@ fn declares_extensions(scope: Node<'_>, messages: &'static str) -> bool {
             .any(|message| declares_extensions(message, "nested_type"))
 }
 
-/// Decodes a `FileDescriptorProto` with the custom options that `pool` declares. prost limits the nesting to 100.
+/// Decodes a `FileDescriptorProto` with the custom options that `pool` declares. prost limits the
+/// nesting to 100.
 pub(crate) fn decode_descriptor(
     pool: &DescriptorPool,
     bytes: &[u8],

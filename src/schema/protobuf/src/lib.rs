@@ -1,7 +1,8 @@
 //! Protobuf schemas: parsing, compatibility, and conversion of records to and from JSON.
 //!
-//! Java clients register `.proto` text, and other clients a `FileDescriptorProto` in Base64. Both are compiled and
-//! then printed by one printer, so the two forms of a schema have the same canonical text.
+//! Java clients register `.proto` text, and other clients a `FileDescriptorProto` in Base64. Both
+//! are compiled and then printed by one printer, so the two forms of a schema have the same
+//! canonical text.
 //!
 //! ```
 //! use tailwater_schema_protobuf::ProtobufSchema;
@@ -60,12 +61,14 @@ pub struct ProtobufSchema {
 impl ProtobufSchema {
     /// Parses `.proto` text or a `FileDescriptorProto` in Base64.
     ///
-    /// `dependencies` is the transitive closure of the imports in either form, each after those it imports. The
-    /// well-known types, `google/type/*`, `confluent/meta.proto` and `confluent/type/decimal.proto` are built in.
-    /// Options that none of these files declares are kept in text, and dropped from a descriptor, which lacks their names.
+    /// `dependencies` is the transitive closure of the imports in either form, each after those it
+    /// imports. The well-known types, `google/type/*`, `confluent/meta.proto` and
+    /// `confluent/type/decimal.proto` are built in. Options that none of these files declares are
+    /// kept in text, and dropped from a descriptor, which lacks their names.
     ///
     /// # Errors
-    /// The schema is malformed, uses editions, imports a file that is not given, or exceeds a limit.
+    /// The schema is malformed, uses editions, imports a file that is not given, or exceeds a
+    /// limit.
     pub fn parse(text: &str, dependencies: &[Dependency<'_>]) -> Result<Self, SchemaError> {
         check_sizes(text, dependencies)?;
         // Catch panics: prost-reflect trusts a file that redefines the types of descriptor.proto,
@@ -81,22 +84,25 @@ impl ProtobufSchema {
             .unwrap_or_else(|_| Err(invalid_schema("its definitions are inconsistent")))
     }
 
-    /// Returns the `.proto` text that identifies the schema: without comments, and with fully qualified type names.
+    /// Returns the `.proto` text that identifies the schema: without comments, and with fully
+    /// qualified type names.
     pub fn canonical(&self) -> &str {
         &self.canonical
     }
 
-    /// Returns the canonical text with imports, fields, enum values and ranges sorted. Options are sorted in both.
+    /// Returns the canonical text with imports, fields, enum values and ranges sorted. Options are
+    /// sorted in both.
     ///
-    /// Messages keep their order, and so do map fields and groups among themselves, because records address messages
-    /// by index. An enum's first value stays first, because it is the default.
+    /// Messages keep their order, and so do map fields and groups among themselves, because records
+    /// address messages by index. An enum's first value stays first, because it is the default.
     pub fn normalized(&self) -> String {
         compiler::decode_descriptor(self.file.parent_pool(), &self.descriptor)
             .and_then(|file| printer::print(&file, Order::Sorted))
             .expect("the descriptor was printed before, and sorting does not lengthen the text")
     }
 
-    /// Returns the `FileDescriptorProto` in Base64. Its file name is `default`, as in Confluent's registry.
+    /// Returns the `FileDescriptorProto` in Base64. Its file name is `default`, as in Confluent's
+    /// registry.
     pub fn serialized(&self) -> String {
         BASE64_STANDARD.encode(&self.serialized)
     }
@@ -117,8 +123,8 @@ impl ProtobufSchema {
 
     /// Converts Protobuf's JSON mapping to message indexes followed by the binary message.
     ///
-    /// `message` is a name with or without the package; the default is the first message. Fields may have their
-    /// `.proto` names or their JSON names.
+    /// `message` is a name with or without the package; the default is the first message. Fields
+    /// may have their `.proto` names or their JSON names.
     ///
     /// # Errors
     /// There is no such message, the JSON is not a value of it, or it exceeds a limit.
@@ -126,7 +132,8 @@ impl ProtobufSchema {
         record::encode(&self.file, json, message)
     }
 
-    /// Converts message indexes followed by a binary message to compact JSON with the `.proto` field names.
+    /// Converts message indexes followed by a binary message to compact JSON with the `.proto`
+    /// field names.
     ///
     /// Fields that do not track presence are included even if they have their default values.
     ///
@@ -136,7 +143,8 @@ impl ProtobufSchema {
         record::decode(&self.file, payload, FieldNames::Proto)
     }
 
-    /// Converts a payload like [`ProtobufSchema::decode`], but with the fields' JSON names, such as `orderId`.
+    /// Converts a payload like [`ProtobufSchema::decode`], but with the fields' JSON names, such as
+    /// `orderId`.
     ///
     /// # Errors
     /// The payload is malformed or exceeds a limit.
@@ -144,7 +152,8 @@ impl ProtobufSchema {
         record::decode(&self.file, payload, FieldNames::Json)
     }
 
-    /// Returns the type of the message that a payload's indexes select, or without a payload of the first message.
+    /// Returns the type of the message that a payload's indexes select, or without a payload of the
+    /// first message.
     pub fn value_type(&self, payload: Option<&[u8]>) -> ValueType {
         match record::read_indexes(&self.file, &mut payload.unwrap_or(&[0])) {
             Ok(message) => {

@@ -1,4 +1,5 @@
-//! The tokens of `.proto` text. Everything that the printer takes from a descriptor is validated or escaped here.
+//! The tokens of `.proto` text. Everything that the printer takes from a descriptor is validated or
+//! escaped here.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -171,8 +172,8 @@ impl EnumNames {
     }
 }
 
-/// Returns the names and values of a definition's options: the standard ones and then the custom ones, by number, and
-/// last the undeclared ones.
+/// Returns the names and values of a definition's options: the standard ones and then the custom
+/// ones, by number, and last the undeclared ones.
 pub(crate) fn options(
     definition: Node<'_>,
     names: &mut EnumNames,
@@ -188,7 +189,8 @@ pub(crate) fn options(
         .map(|(field, value)| (field.name().to_owned(), field.kind(), value));
 
     let custom = options.0.extensions().map(|(extension, value)| {
-        // Names that `Preparation` makes absolute are printed as Confluent's clients expect them, without a dot.
+        // Names that `Preparation` makes absolute are printed as Confluent's clients expect them,
+        // without a dot.
         let is_imported =
             !extension.parent_file().name().is_empty() && extension.full_name().contains('.');
         let dot = if is_imported { "" } else { "." };
@@ -249,7 +251,8 @@ fn uninterpreted(option: Node<'_>, names: &mut EnumNames) -> Result<(String, Str
     Ok((parts.join("."), value))
 }
 
-/// Returns each element of a repeated field or map, or the one value of another field, in the text format.
+/// Returns each element of a repeated field or map, or the one value of another field, in the text
+/// format.
 fn elements(value: &Value, kind: &Kind, names: &mut EnumNames) -> Result<Vec<String>, SchemaError> {
     let mut printed = Vec::new();
     let mut bytes = 0;

@@ -22,7 +22,8 @@ use crate::{invalid_schema, literal};
 pub(crate) const FULL_NAME_BYTES_MAX: usize = 512;
 /// Maximum number of reserved ranges and extension ranges in one message or enum.
 const RANGES_MAX: usize = 1_000;
-/// Maximum size of a string field's default. The decoder allocates a copy for every value of the field, also in options.
+/// Maximum size of a string field's default. The decoder allocates a copy for every value of the
+/// field, also in options.
 const STRING_DEFAULT_BYTES_MAX: usize = 512;
 
 /// Returns the options of a definition, as the parser leaves them.
@@ -46,7 +47,8 @@ pub(crate) struct Preparation<'a> {
     pub(crate) largest_enum: usize,
     /// Whether an option of `confluent/meta.proto` is used.
     pub(crate) uses_confluent_meta: bool,
-    /// The last parts of the names of the custom options that are used, other than those of `confluent/meta.proto`.
+    /// The last parts of the names of the custom options that are used, other than those of
+    /// `confluent/meta.proto`.
     custom_options: HashSet<String>,
     /// The simple names of the file's extensions.
     extensions: HashSet<String>,
@@ -109,7 +111,8 @@ impl<'a> Preparation<'a> {
 
     /// Makes the full names of imported options absolute.
     ///
-    /// Java clients write `(confluent.field_meta)` even in the package `io.confluent`, where that name is shadowed.
+    /// Java clients write `(confluent.field_meta)` even in the package `io.confluent`, where that
+    /// name is shadowed.
     fn qualify<'o>(&mut self, options: impl Iterator<Item = &'o mut UninterpretedOption>) {
         for part in options
             .flat_map(|option| &mut option.name)
@@ -195,7 +198,8 @@ impl<'a> Preparation<'a> {
                 check_limit(what, field.default_value().len(), STRING_DEFAULT_BYTES_MAX)?;
             }
 
-            // Shorten float defaults. The parser writes 1e300 with all its digits, which Python's runtime rejects.
+            // Shorten float defaults. The parser writes 1e300 with all its digits, which Python's
+            // runtime rejects.
             let is_float =
                 field.type_name.is_none() && matches!(field.r#type(), Type::Float | Type::Double);
             if is_float && let Ok(number) = field.default_value().parse::<f64>() {

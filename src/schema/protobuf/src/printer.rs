@@ -86,8 +86,8 @@ struct Scope<'a> {
 }
 
 impl<'a> Scope<'a> {
-    /// Arranges the declarations of a file or message. `messages` is the name of the descriptor's field that lists its
-    /// messages.
+    /// Arranges the declarations of a file or message. `messages` is the name of the descriptor's
+    /// field that lists its messages.
     fn new(
         name: String,
         node: Node<'a>,
@@ -112,7 +112,8 @@ impl<'a> Scope<'a> {
             scope.indexed.insert(index, Block::Message(message));
         }
 
-        // Separate the plain fields from the members of oneofs. A proto3 optional field counts as plain.
+        // Separate the plain fields from the members of oneofs. A proto3 optional field counts as
+        // plain.
         let mut oneofs: Vec<_> = node
             .nodes("oneof_decl")
             .map(|oneof| (oneof, Vec::new()))
@@ -131,8 +132,8 @@ impl<'a> Scope<'a> {
         }
         order_by_message_index(&mut scope.fields);
 
-        // Drop the synthetic oneofs of optional fields, which are now empty. A oneof with a group must be printed
-        // at the index of the group's message.
+        // Drop the synthetic oneofs of optional fields, which are now empty. A oneof with a group
+        // must be printed at the index of the group's message.
         let oneofs = oneofs
             .into_iter()
             .filter(|(_, members)| !members.is_empty());
@@ -168,8 +169,8 @@ impl<'a> Scope<'a> {
         Ok(scope)
     }
 
-    /// Returns the field for `node`. If it is a map or a group, it takes over the message that it declares, which is then
-    /// no longer printed as a block of its own.
+    /// Returns the field for `node`. If it is a map or a group, it takes over the message that it
+    /// declares, which is then no longer printed as a block of its own.
     fn claim(
         &mut self,
         node: Node<'a>,
@@ -340,7 +341,8 @@ impl Printer {
         Ok(())
     }
 
-    /// Returns the options in brackets that follow a field, enum value or range, starting with `leading`.
+    /// Returns the options in brackets that follow a field, enum value or range, starting with
+    /// `leading`.
     fn option_list(
         &mut self,
         node: Node<'_>,

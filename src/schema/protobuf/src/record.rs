@@ -21,7 +21,8 @@ use crate::invalid_record;
 
 /// Maximum number of values in a record. A value of one byte takes about a hundred in memory.
 const VALUES_MAX: usize = 1 << 20;
-/// Maximum number of field declarations that are visited for a record, whether or not the fields are set.
+/// Maximum number of field declarations that are visited for a record, whether or not the fields
+/// are set.
 const STEPS_MAX: usize = 16 << 20;
 const RECORD_SIZE: &str = "the record's size in bytes";
 const RECORD_DEPTH: &str = "the record's nesting depth";
@@ -232,8 +233,8 @@ impl Reader {
         while !bytes.is_empty() {
             let (number, wire_type) = decode_key(bytes).map_err(invalid_record)?;
 
-            // Find the field's type, and the work of setting it. Setting a member of a oneof clears the others, and
-            // extensions are searched linearly.
+            // Find the field's type, and the work of setting it. Setting a member of a oneof clears
+            // the others, and extensions are searched linearly.
             let (field, steps) = match kind {
                 None => (None, 0),
                 Some(message) => match message.get_field(number) {
@@ -286,7 +287,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Checks required fields, and reads the contents of `Any` values, which the serializer unpacks without a limit.
+    /// Checks required fields, and reads the contents of `Any` values, which the serializer unpacks
+    /// without a limit.
     fn inspect(&mut self, message: &DynamicMessage, depth: usize) -> Result<(), SchemaError> {
         let kind = message.descriptor();
         if kind.full_name() == "google.protobuf.Any" {

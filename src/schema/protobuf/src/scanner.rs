@@ -11,7 +11,8 @@ use tailwater_schema_format::{SCHEMA_BYTES_MAX, SchemaError, check_limit};
 use crate::invalid_schema;
 use crate::prepare::FULL_NAME_BYTES_MAX;
 
-/// Maximum nesting of brackets. The parser itself allows about 30 levels of messages, as protoc does.
+/// Maximum nesting of brackets. The parser itself allows about 30 levels of messages, as protoc
+/// does.
 pub(crate) const NESTING_MAX: usize = 40;
 /// Maximum number of dots in a name. Each part of an option's name is a level of nesting.
 const NAME_DOTS_MAX: usize = 40;
@@ -20,9 +21,11 @@ pub(crate) fn editions_error() -> SchemaError {
     invalid_schema("Protobuf editions are not supported; use syntax \"proto2\" or \"proto3\"")
 }
 
-/// Checks the limits, and returns the text in ASCII and without comments, with its line numbers intact.
+/// Checks the limits, and returns the text in ASCII and without comments, with its line numbers
+/// intact.
 ///
-/// The parser's lexer recurses on runs of multi-byte characters, so those in strings become escapes.
+/// The parser's lexer recurses on runs of multi-byte characters, so those in strings become
+/// escapes.
 pub(crate) fn sanitize(text: &str) -> Result<String, SchemaError> {
     let mut scanner = Scanner::default();
     let mut rest = text.trim_start_matches('\u{feff}');
@@ -71,7 +74,8 @@ struct Scanner {
     brackets: Vec<char>,
     /// The number of dots since the last separator.
     name_dots: usize,
-    /// The length of the last dotted name. The parser copies the name in an `extend` to each of its fields.
+    /// The length of the last dotted name. The parser copies the name in an `extend` to each of its
+    /// fields.
     name_bytes: usize,
     is_after_dot: bool,
     /// The `extensions` statement that is being scanned.

@@ -1,7 +1,8 @@
 //! Custom options that no file declares, such as `[(pii) = true]`.
 //!
-//! protoc rejects them, but Confluent's registry keeps them as written. They have no effect on records, so they are taken
-//! out of a file while it is compiled, and put back before it is printed.
+//! protoc rejects them, but Confluent's registry keeps them as written. They have no effect on
+//! records, so they are taken out of a file while it is compiled, and put back before it is
+//! printed.
 
 use std::collections::HashSet;
 

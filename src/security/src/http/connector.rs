@@ -1,7 +1,7 @@
 //! HTTPS for ureq with a rustls configuration of our own.
 //!
-//! ureq's TLS settings accept only a list of roots, any of which may issue certificates. A truststore may also hold a
-//! server's own certificate, which must not.
+//! ureq's TLS settings accept only a list of roots, any of which may issue certificates. A
+//! truststore may also hold a server's own certificate, which must not.
 
 use std::fmt;
 use std::io::{Read as _, Write as _};

@@ -48,7 +48,8 @@ pub(super) fn decrypt_key(
     encrypted: &[u8],
     password: &str,
 ) -> Result<PrivateKeyDer<'static>, StoreError> {
-    // The `jks` crate indexes its input without checking lengths, so validate and re-encode the structure first.
+    // The `jks` crate indexes its input without checking lengths, so validate and re-encode the
+    // structure first.
     let checked = || {
         let [algorithm, data] = asn1::fields(encrypted)?[..] else {
             return None;

@@ -1,17 +1,18 @@
-//! PEM (RFC 7468), as lenient about white space as Kafka: a value written with continuation lines in a
-//! properties file arrives as one line.
+//! PEM (RFC 7468), as lenient about white space as Kafka: a value written with continuation lines
+//! in a properties file arrives as one line.
 
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs1KeyDer, PrivatePkcs8KeyDer, PrivateSec1KeyDer};
 
 use super::{Entries, KeyEntry, StoreError, StoredKey};
 use crate::asn1::Element;
 
-/// Parses certificates and private keys. Other blocks, text between blocks and `#` comments are skipped.
+/// Parses certificates and private keys. Other blocks, text between blocks and `#` comments are
+/// skipped.
 pub(super) fn parse(bytes: &[u8]) -> Result<Entries, StoreError> {
     let text = String::from_utf8_lossy(bytes);
 
-    // Remove the comment lines. Keep a value that was joined into one line, because no line break marks the end of a
-    // leading `#` comment in it.
+    // Remove the comment lines. Keep a value that was joined into one line, because no line break
+    // marks the end of a leading `#` comment in it.
     let is_joined = text.lines().nth(1).is_none();
     let lines = text
         .lines()

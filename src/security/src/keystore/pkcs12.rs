@@ -23,7 +23,8 @@ const LOCAL_KEY_ID: &[u8] = b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x09\x15";
 /// The limit on the number of certificates in a key's chain.
 const CHAIN_LENGTH_MAX: usize = 16;
 
-/// Detects PKCS#12 by its first bytes: a DER SEQUENCE with a long-form length, which no text file starts with.
+/// Detects PKCS#12 by its first bytes: a DER SEQUENCE with a long-form length, which no text file
+/// starts with.
 pub(super) fn has_magic(bytes: &[u8]) -> bool {
     matches!(bytes, [SEQUENCE, 0x80..=0x84, ..])
 }
@@ -44,7 +45,8 @@ struct LinkedKey {
     local_key_id: Option<Vec<u8>>,
 }
 
-/// Parses a store. Without a password, as in Java, the MAC is not checked and encrypted parts are skipped.
+/// Parses a store. Without a password, as in Java, the MAC is not checked and encrypted parts are
+/// skipped.
 pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Entries, StoreError> {
     let mut parts = split(bytes).ok_or(StoreError::MalformedPkcs12)?;
 
@@ -60,8 +62,9 @@ pub(super) fn parse(bytes: &[u8], password: Option<&str>) -> Result<Entries, Sto
             parts.encrypted_safes.clear();
         }
         Err(error) if is_unsupported(&error) => return Err(StoreError::UnsupportedPkcs12),
-        // The library checks the MAC first, so any other error is a decryption failure and can be ignored: either a key
-        // has its own password, or the same part fails again below and is reported there.
+        // The library checks the MAC first, so any other error is a decryption failure and can be
+        // ignored: either a key has its own password, or the same part fails again below and is
+        // reported there.
         Ok(_) | Err(_) => {}
     }
 
@@ -186,7 +189,8 @@ fn local_key_id(attributes: Element<'_>) -> Option<Vec<u8>> {
     })
 }
 
-/// Decodes PKCS#12 containers (safes) and their items (bags) by wrapping them in an archive without a MAC.
+/// Decodes PKCS#12 containers (safes) and their items (bags) by wrapping them in an archive without
+/// a MAC.
 fn open(safes: &[&[u8]], bags: &[&[u8]], password: &str) -> Result<Pkcs12Archive, Error> {
     let data = |items: &[&[u8]]| {
         let payload = encode(OCTET_STRING, &[&encode(SEQUENCE, items)]);
@@ -201,7 +205,8 @@ fn der(bag: &CertificateBag) -> CertificateDer<'static> {
     bag.cert.as_der().to_vec().into()
 }
 
-/// Collects the certificate with this local key ID and its issuers, to send to peers. Nothing is validated.
+/// Collects the certificate with this local key ID and its issuers, to send to peers. Nothing is
+/// validated.
 fn chain(bags: &[CertificateBag], key_id: Option<&[u8]>) -> Vec<CertificateDer<'static>> {
     let own = bags
         .iter()

@@ -1,8 +1,9 @@
 //! Patterns of `java.util.regex`, translated for the `regex` crate.
 //!
-//! The two syntaxes overlap, but the same text often means something else: `\w`, `\d` and `(?i)` are ASCII-only in
-//! Java, `a*+` is possessive, `\<` is a literal. So nothing is passed through: each construct is either translated
-//! or rejected. The translation assumes input without line terminators.
+//! The two syntaxes overlap, but the same text often means something else: `\w`, `\d` and `(?i)`
+//! are ASCII-only in Java, `a*+` is possessive, `\<` is a literal. So nothing is passed through:
+//! each construct is either translated or rejected. The translation assumes input without line
+//! terminators.
 
 use std::fmt::Write as _;
 
@@ -64,8 +65,8 @@ impl Pattern {
         self.anchored.is_match(input)
     }
 
-    /// Replaces every match, like `String.replaceAll`. Unlike in `Regex::replace_all`, an empty match directly
-    /// after another match counts.
+    /// Replaces every match, like `String.replaceAll`. Unlike in `Regex::replace_all`, an empty
+    /// match directly after another match counts.
     pub(super) fn replace_all(&self, input: &str, replacement: &Replacement) -> String {
         let mut output = String::new();
         let mut copied = 0;
@@ -89,7 +90,8 @@ impl Pattern {
     }
 }
 
-/// The least and the greatest number of characters that a subexpression matches; `usize::MAX` is unbounded.
+/// The least and the greatest number of characters that a subexpression matches; `usize::MAX` is
+/// unbounded.
 #[derive(Clone, Copy)]
 struct Length {
     min: usize,
@@ -180,8 +182,8 @@ impl<'a> Translator<'a> {
         }
 
         if has_alternatives {
-            // The `regex` crate optimizes `.*a|.*b` to `.*(?:a|b)`, which can select a different match than Java. An
-            // extra alternative prevents that optimization.
+            // The `regex` crate optimizes `.*a|.*b` to `.*(?:a|b)`, which can select a different
+            // match than Java. An extra alternative prevents that optimization.
             self.output.push('|');
             self.output.push_str(NEVER);
         }
@@ -261,8 +263,8 @@ impl<'a> Translator<'a> {
             return Ok(atom);
         };
 
-        // Reject the two constructs below, for which Java's backtracking captures different text than the `regex`
-        // crate.
+        // Reject the two constructs below, for which Java's backtracking captures different text
+        // than the `regex` crate.
         if !is_optional && atom.min == 0 {
             return unsupported("a repeated group that can be empty");
         }
@@ -284,7 +286,8 @@ impl<'a> Translator<'a> {
         })
     }
 
-    /// Translates what follows `(`. Returns `None` for inline flags, which last until the enclosing group ends.
+    /// Translates what follows `(`. Returns `None` for inline flags, which last until the enclosing
+    /// group ends.
     fn group(&mut self, depth: usize) -> Result<Option<Length>, String> {
         if depth == DEPTH_MAX {
             return unsupported(&format!("more than {DEPTH_MAX} nested groups"));
@@ -296,7 +299,8 @@ impl<'a> Translator<'a> {
             return unsupported("lookaround or an atomic group");
         }
 
-        // Translate the opening: a named group, flags with or without a non-capturing group, or a plain capturing group.
+        // Translate the opening: a named group, flags with or without a non-capturing group, or a
+        // plain capturing group.
         let outer_ignores_case = self.ignores_case;
         if self.eat("?<") {
             let name = self.until('>')?.to_owned();
@@ -418,7 +422,8 @@ impl<'a> Translator<'a> {
             .ok_or_else(invalid)
     }
 
-    /// Translates what follows `\p`: a POSIX class, which is ASCII-only, or a Unicode general category.
+    /// Translates what follows `\p`: a POSIX class, which is ASCII-only, or a Unicode general
+    /// category.
     fn property(&mut self) -> Result<String, String> {
         const POSIX: &str =
             "Lower Upper ASCII Alpha Digit Alnum Punct Graph Print Blank Cntrl XDigit Space";

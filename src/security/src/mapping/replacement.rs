@@ -13,13 +13,15 @@ enum Piece {
 }
 
 impl Replacement {
-    /// Parses a replacement. `groups` has the names of the pattern's capturing groups, starting with group 1.
+    /// Parses a replacement. `groups` has the names of the pattern's capturing groups, starting
+    /// with group 1.
     ///
-    /// A replacement that would make Kafka throw when the rule matches is rejected here, at parse time.
+    /// A replacement that would make Kafka throw when the rule matches is rejected here, at parse
+    /// time.
     pub(super) fn parse(text: &str, groups: &[Option<String>]) -> Result<Self, String> {
         let mut pieces = Vec::new();
-        // Kafka treats a reference to a nonexistent group as literal text, but only once per replacement, and only if
-        // the pattern has capturing groups.
+        // Kafka treats a reference to a nonexistent group as literal text, but only once per
+        // replacement, and only if the pattern has capturing groups.
         let mut allows_missing = !groups.is_empty();
         let mut rest = text;
         while let Some(character) = take_char(&mut rest) {
@@ -65,8 +67,8 @@ fn missing_group(group: &str) -> String {
 /// Consumes the character after a backslash.
 fn take_escaped(rest: &mut &str, group_count: usize) -> Result<Piece, String> {
     let escaped = take_char(rest).ok_or("the replacement ends with a backslash")?;
-    // If `\$` is followed by the number of a nonexistent group, Kafka escapes it a second time, which
-    // turns it back into a group reference.
+    // If `\$` is followed by the number of a nonexistent group, Kafka escapes it a second time,
+    // which turns it back into a group reference.
     if escaped == '$'
         && group_count > 0
         && first_digit(rest)?.is_some_and(|digit| digit > group_count)
@@ -98,7 +100,8 @@ fn take_char(rest: &mut &str) -> Option<char> {
     first
 }
 
-/// Returns the first digit of the number at the start of `text`. Kafka parses the whole number as an `int`.
+/// Returns the first digit of the number at the start of `text`. Kafka parses the whole number as
+/// an `int`.
 fn first_digit(text: &str) -> Result<Option<usize>, &'static str> {
     let digits = &text[..text.bytes().take_while(u8::is_ascii_digit).count()];
     if !digits.is_empty() && digits.parse::<i32>().is_err() {
@@ -107,7 +110,8 @@ fn first_digit(text: &str) -> Result<Option<usize>, &'static str> {
     Ok(digits.bytes().next().map(|digit| usize::from(digit - b'0')))
 }
 
-/// Consumes digits for as long as they form the number of a group: with one group, `$10` is `$1` and `0`.
+/// Consumes digits for as long as they form the number of a group: with one group, `$10` is `$1`
+/// and `0`.
 fn take_group_number(rest: &mut &str, group_count: usize) -> usize {
     let mut number = 0;
     while let Some(digit) = rest.bytes().next().filter(u8::is_ascii_digit) {

@@ -88,7 +88,8 @@ pub(super) fn validate_unsigned(
     })
 }
 
-/// Requires one of the expected audiences. A token for another service is invalid even if none is configured.
+/// Requires one of the expected audiences. A token for another service is invalid even if none is
+/// configured.
 fn validate_audience(claims: &Fields, expected: &[String]) -> Result<(), InvalidToken> {
     let Some(audience) = claims.get("aud") else {
         return require(expected.is_empty(), "the token has no aud claim");
@@ -119,7 +120,8 @@ fn principal(name: &str, claims: &Fields, expected: &Expected) -> Result<Princip
     let group = |name: &str| Arc::from(format!("Group:{name}"));
     principal.groups = match claims.get(&expected.groups_claim) {
         Some(Value::Array(names)) => names.iter().filter_map(Value::as_str).map(group).collect(),
-        // Only scopes are separated by spaces (RFC 8693, section 4.2). "former admins" is one group.
+        // Only scopes are separated by spaces (RFC 8693, section 4.2). "former admins" is one
+        // group.
         Some(Value::String(names)) if expected.groups_claim == expected.scope_claim => {
             names.split(' ').map(group).collect()
         }

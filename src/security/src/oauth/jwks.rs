@@ -16,8 +16,8 @@ const THUMBPRINTS: [&str; 2] = ["x5t", "x5t#S256"];
 /// The supported sizes of an RSA modulus: 2048 to 8192 bits.
 const RSA_MODULUS_BYTES: RangeInclusive<usize> = 256..=1024;
 
-/// A supported signature algorithm (RFC 7518, RFC 8037). HMAC algorithms are unsupported, because anyone who can read
-/// the JWKS could then sign tokens.
+/// A supported signature algorithm (RFC 7518, RFC 8037). HMAC algorithms are unsupported, because
+/// anyone who can read the JWKS could then sign tokens.
 #[derive(Clone, Copy)]
 pub(super) enum Algorithm {
     Rsa(&'static RsaParameters),
@@ -194,8 +194,8 @@ impl KeySet {
         self.0.len()
     }
 
-    /// Selects the first key that matches a token's header. As in Kafka, a key's `alg` is considered only if several
-    /// keys match.
+    /// Selects the first key that matches a token's header. As in Kafka, a key's `alg` is
+    /// considered only if several keys match.
     pub(super) fn select(
         &self,
         header: &Fields,

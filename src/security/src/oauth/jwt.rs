@@ -42,7 +42,8 @@ impl<'a> Jwt<'a> {
         })
     }
 
-    /// Rejects headers that change the token's meaning: critical extensions, unencoded payloads and nested tokens.
+    /// Rejects headers that change the token's meaning: critical extensions, unencoded payloads and
+    /// nested tokens.
     pub(super) fn reject_extensions(&self) -> Result<(), InvalidToken> {
         let is_empty = |names: &Value| names.as_array().is_some_and(Vec::is_empty);
         let is_critical = !self.header.get("crit").is_none_or(is_empty);
@@ -92,8 +93,8 @@ impl Fields {
     }
 }
 
-/// A JSON visitor that rejects duplicate field names, which the identity provider's parser and ours could interpret
-/// differently.
+/// A JSON visitor that rejects duplicate field names, which the identity provider's parser and ours
+/// could interpret differently.
 struct FieldsVisitor;
 
 impl<'de> Visitor<'de> for FieldsVisitor {

@@ -1,7 +1,11 @@
 //! Validation of OAuth 2 bearer tokens (JWT, RFC 7519) against an identity provider's public keys.
 //!
-//! The rules are those of Kafka's `BrokerJwtValidator` and `OAuthBearerUnsecuredValidatorCallbackHandler`.
-//! `tests/system/security/test_oauth.py` compares the two brokers.
+//! [`Validator::verify`] parses the token, selects a key by the token's header, verifies the
+//! signature, and only then validates the claims.
+//!
+//! The rules are those of Kafka's `BrokerJwtValidator` and
+//! `OAuthBearerUnsecuredValidatorCallbackHandler`. `tests/system/security/test_oauth.py` compares
+//! the two brokers.
 
 mod claims;
 mod jwks;
@@ -73,8 +77,8 @@ impl Validator {
     /// Replaces the keys with the usable keys of a JWKS (RFC 7517), and returns how many there are.
     ///
     /// # Errors
-    /// If the document is not a JWKS, the old keys stay in use. If it is a JWKS without a usable key, the old keys are
-    /// revoked.
+    /// If the document is not a JWKS, the old keys stay in use. If it is a JWKS without a usable
+    /// key, the old keys are revoked.
     pub fn replace_keys(&self, json: &[u8]) -> Result<usize, String> {
         let keys = KeySet::parse(json)?;
         let usable = keys.len();
@@ -85,7 +89,8 @@ impl Validator {
         }
     }
 
-    /// Returns whether a token has needed an unknown key since the last call: the provider may have a new one.
+    /// Returns whether a token has needed an unknown key since the last call: the provider may have
+    /// a new one.
     pub fn take_lacks_key(&self) -> bool {
         self.lacks_key.swap(false, Ordering::Relaxed)
     }

@@ -26,7 +26,8 @@ const P256: &str = "1.2.840.10045.3.1.7";
 const P384: &str = "1.3.132.0.34";
 const P521: &str = "1.3.132.0.35";
 
-/// The usable private key entries of a keystore, at least one. Each handshake takes the first that suits the peer.
+/// The usable private key entries of a keystore, at least one. Each handshake takes the first that
+/// suits the peer.
 #[derive(Debug)]
 pub(super) struct Identities(Vec<Arc<CertifiedKey>>);
 
@@ -77,7 +78,8 @@ impl Identities {
                 .unwrap_or_else(|| format!("there is no private key in {}", key_store.name())));
         }
 
-        // Sort CA keys last: a keystore may also hold the key of the CA that signed the other entries.
+        // Sort CA keys last: a keystore may also hold the key of the CA that signed the other
+        // entries.
         identities.sort_by_key(|identity| {
             let leaf = identity
                 .cert
@@ -156,8 +158,8 @@ fn certify(
     })
 }
 
-/// Adds a certificate's public point to an EC key (RFC 5915). Java omits that optional field; ring requires it,
-/// and verifies that it belongs to the private scalar.
+/// Adds a certificate's public point to an EC key (RFC 5915). Java omits that optional field; ring
+/// requires it, and verifies that it belongs to the private scalar.
 fn with_public_point(
     key: &PrivateKeyDer<'_>,
     certificate: &X509Certificate<'_>,
@@ -172,7 +174,8 @@ fn with_public_point(
     let scalar = asn1::fields(sec1)?.get(1)?.content_of(OCTET_STRING)?;
     let point: &[u8] = &certificate.public_key().subject_public_key.data;
 
-    // Encode the key again, with the point. Restore the scalar's leading zeros, which old Java versions drop.
+    // Encode the key again, with the point. Restore the scalar's leading zeros, which old Java
+    // versions drop.
     let padding = vec![0; (point.len() / 2).saturating_sub(scalar.len())];
     let version = encode(INTEGER, &[&[1]]);
     let scalar = encode(OCTET_STRING, &[&padding, scalar]);

@@ -14,8 +14,8 @@ const BMP_STRING: u8 = 0x1e;
 
 /// Formats the subject of a DER certificate as Java does: `CN=alice,OU=dev,O=acme`.
 ///
-/// Returns `None` if the certificate is malformed. That includes invalid UTF-8 and UTF-16, where Java substitutes
-/// U+FFFD and so gives different subjects the same name.
+/// Returns `None` if the certificate is malformed. That includes invalid UTF-8 and UTF-16, where
+/// Java substitutes U+FFFD and so gives different subjects the same name.
 pub fn distinguished_name(certificate: &[u8]) -> Option<String> {
     format_name(parse_certificate(certificate)?.subject().as_raw())
 }

@@ -1,5 +1,5 @@
-//! Handshakes in memory, and over loopback for HTTPS. Files written by `openssl` and `keytool` are tested in
-//! `tests/system/security/test_tls.py`.
+//! Handshakes in memory, and over loopback for HTTPS. Files written by `openssl` and `keytool` are
+//! tested in `tests/system/security/test_tls.py`.
 
 use p12_keystore::{KeyStore, KeyStoreEntry, PrivateKey, PrivateKeyChain};
 use rcgen::{
@@ -93,7 +93,8 @@ fn server(identity: &TestCertificate, trust: Option<Keystore>) -> ServerTls {
     }
 }
 
-/// Checks whether a handshake with the host `broker.example` succeeds, which must not depend on the TLS version.
+/// Checks whether a handshake with the host `broker.example` succeeds, which must not depend on the
+/// TLS version.
 fn connects(server: &ServerTls, client: &ClientTls) -> bool {
     let [old, new] = ["TLSv1.2", "TLSv1.3"].map(|version| {
         let client = ClientTls {
@@ -398,7 +399,8 @@ fn names_the_setting_that_cannot_be_honoured() {
     );
 }
 
-/// Checks whether a JWKS can be fetched from an HTTPS endpoint on loopback that presents the certificate `endpoint`.
+/// Checks whether a JWKS can be fetched from an HTTPS endpoint on loopback that presents the
+/// certificate `endpoint`.
 #[expect(
     clippy::disallowed_methods,
     clippy::disallowed_types,

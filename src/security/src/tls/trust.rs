@@ -1,4 +1,5 @@
-//! A truststore with the semantics of Java's PKIX trust manager. webpki validates the certificate paths.
+//! A truststore with the semantics of Java's PKIX trust manager. webpki validates the certificate
+//! paths.
 
 use std::sync::Arc;
 
@@ -20,13 +21,15 @@ pub(super) struct Trust {
     certificates: Vec<CertificateDer<'static>>,
     /// The trusted certificates that may issue other certificates.
     anchors: Vec<TrustAnchor<'static>>,
-    /// The subjects of all trusted certificates, which a listener sends so that a client can choose a certificate.
+    /// The subjects of all trusted certificates, which a listener sends so that a client can choose
+    /// a certificate.
     pub(super) subjects: Vec<DistinguishedName>,
 }
 
 /// The result of a successful verification.
 pub(super) struct Verified {
-    /// Whether a CA on the path has name constraints, which webpki applies to subject alternative names only.
+    /// Whether a CA on the path has name constraints, which webpki applies to subject alternative
+    /// names only.
     pub(super) has_name_constraints: bool,
 }
 
@@ -79,8 +82,8 @@ impl Trust {
             });
         }
 
-        // webpki ignores the key usage extension, so check it here. In every supported handshake the peer uses its key
-        // to sign.
+        // webpki ignores the key usage extension, so check it here. In every supported handshake
+        // the peer uses its key to sign.
         let key_usage = certificate
             .key_usage()
             .map_err(|_| CertificateError::BadEncoding)?;
@@ -126,9 +129,9 @@ impl Trust {
     }
 }
 
-/// Checks whether a certificate may sign others. Without this check, whoever has the key of a trusted end-entity
-/// certificate could issue any identity. As in Java, an X.509 v1 certificate may sign, since it has no extensions that
-/// could mark it as a CA.
+/// Checks whether a certificate may sign others. Without this check, whoever has the key of a
+/// trusted end-entity certificate could issue any identity. As in Java, an X.509 v1 certificate may
+/// sign, since it has no extensions that could mark it as a CA.
 fn may_issue(certificate: &X509Certificate<'_>) -> bool {
     let key_usage = certificate.key_usage();
     let may_sign =

@@ -1,9 +1,10 @@
 //! X.509 v1 end-entity certificates for webpki, which parses only v3.
 //!
-//! A v1 certificate means the same as a v3 certificate without extensions (RFC 5280, section 4.1.2.1). So webpki
-//! gets a copy with the version field added, and validates the path as usual. When it verifies the issuer's
-//! signature of that copy, the signature is verified over the original bytes instead. CA certificates that a peer
-//! sends are never converted: as in Java, a v1 certificate cannot be an intermediate CA.
+//! A v1 certificate means the same as a v3 certificate without extensions (RFC 5280, section
+//! 4.1.2.1). So webpki gets a copy with the version field added, and validates the path as usual.
+//! When it verifies the issuer's signature of that copy, the signature is verified over the
+//! original bytes instead. CA certificates that a peer sends are never converted: as in Java, a v1
+//! certificate cannot be an intermediate CA.
 
 use rustls::pki_types::{
     AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
@@ -68,8 +69,8 @@ impl<'a> EndEntity<'a> {
     }
 }
 
-/// A signature algorithm that verifies the signature over the original v1 certificate when webpki passes it the v3 copy
-/// in an [`EndEntity`].
+/// A signature algorithm that verifies the signature over the original v1 certificate when webpki
+/// passes it the v3 copy in an [`EndEntity`].
 #[derive(Debug)]
 pub(super) struct Adapter<'a> {
     inner: &'static dyn SignatureVerificationAlgorithm,

@@ -86,7 +86,8 @@ pub(super) enum HostnameCheck {
     Disabled,
     /// Match the host name against the subject alternative names only, as public CAs require.
     AlternativeNames,
-    /// Match the subject alternative names, or the common name if the certificate has no DNS names, as Java does.
+    /// Match the subject alternative names, or the common name if the certificate has no DNS names,
+    /// as Java does.
     AlternativeNamesOrCommonName,
 }
 
@@ -119,8 +120,8 @@ impl ServerCertVerifier for ServerVerifier {
             &self.algorithms,
         )?;
 
-        // Check the host name. The common name does not count below a CA with name constraints, because webpki has applied
-        // those only to the subject alternative names.
+        // Check the host name. The common name does not count below a CA with name constraints,
+        // because webpki has applied those only to the subject alternative names.
         let needs_alternative_name = match self.hostname_check {
             HostnameCheck::Disabled => false,
             HostnameCheck::AlternativeNames => true,
@@ -171,8 +172,8 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// Compares a DNS name with the most specific common name of a certificate that has no DNS names (RFC 6125,
-/// section 6.4.4). A leading `*.` stands for one label.
+/// Compares a DNS name with the most specific common name of a certificate that has no DNS names
+/// (RFC 6125, section 6.4.4). A leading `*.` stands for one label.
 fn common_name_matches(certificate: &[u8], host: &ServerName<'_>) -> Option<bool> {
     let ServerName::DnsName(host) = host else {
         return None;

@@ -1,5 +1,5 @@
-//! The bound and advertised addresses: the bootstrap address and, with shard-direct routing, a port and broker ID per
-//! shard.
+//! The bound and advertised addresses: the bootstrap address and, with shard-direct routing, a port
+//! and broker ID per shard.
 //!
 //! Invalid combinations are rejected here. Unavailable ports are detected when binding.
 
@@ -55,7 +55,8 @@ impl ServerConfig {
         Ok(())
     }
 
-    /// Checks that the shards' broker IDs, which are `node_id * SHARD_IDS + shard`, fit in an `i32`.
+    /// Checks that the shards' broker IDs, which are `node_id * SHARD_IDS + shard`, fit in an
+    /// `i32`.
     fn check_shard_broker_ids(&self) -> Result<(), StartError> {
         let shards = self.cpus.len();
         let first_id_max = i32::try_from(shards)
@@ -74,8 +75,8 @@ impl ServerConfig {
         Ok(())
     }
 
-    /// Returns the addresses for each shard to bind, in listener order. Each list is empty without shard-direct
-    /// routing.
+    /// Returns the addresses for each shard to bind, in listener order. Each list is empty without
+    /// shard-direct routing.
     pub(crate) fn shard_addrs(&self) -> Vec<Vec<SocketAddr>> {
         let addrs_of_shard = |shard| {
             let listeners = self.listeners.iter();
@@ -89,8 +90,8 @@ impl ServerConfig {
         (0..self.cpus.len()).map(addrs_of_shard).collect()
     }
 
-    /// Returns the brokers advertised on a listener, given the bound bootstrap address `addr` and the shards'
-    /// addresses.
+    /// Returns the brokers advertised on a listener, given the bound bootstrap address `addr` and
+    /// the shards' addresses.
     pub(crate) fn nodes(
         &self,
         listener: &ListenerConfig,
@@ -131,8 +132,8 @@ impl ServerConfig {
         }
     }
 
-    /// Returns the broker IDs and per-broker configs for the `broker` crate. `shards` has the bound addresses, by shard
-    /// and then by listener.
+    /// Returns the broker IDs and per-broker configs for the `broker` crate. `shards` has the bound
+    /// addresses, by shard and then by listener.
     pub(crate) fn broker_nodes(&self, shards: &[Vec<SocketAddr>]) -> Nodes {
         if !self.has_shard_ports() {
             return Nodes::one(self.node_id);
@@ -255,7 +256,8 @@ fn nth_port(base: u16, shard: usize) -> u16 {
         .expect("validated by check_addresses")
 }
 
-/// Returns the configs that are specific to one shard's broker. `nodes` has that broker as advertised on each listener.
+/// Returns the configs that are specific to one shard's broker. `nodes` has that broker as
+/// advertised on each listener.
 fn shard_configs(
     listeners: &[ListenerConfig],
     nodes: &[&Node],

@@ -29,7 +29,8 @@ impl Node {
     }
 }
 
-/// Formats `HOST:PORT`, with brackets around an IPv6 address. Metadata responses carry the host without brackets.
+/// Formats `HOST:PORT`, with brackets around an IPv6 address. Metadata responses carry the host
+/// without brackets.
 pub(crate) fn host_and_port(host: &str, port: u16) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
@@ -38,8 +39,9 @@ pub(crate) fn host_and_port(host: &str, port: u16) -> String {
     }
 }
 
-/// The brokers and cluster ID that this process advertises on one listener. A cluster node advertises those of its
-/// metadata instead; see [`Shard::advertised_nodes`](crate::shard::Shard::advertised_nodes). Cheap to clone.
+/// The brokers and cluster ID that this process advertises on one listener. A cluster node
+/// advertises those of its metadata instead; see
+/// [`Shard::advertised_nodes`](crate::shard::Shard::advertised_nodes). Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Identity {
     /// The advertised brokers: one for the whole process, or one per shard in shard order.

@@ -43,14 +43,14 @@ pub struct Advertised {
     pub port: u16,
 }
 
-/// Shard-direct routing: each shard listens on its own port and is advertised as a separate broker, so that requests
-/// arrive at the shard that owns their partition.
+/// Shard-direct routing: each shard listens on its own port and is advertised as a separate broker,
+/// so that requests arrive at the shard that owns their partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardDirect {
     /// Shard i listens on this port + i, at the IP address of `listen`; 0 picks any free ports.
     pub port_base: u16,
-    /// The advertised address: shard i is at this port + i, or at its bound port if this port is 0. `None` advertises
-    /// the bound addresses.
+    /// The advertised address: shard i is at this port + i, or at its bound port if this port is 0.
+    /// `None` advertises the bound addresses.
     pub advertise: Option<Advertised>,
 }
 
@@ -61,11 +61,11 @@ pub struct ListenerConfig {
     pub name: String,
     /// The address to bind; port 0 picks any free port.
     pub listen: SocketAddr,
-    /// The advertised address. `None` advertises the bound address, which must then not be 0.0.0.0. Must be `None` with
-    /// `shard_direct`, which has its own advertised address.
+    /// The advertised address. `None` advertises the bound address, which must then not be 0.0.0.0.
+    /// Must be `None` with `shard_direct`, which has its own advertised address.
     pub advertise: Option<Advertised>,
-    /// Advertises each shard as a separate broker; `None` advertises a single broker. Must be set on all listeners or
-    /// none.
+    /// Advertises each shard as a separate broker; `None` advertises a single broker. Must be set
+    /// on all listeners or none.
     pub shard_direct: Option<ShardDirect>,
     /// TLS settings; `None` for plaintext.
     pub tls: Option<ServerTls>,
@@ -106,10 +106,11 @@ impl ListenerConfig {
 pub struct ConnectionLimits {
     /// `max.connections`: the limit across all shards. Further connections are closed immediately.
     pub connections_max: usize,
-    /// `max.connections.per.ip`: the limit per client address. Further connections are closed immediately.
+    /// `max.connections.per.ip`: the limit per client address. Further connections are closed
+    /// immediately.
     pub connections_per_ip_max: usize,
-    /// `connections.max.idle.ms`: a connection with no request in flight is closed after this time; a waiting fetch
-    /// counts as in flight. `None` disables the timeout.
+    /// `connections.max.idle.ms`: a connection with no request in flight is closed after this time;
+    /// a waiting fetch counts as in flight. `None` disables the timeout.
     pub idle_max: Option<Duration>,
     /// `socket.request.max.bytes`: a larger frame closes its connection.
     pub request_bytes_max: usize,
@@ -138,8 +139,8 @@ pub struct ServerConfig {
     pub data_dir: PathBuf,
     /// Directory of the write-ahead log; `None` is inside the data directory.
     pub wal_dir: Option<PathBuf>,
-    /// Directory of the shards' staging buffers, which let acks=1 produces be acknowledged before the WAL write.
-    /// Relative to the data directory. With `None`, acks=1 waits for the WAL write.
+    /// Directory of the shards' staging buffers, which let acks=1 produces be acknowledged before
+    /// the WAL write. Relative to the data directory. With `None`, acks=1 waits for the WAL write.
     pub staging_dir: Option<PathBuf>,
     /// Size of each shard's write-ahead log, in bytes.
     pub wal_bytes: u64,
@@ -147,13 +148,15 @@ pub struct ServerConfig {
     pub wal_batch_bytes_max: usize,
     /// The maximum number of concurrent WAL writes per shard.
     pub wal_in_flight_max: usize,
-    /// The size in bytes from which an append is written directly to its segment instead of to the WAL.
+    /// The size in bytes from which an append is written directly to its segment instead of to the
+    /// WAL.
     pub wal_bypass_bytes_min: usize,
     /// Appends are rejected while free disk space is below this many bytes.
     pub disk_reserve_bytes: u64,
     /// Upper limits on the IOPS and bandwidth of the data directory's device.
     pub disk_limits: tailwater_shards::IoLimits,
-    /// The size limit of the data directory, including the WALs, if it is on tmpfs. `None` on a disk.
+    /// The size limit of the data directory, including the WALs, if it is on tmpfs. `None` on a
+    /// disk.
     pub in_memory_bytes: Option<u64>,
     /// The master keys of encryption at rest. `None` stores data unencrypted.
     pub encryption: Option<tailwater_storage::MasterKeys>,
@@ -169,8 +172,8 @@ pub struct ServerConfig {
     pub napi_busy_poll_us: Option<u32>,
     /// The I/O engine; `None` selects one automatically.
     pub engine: Option<Engine>,
-    /// The target p99.9 latency of durable acknowledgements. Background I/O is throttled to meet it. `None` disables
-    /// this throttling.
+    /// The target p99.9 latency of durable acknowledgements. Background I/O is throttled to meet
+    /// it. `None` disables this throttling.
     pub latency_target: Option<Duration>,
     /// Memory for all shards together, in bytes: request frames, write buffers and read caches.
     pub memory_bytes: u64,
@@ -180,15 +183,15 @@ pub struct ServerConfig {
     pub series_limits: SeriesLimits,
     /// The admin API and the log levels.
     pub process: ProcessHandles,
-    /// Kafka broker configs (`num.partitions`, `log.retention.ms`, ...) as text. The `broker` crate parses and
-    /// validates them.
+    /// Kafka broker configs (`num.partitions`, `log.retention.ms`, ...) as text. The `broker` crate
+    /// parses and validates them.
     pub broker: BTreeMap<String, String>,
     /// The credentials that links can name, if any.
     pub link_secrets: Option<std::sync::Arc<dyn LinkSecrets>>,
     /// The node's place in a cluster, or `None` for a standalone broker.
     pub cluster: Option<ClusterConfig>,
-    /// The bucket for tiered storage, if any. Its memory is capped at a share of `memory_bytes`, and its master keys
-    /// default to `encryption`.
+    /// The bucket for tiered storage, if any. Its memory is capped at a share of `memory_bytes`,
+    /// and its master keys default to `encryption`.
     pub remote: Option<RemoteConfig>,
 }
 
@@ -200,8 +203,8 @@ impl ServerConfig {
             .is_some_and(|remote| remote.is_read_only)
     }
 
-    /// Returns the broker configs that were set, plus this struct's fields under their Kafka names, so that
-    /// DescribeConfigs reports the effective values.
+    /// Returns the broker configs that were set, plus this struct's fields under their Kafka names,
+    /// so that DescribeConfigs reports the effective values.
     pub(crate) fn broker_pairs(&self) -> BTreeMap<String, String> {
         let mut pairs = self.broker.clone();
         let mut put = |name: &str, value: String| pairs.insert(name.to_owned(), value);
@@ -237,7 +240,8 @@ impl ServerConfig {
             .collect();
         put("listeners", listeners.join(","));
 
-        // A shard's memory may cap the request size below the default, so report the effective limit.
+        // A shard's memory may cap the request size below the default, so report the effective
+        // limit.
         let request_bytes_max = self.request_bytes_max();
         if request_bytes_max < self.limits.request_bytes_max {
             put(REQUEST_BYTES_MAX, request_bytes_max.to_string());
@@ -252,8 +256,8 @@ impl ServerConfig {
             ))
         });
         let advertised_listeners = advertised_listeners.collect::<Vec<_>>().join(",");
-        // With shard-direct routing, `advertised.listeners` must be present even if empty; each shard supplies its own
-        // value.
+        // With shard-direct routing, `advertised.listeners` must be present even if empty; each
+        // shard supplies its own value.
         if !advertised_listeners.is_empty() || self.has_shard_ports() {
             put("advertised.listeners", advertised_listeners);
         }
@@ -290,12 +294,14 @@ impl ServerConfig {
         })
     }
 
-    /// Returns the maximum request size: the configured value, capped by a shard's memory pool for large frames.
+    /// Returns the maximum request size: the configured value, capped by a shard's memory pool for
+    /// large frames.
     pub(crate) fn request_bytes_max(&self) -> usize {
         self.limits.request_bytes_max.min(self.frame_memory_bytes())
     }
 
-    /// Returns the size of the largest batch whose Produce request fits in a shard's memory pool for large frames.
+    /// Returns the size of the largest batch whose Produce request fits in a shard's memory pool
+    /// for large frames.
     pub(crate) fn batch_bytes_max(&self) -> usize {
         self.frame_memory_bytes() - PRODUCE_OVERHEAD_BYTES
     }

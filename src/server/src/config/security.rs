@@ -21,9 +21,11 @@ pub struct SecurityConfig {
     pub audit_log: Option<String>,
     /// The secret with which the nodes of a cluster authenticate each other.
     pub cluster_secret: Option<Secret>,
-    /// Another secret that is accepted from other nodes, during a rotation. This node never connects with it.
+    /// Another secret that is accepted from other nodes, during a rotation. This node never
+    /// connects with it.
     pub cluster_secondary_secret: Option<Secret>,
-    /// The truststore for the certificates of other nodes; `None` means that of the first TLS listener.
+    /// The truststore for the certificates of other nodes; `None` means that of the first TLS
+    /// listener.
     pub cluster_trust: Option<Keystore>,
 }
 
@@ -43,7 +45,8 @@ pub struct Sasl {
     pub mechanisms: Vec<Mechanism>,
     /// The settings for validating OAUTHBEARER tokens.
     pub oauth: OAuth,
-    /// `connections.max.reauth.ms` by mechanism: the time after which a client must re-authenticate.
+    /// `connections.max.reauth.ms` by mechanism: the time after which a client must
+    /// re-authenticate.
     pub session_max: BTreeMap<Mechanism, Duration>,
 }
 

@@ -54,7 +54,8 @@ const ANY_CODE: i8 = 1;
 /// The code of the pattern type `MATCH`, which is valid only in filters.
 const MATCH_CODE: i8 = 2;
 
-/// Returns the error if no authorizer is configured, or the client lacks permission for `operation` on the cluster.
+/// Returns the error if no authorizer is configured, or the client lacks permission for `operation`
+/// on the cluster.
 fn rejection(shard: &Shard, context: &RequestContext, operation: Operation) -> Option<Rejection> {
     let authorizer = context.authorizer(shard);
     if !authorizer.has_rules() {

@@ -1,4 +1,5 @@
-//! AddPartitionsToTxn: one transaction from a client, or, from version 4, several from another broker.
+//! AddPartitionsToTxn: one transaction from a client, or, from version 4, several from another
+//! broker.
 
 use std::collections::BTreeSet;
 use std::pin::pin;

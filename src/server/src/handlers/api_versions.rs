@@ -55,7 +55,8 @@ pub(crate) fn handle(
     let image = shard.broker.image();
     let mut response = features(context.header.version, &image);
 
-    // Hide the telemetry APIs while there are no subscriptions. A client that sees the APIs calls them, and librdkafka prints a message.
+    // Hide the telemetry APIs while there are no subscriptions. A client that sees the APIs calls
+    // them, and librdkafka prints a message.
     if subscriptions(&image).next().is_none() {
         response.api_keys.retain(|api| {
             !matches!(

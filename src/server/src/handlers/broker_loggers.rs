@@ -1,4 +1,5 @@
-//! The configuration resource `BROKER_LOGGER` (KIP-412): this process's log levels, which last until it restarts.
+//! The configuration resource `BROKER_LOGGER` (KIP-412): this process's log levels, which last
+//! until it restarts.
 
 use std::collections::BTreeMap;
 

@@ -180,7 +180,8 @@ fn check_filter(components: &[ComponentData]) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Returns whether `entity` matches every component of the filter. With a strict filter, the entity must also have no other parts.
+/// Returns whether `entity` matches every component of the filter. With a strict filter, the entity
+/// must also have no other parts.
 fn matches_filter(request: &DescribeClientQuotasRequest, entity: &Entity) -> bool {
     if request.strict && parts(entity).count() != request.components.len() {
         return false;

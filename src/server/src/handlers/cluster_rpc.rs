@@ -1,4 +1,5 @@
-//! ClusterRpc: passes a request from another node to the control plane. Served only on the cluster listener.
+//! ClusterRpc: passes a request from another node to the control plane. Served only on the cluster
+//! listener.
 
 use bytes::Bytes;
 use tailwater_metadata::error_code::{MESSAGE_TOO_LARGE, NONE};
@@ -11,7 +12,8 @@ use crate::observability::request_stages::Stages;
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
-/// Handles a request, which may take seconds. Small requests and responses on shard 0 never wait for other requests.
+/// Handles a request, which may take seconds. Small requests and responses on shard 0 never wait
+/// for other requests.
 pub(crate) async fn handle(
     shard: &Shard,
     context: &RequestContext,
@@ -19,14 +21,16 @@ pub(crate) async fn handle(
     stages: &mut Stages,
 ) -> Reply {
     if context.frame_bytes > SMALL_FRAME_BYTES_MAX {
-        // Free the pool for large frames, which the Raft entries that this request waits for may need.
+        // Free the pool for large frames, which the Raft entries that this request waits for may
+        // need.
         context
             .admission
             .borrow_mut()
             .try_park(&shard.request_memory);
     }
 
-    // The control plane runs on shard 0. Every other shard limits how many requests it forwards there at a time.
+    // The control plane runs on shard 0. Every other shard limits how many requests it forwards
+    // there at a time.
     let permit = if tailwater_shards::shard() == ShardId(0) {
         None
     } else {

@@ -99,7 +99,8 @@ pub(super) fn endpoints<'a>(
         .collect()
 }
 
-/// Runs `futures` a few at a time, so that their number does not multiply memory, and returns their results in order.
+/// Runs `futures` a few at a time, so that their number does not multiply memory, and returns their
+/// results in order.
 pub(super) async fn join_in_chunks<F: Future>(futures: impl Iterator<Item = F>) -> Vec<F::Output> {
     const CONCURRENT_MAX: usize = 64;
     let mut futures = futures.peekable();
@@ -121,7 +122,8 @@ pub(super) async fn duplicates<T: Ord + Clone>(items: impl Iterator<Item = T>) -
     repeated.into_iter().collect_yielding().await
 }
 
-/// Returns the authorization error if the client may not perform `operation` on the resource's configs.
+/// Returns the authorization error if the client may not perform `operation` on the resource's
+/// configs.
 pub(super) fn authorize_config(
     authorizer: &Authorizer<'_>,
     operation: Operation,

@@ -19,7 +19,8 @@ use super::groups::{identity, owned, owned_option, shown, unexpected_response};
 use crate::request::RequestContext;
 use crate::shard::Shard;
 
-/// The first version in which the client must supply its member ID. Before it, the coordinator may generate one.
+/// The first version in which the client must supply its member ID. Before it, the coordinator may
+/// generate one.
 const MEMBER_ID_FROM: i16 = 1;
 
 pub(crate) async fn handle(
@@ -72,8 +73,8 @@ async fn resolve_and_send(
     let principal = context.session.access.principal();
     let mut pattern = shard.regex_queue.compile(&principal, &regex).await?;
 
-    // Take the metadata image only after the wait to compile the pattern, and use that one image for the topics, the
-    // ACLs and the member's access scope.
+    // Take the metadata image only after the wait to compile the pattern, and use that one image
+    // for the topics, the ACLs and the member's access scope.
     let authorizer = context.authorizer(shard);
     let names = authorizer
         .image()

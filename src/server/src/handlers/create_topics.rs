@@ -137,7 +137,8 @@ fn reply(name: &str, result: &Result<CreatedTopic, BrokerError>) -> CreatableTop
         .with_error_message(message(result))
 }
 
-/// Adds a new topic's partition count, replication factor and configs to its result, if they fit in `budget`.
+/// Adds a new topic's partition count, replication factor and configs to its result, if they fit in
+/// `budget`.
 fn describe(
     shard: &Shard,
     budget: &ResponseBudget,
@@ -172,8 +173,8 @@ fn describe(
         .with_configs(Some(configs.collect()))
 }
 
-/// Marks a successful result as omitting the topic's partition count, replication factor and configs, with `error_code`
-/// as the reason.
+/// Marks a successful result as omitting the topic's partition count, replication factor and
+/// configs, with `error_code` as the reason.
 fn undescribed(result: CreatableTopicResult, error_code: i16) -> CreatableTopicResult {
     result
         .with_topic_config_error_code(error_code)

@@ -136,7 +136,8 @@ pub(crate) async fn create(
     }
 }
 
-/// Generates a token id. As in Kafka it never starts with `-`, which command lines read as an option.
+/// Generates a token id. As in Kafka it never starts with `-`, which command lines read as an
+/// option.
 fn new_token_id(mut random: impl FnMut() -> [u8; 16]) -> Arc<str> {
     loop {
         let id = kafka_uuid(Uuid::from_bytes(random()));
@@ -176,7 +177,8 @@ fn new_token(
     }
 }
 
-/// Sets the expiry of the token with this HMAC. Returns the new expiry time in ms, or an error code.
+/// Sets the expiry of the token with this HMAC. Returns the new expiry time in ms, or an error
+/// code.
 async fn set_expiry(
     shard: &Shard,
     context: &RequestContext,
@@ -190,7 +192,8 @@ async fn set_expiry(
         return Err(DELEGATION_TOKEN_AUTH_DISABLED);
     };
 
-    // The token ID cannot be derived from an HMAC, so compare against every token's HMAC on a worker thread.
+    // The token ID cannot be derived from an HMAC, so compare against every token's HMAC on a
+    // worker thread.
     let tokens = shard.broker.image().security().tokens.clone();
     let hmac = hmac.to_vec();
     let found = spawn_blocking(move || {
@@ -320,7 +323,8 @@ pub(crate) async fn describe(
     Response::DescribeDelegationToken(response.with_tokens(tokens))
 }
 
-/// Returns the requester's principal type and name, or empty strings in versions without these fields.
+/// Returns the requester's principal type and name, or empty strings in versions without these
+/// fields.
 fn requester_fields(context: &RequestContext, requester: &str) -> (StrBytes, StrBytes) {
     if context.header.version >= REQUESTER_FROM {
         fields(requester)

@@ -78,7 +78,8 @@ pub(crate) async fn handle(
     Response::DeleteTopics(DeleteTopicsResponse::default().with_responses(responses))
 }
 
-/// Splits the request into the topics to delete, and errors for entries with both or neither of name and ID.
+/// Splits the request into the topics to delete, and errors for entries with both or neither of
+/// name and ID.
 fn validate_topics(states: Vec<DeleteTopicState>) -> (Vec<TopicKey>, Vec<DeletableTopicResult>) {
     let mut keys = Vec::new();
     let mut rejected = Vec::new();

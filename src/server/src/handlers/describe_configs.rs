@@ -30,8 +30,8 @@ use crate::shard::Shard;
 /// The work of selecting the requested keys of one resource, in units of a [`YieldBudget`].
 const KEYS_PER_RESOURCE: usize = 8;
 
-/// A read-only topic config that says whether this node encrypts at rest. It is returned only if it is requested alone,
-/// so that tools which copy a topic's configs never see it.
+/// A read-only topic config that says whether this node encrypts at rest. It is returned only if it
+/// is requested alone, so that tools which copy a topic's configs never see it.
 const ENCRYPTED_CONFIG: &str = "encrypted.at.rest";
 
 pub(crate) async fn handle(
@@ -81,9 +81,11 @@ pub(crate) async fn handle(
     Response::DescribeConfigs(DescribeConfigsResponse::default().with_results(results))
 }
 
-/// Returns the entries for a query that requests one of the status keys, or `None` for any other query.
+/// Returns the entries for a query that requests one of the status keys, or `None` for any other
+/// query.
 ///
-/// `cached_problems` keeps the broker's problems for the rest of the request, so that repeating the resource costs no further round trip to the shards.
+/// `cached_problems` keeps the broker's problems for the rest of the request, so that repeating the
+/// resource costs no further round trip to the shards.
 async fn status_entries(
     shard: &Shard,
     query: &ConfigQuery,
@@ -136,7 +138,8 @@ fn required_operation(query: &ConfigQuery) -> Operation {
     }
 }
 
-/// Returns the status of a link as a config entry, so that reading it needs no separate port or permission.
+/// Returns the status of a link as a config entry, so that reading it needs no separate port or
+/// permission.
 async fn link_status(shard: &Shard, link: &str) -> Result<Vec<ConfigEntry>, BrokerError> {
     let status = shard.broker.link_status(link).await?;
     let json = serde_json::to_string(&status).expect("the status is plain data");

@@ -1,4 +1,5 @@
-//! DescribeLogDirs: the single log directory, with actual partition sizes and the status of tiered partitions.
+//! DescribeLogDirs: the single log directory, with actual partition sizes and the status of tiered
+//! partitions.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! DescribeProducers: the active producers of partitions, and the start offsets of their open transactions.
+//! DescribeProducers: the active producers of partitions, and the start offsets of their open
+//! transactions.
 
 use tailwater_broker::{BrokerError, code_of};
 use tailwater_metadata::check_topic_name;

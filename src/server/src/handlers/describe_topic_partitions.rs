@@ -28,8 +28,8 @@ pub(crate) async fn handle(
 ) -> Response {
     let image = shard.broker.image();
     let partitions_max = image.settings().described_partitions_max;
-    // Every topic has at least one partition, so a page holds at most this many topics. One more is needed for the next
-    // cursor.
+    // Every topic has at least one partition, so a page holds at most this many topics. One more is
+    // needed for the next cursor.
     let topics_max = usize::try_from(partitions_max).unwrap_or(usize::MAX);
     let (from, from_partition) = match &request.cursor {
         Some(cursor) => (cursor.topic_name.0.clone(), cursor.partition_index),

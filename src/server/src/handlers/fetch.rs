@@ -42,8 +42,8 @@ const TOPIC_IDS_FROM: i16 = 13;
 /// The first version in which a follower names its broker epoch (KIP-903).
 const REPLICA_EPOCH_FROM: i16 = 15;
 
-/// Handles a fetch. The reply holds the records' memory until they are sent. `lags` returns whether the client has yet
-/// to read earlier responses.
+/// Handles a fetch. The reply holds the records' memory until they are sent. `lags` returns whether
+/// the client has yet to read earlier responses.
 pub(crate) async fn handle(
     shard: &Shard,
     context: &RequestContext,
@@ -153,12 +153,12 @@ async fn handle_follower(
     context.reply(encoded(header, response), reservation)
 }
 
-/// Removes the partitions that the client may not read from the request, and returns their errors. If there are any,
-/// the fetch does not wait.
+/// Removes the partitions that the client may not read from the request, and returns their errors.
+/// If there are any, the fetch does not wait.
 ///
 /// # Errors
-/// The fetch session was created before an ACL change, or by another connection or principal. The client then starts a
-/// new session, in which every partition is authorized again.
+/// The fetch session was created before an ACL change, or by another connection or principal. The
+/// client then starts a new session, in which every partition is authorized again.
 fn remove_denied(
     shard: &Shard,
     context: &RequestContext,
@@ -206,8 +206,8 @@ fn remove_denied(
     Ok(denied.map(rejected).collect())
 }
 
-/// Returns the error code for a request that is rejected entirely: an invalid isolation level, or a follower's fetch
-/// unless `accepts_followers`.
+/// Returns the error code for a request that is rejected entirely: an invalid isolation level, or a
+/// follower's fetch unless `accepts_followers`.
 fn rejection(request: &WireRequest, accepts_followers: bool) -> Option<i16> {
     if !matches!(request.isolation_level, 0 | 1) {
         return Some(UNKNOWN_SERVER_ERROR);
@@ -364,7 +364,8 @@ fn partition_response(
     }
 }
 
-/// Returns the leader that a client should use after it has used the wrong broker or leader epoch (KIP-951).
+/// Returns the leader that a client should use after it has used the wrong broker or leader epoch
+/// (KIP-951).
 fn leader_hint(shard: &Shard, fetched: &FetchedPartition) -> Option<CurrentLeader> {
     let image = shard.broker.image();
     let topic = image.topic_by_key(&fetched.topic)?;
@@ -382,8 +383,8 @@ fn leader_hint(shard: &Shard, fetched: &FetchedPartition) -> Option<CurrentLeade
     })
 }
 
-/// Returns the aborted transactions that may overlap the records, for read-committed consumers. Otherwise returns null
-/// or an empty list, matching Kafka.
+/// Returns the aborted transactions that may overlap the records, for read-committed consumers.
+/// Otherwise returns null or an empty list, matching Kafka.
 fn aborted(
     isolation: Isolation,
     error_code: i16,

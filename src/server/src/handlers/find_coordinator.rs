@@ -88,7 +88,8 @@ fn coordinator_entry(shard: &Shard, error_code: i16, key_type: i8, key: StrBytes
     }
 
     let Some(node) = node else {
-        // The internal topic is not in this broker's metadata, or the key's partition has no reachable leader.
+        // The internal topic is not in this broker's metadata, or the key's partition has no
+        // reachable leader.
         return reply.with_error_code(COORDINATOR_NOT_AVAILABLE);
     };
     reply
@@ -109,7 +110,8 @@ fn coordinator_node(shard: &Shard, key_type: i8, key: &str) -> Option<Node> {
     shard.advertised_node(id)
 }
 
-/// Ensures that the coordinators' internal topic exists. Returns the error code, or [`NONE`] on success.
+/// Ensures that the coordinators' internal topic exists. Returns the error code, or [`NONE`] on
+/// success.
 async fn ensure_internal_topic(shard: &Shard, key_type: i8) -> i16 {
     let ensured = match key_type {
         GROUP | SHARE => shard.broker.ensure_group_coordinators().await,

@@ -53,7 +53,8 @@ pub(super) fn identity(context: &RequestContext) -> Identity {
     }
 }
 
-/// Sends the same request about each group to its coordinator, and returns the groups with their replies.
+/// Sends the same request about each group to its coordinator, and returns the groups with their
+/// replies.
 pub(super) async fn request_each(
     shard: &Shard,
     context: &RequestContext,
@@ -140,7 +141,8 @@ pub(super) struct DescribeOutcome {
     pub(super) reply: Result<Reply, GroupError>,
 }
 
-/// Requests the descriptions of share groups or streams groups. Returns the outcomes in the order of `groups`.
+/// Requests the descriptions of share groups or streams groups. Returns the outcomes in the order
+/// of `groups`.
 pub(super) async fn describe_each(
     shard: &Shard,
     context: &RequestContext,

@@ -43,8 +43,8 @@ pub(crate) async fn handle(
     Response::Heartbeat(HeartbeatResponse::default().with_error_code(code))
 }
 
-/// Reports success while the coordinator is loading, as Kafka does, because some clients treat any error here as fatal.
-/// A later heartbeat gets the real result.
+/// Reports success while the coordinator is loading, as Kafka does, because some clients treat any
+/// error here as fatal. A later heartbeat gets the real result.
 fn ignore_loading(result: Result<(), GroupError>) -> Result<(), GroupError> {
     match result {
         Err(GroupError::CoordinatorLoadInProgress) => Ok(()),

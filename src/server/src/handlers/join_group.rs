@@ -82,7 +82,8 @@ async fn has_denied_topics(shard: &Shard, context: &RequestContext, join: &JoinG
 fn translate(context: &RequestContext, request: JoinGroupRequest, group: Arc<str>) -> JoinGroup {
     let version = context.header.version;
     let protocols = request.protocols.iter().map(|protocol| {
-        // Copy the metadata: the group keeps it for the member's lifetime, and must not keep the whole frame.
+        // Copy the metadata: the group keeps it for the member's lifetime, and must not keep the
+        // whole frame.
         let metadata = Bytes::copy_from_slice(&protocol.metadata);
         (owned(&protocol.name), metadata)
     });

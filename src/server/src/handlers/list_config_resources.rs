@@ -43,7 +43,8 @@ pub(crate) async fn handle(
     }
     let wanted = kinds_to_list(context.header.version, &types);
 
-    // Enumerate every resource as a kind and a name. Each broker is two resources: its configs and its loggers.
+    // Enumerate every resource as a kind and a name. Each broker is two resources: its configs and
+    // its loggers.
     let image = authorizer.image();
     let nodes = shard.advertised_nodes(image).into_iter();
     let broker_ids: Vec<String> = nodes.map(|node| node.id.to_string()).collect();

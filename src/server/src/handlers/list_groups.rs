@@ -30,7 +30,8 @@ pub(crate) async fn handle(
         Err(error) => return Response::ListGroups(response.with_error_code(error.code())),
     };
 
-    // A client that may describe the cluster sees all groups. Any other client sees the groups that it may describe.
+    // A client that may describe the cluster sees all groups. Any other client sees the groups that
+    // it may describe.
     let authorizer = context.authorizer(shard);
     let lists_all = authorizer.is_allowed_on_cluster(Operation::Describe);
     let is_visible = |group: &&Listed| {
@@ -41,13 +42,13 @@ pub(crate) async fn handle(
     Response::ListGroups(response.with_groups(entries))
 }
 
-/// Reduces a state or type filter to the few names that can match, because coordinators compare every group with every
-/// name in the filter.
+/// Reduces a state or type filter to the few names that can match, because coordinators compare
+/// every group with every name in the filter.
 async fn filter(names: &[StrBytes]) -> Vec<Arc<str>> {
     let known = |name: &StrBytes| {
         let mut all = Listed::STATES_AND_TYPES.iter().copied();
-        // An unknown name matches no group, but must still leave the filter non-empty: an empty filter would match all
-        // groups.
+        // An unknown name matches no group, but must still leave the filter non-empty: an empty
+        // filter would match all groups.
         all.find(|known| known.eq_ignore_ascii_case(name.trim()))
             .unwrap_or("")
     };

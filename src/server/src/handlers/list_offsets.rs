@@ -138,7 +138,8 @@ fn partition_response(
     }
 }
 
-/// Returns the first version that supports `timestamp`, whose negative values have special meanings.
+/// Returns the first version that supports `timestamp`, whose negative values have special
+/// meanings.
 fn first_version_of(timestamp: i64) -> i16 {
     match timestamp {
         MAX_TIMESTAMP => 7,

@@ -1,5 +1,5 @@
-//! ListTransactions: the transactional IDs of all coordinators, optionally filtered by state, producer ID, duration and
-//! pattern.
+//! ListTransactions: the transactional IDs of all coordinators, optionally filtered by state,
+//! producer ID, duration and pattern.
 
 use std::sync::Arc;
 
@@ -18,8 +18,8 @@ use crate::request::RequestContext;
 use crate::request::api_table::ResponseClass;
 use crate::shard::Shard;
 
-/// Kafka's transient transaction states that this broker never enters, because it merges each with the following
-/// transition.
+/// Kafka's transient transaction states that this broker never enters, because it merges each with
+/// the following transition.
 const UNUSED_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
 
 pub(crate) async fn handle(
@@ -45,13 +45,15 @@ pub(crate) fn pattern(request: &ListTransactionsRequest) -> Option<&str> {
     pattern.filter(|pattern| !pattern.is_empty())
 }
 
-/// Splits a state filter into the distinct states that it names, and the names that Kafka does not define.
+/// Splits a state filter into the distinct states that it names, and the names that Kafka does not
+/// define.
 fn parse_states(names: &[StrBytes]) -> (Vec<State>, Vec<StrBytes>) {
     let mut states = Vec::new();
     let mut unknown = Vec::new();
     for name in names {
         match State::from_name(name) {
-            // Drop duplicates, because coordinators compare every transactional ID with the whole list.
+            // Drop duplicates, because coordinators compare every transactional ID with the whole
+            // list.
             Some(state) if !states.contains(&state) => states.push(state),
             None if !UNUSED_STATES.contains(&&**name) => unknown.push(name.clone()),
             _ => {}
@@ -60,7 +62,8 @@ fn parse_states(names: &[StrBytes]) -> (Vec<State>, Vec<StrBytes>) {
     (states, unknown)
 }
 
-/// Returns the transactions that pass the request's filters and that the client may describe, or an error code.
+/// Returns the transactions that pass the request's filters and that the client may describe, or an
+/// error code.
 async fn list(
     shard: &Shard,
     context: &RequestContext,
@@ -76,7 +79,8 @@ async fn list(
         None => None,
     };
 
-    // A filter that names only states that never occur matches nothing, although its empty list would match everything.
+    // A filter that names only states that never occur matches nothing, although its empty list
+    // would match everything.
     let matches_nothing = states.is_empty() && !request.state_filters.is_empty();
     let filters = Filters {
         states,
@@ -101,7 +105,8 @@ async fn list(
             .await
             .map_err(|error| error.code())?;
 
-        // Acquire the large-response permit while `pattern` still holds the regex permit. Until then, the regex permit limits how many lists of matches are in memory.
+        // Acquire the large-response permit while `pattern` still holds the regex permit. Until
+        // then, the regex permit limits how many lists of matches are in memory.
         let lags = context.lags.get();
         shard
             .large_responses

@@ -34,7 +34,8 @@ use crate::shard::Shard;
 
 /// Version 0 has no null list, so an empty list means all topics.
 const EMPTY_IS_ALL_BEFORE: i16 = 1;
-/// The first version whose request schema has topic IDs. Lookup by ID works only from version [`IDS_WORK_FROM`].
+/// The first version whose request schema has topic IDs. Lookup by ID works only from version
+/// [`IDS_WORK_FROM`].
 const IDS_PRESENT_FROM: i16 = 10;
 const IDS_WORK_FROM: i16 = 12;
 /// The first version whose clients understand LISTENER_NOT_FOUND.
@@ -76,7 +77,9 @@ pub(crate) async fn handle(
         }
     };
 
-    // Keep listing a broker for a while after it was fenced: producers and consumers fail over faster if the broker's entry outlasts its leaderships. Requests for all topics come from tools, which get only the live brokers.
+    // Keep listing a broker for a while after it was fenced: producers and consumers fail over
+    // faster if the broker's entry outlasts its leaderships. Requests for all topics come from
+    // tools, which get only the live brokers.
     let image = shard.broker.image();
     let live = shard.advertised_nodes(&image);
     let mut recently_fenced = shard.fenced_nodes(&image);
@@ -94,7 +97,8 @@ pub(crate) async fn handle(
     )
 }
 
-/// Returns whether the request may auto-create topics, in which case it waits for them to be durable.
+/// Returns whether the request may auto-create topics, in which case it waits for them to be
+/// durable.
 pub(crate) fn creates(shard: &Shard, request: &MetadataRequest) -> bool {
     let image = shard.broker.image();
     let missing = |topic: &MetadataRequestTopic| {
@@ -237,7 +241,8 @@ impl TopicDescriber<'_> {
         }
 
         let reply = |name: &StrBytes| {
-            // A topic that exists is described, unless it is denied or its leaders may not know of it yet.
+            // A topic that exists is described, unless it is denied or its leaders may not know of
+            // it yet.
             let rejection = rejections.get(&**name).copied();
             let is_denied = rejection == Some(TOPIC_AUTHORIZATION_FAILED);
             let is_listed = !is_denied && rejection != Some(LEADER_NOT_AVAILABLE);
@@ -258,7 +263,8 @@ impl TopicDescriber<'_> {
         names.iter().map(reply).collect_weighted(partitions).await
     }
 
-    /// Auto-creates the `missing` topics that the client may create. Adds an error code to `rejections` for each topic that cannot be described afterwards.
+    /// Auto-creates the `missing` topics that the client may create. Adds an error code to
+    /// `rejections` for each topic that cannot be described afterwards.
     async fn create_missing(
         &self,
         image: &MetadataImage,
@@ -287,7 +293,8 @@ impl TopicDescriber<'_> {
                 .audit_change(code, || Change::AutoCreateTopic(Arc::clone(&name)));
 
             if is_cluster_node && matches!(code, NONE | REQUEST_TIMED_OUT | NOT_CONTROLLER) {
-                // Make the client retry, as Kafka does. That gives the leaders time to learn of the topic.
+                // Make the client retry, as Kafka does. That gives the leaders time to learn of the
+                // topic.
                 rejections.insert(name, LEADER_NOT_AVAILABLE);
             } else if code != NONE {
                 rejections.insert(name, code);
@@ -295,9 +302,12 @@ impl TopicDescriber<'_> {
         }
     }
 
-    /// Returns the broker to which the client should send a partition's requests, and the partition's error code.
+    /// Returns the broker to which the client should send a partition's requests, and the
+    /// partition's error code.
     fn leader(&self, image: &MetadataImage, state: &PartitionState) -> (i32, i16) {
-        // While this node has no quorum, clients may be sent to a surviving replica. Unless the quorum is known to be down, that applies only to new connections; see `SURVIVOR_CONNECTION_AGE_MAX`.
+        // While this node has no quorum, clients may be sent to a surviving replica. Unless the
+        // quorum is known to be down, that applies only to new connections; see
+        // `SURVIVOR_CONNECTION_AGE_MAX`.
         let survivor = self.shard.broker.survivor(state);
         if let Some(id) = survivor
             && (self.shard.broker.is_quorum_down()

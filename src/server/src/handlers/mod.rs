@@ -1,7 +1,8 @@
-//! The request handlers, one file per API. They translate between Kafka's messages and the broker's types.
+//! The request handlers, one file per API. They translate between Kafka's messages and the broker's
+//! types.
 //!
-//! Handlers own all version-specific protocol rules: the meaning of fields and the placement of error codes. They do
-//! not depend on the broker's internals, and keep no state between requests.
+//! Handlers own all version-specific protocol rules: the meaning of fields and the placement of
+//! error codes. They do not depend on the broker's internals, and keep no state between requests.
 
 pub(crate) mod acls;
 pub(crate) mod add_offsets_to_txn;

@@ -119,7 +119,9 @@ fn denied_topics(
         .collect()
 }
 
-/// Removes the topics that the client may not describe from a group's entry. The topics that the request named are reported with their error entries in `denied`; when all topics were requested, they are simply omitted.
+/// Removes the topics that the client may not describe from a group's entry. The topics that the
+/// request named are reported with their error entries in `denied`; when all topics were requested,
+/// they are simply omitted.
 fn hide_denied_topics(
     entry: &mut OffsetFetchResponseGroup,
     denied: Vec<OffsetFetchResponseTopics>,
@@ -127,7 +129,8 @@ fn hide_denied_topics(
 ) {
     entry.topics.retain(|topic| is_authorized(&topic.name));
 
-    // A denied topic ID was not sent to the coordinator, so the entry lists it as unknown. Replace that error.
+    // A denied topic ID was not sent to the coordinator, so the entry lists it as unknown. Replace
+    // that error.
     let denied_keys: BTreeSet<_> = denied
         .iter()
         .map(|topic| (topic.topic_id, &topic.name))

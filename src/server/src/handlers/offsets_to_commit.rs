@@ -44,7 +44,8 @@ impl OffsetsToCommit {
             .topic(name)
             .ok_or(GroupError::UnknownTopicOrPartition)?;
 
-        // Refer to the topic by ID, because it may be deleted and re-created before the coordinator gets the commit.
+        // Refer to the topic by ID, because it may be deleted and re-created before the coordinator
+        // gets the commit.
         let offset = build(TopicRef::Id(topic.id));
         if !(0..topic.partitions).contains(&offset.partition) {
             return Err(GroupError::UnknownTopicOrPartition);
@@ -52,8 +53,8 @@ impl OffsetsToCommit {
         Ok(offset)
     }
 
-    /// Commits the valid offsets, if any, through `submit`, which returns an error code for each. Returns the error codes
-    /// of all offsets in request order.
+    /// Commits the valid offsets, if any, through `submit`, which returns an error code for each.
+    /// Returns the error codes of all offsets in request order.
     pub(super) async fn commit(
         self,
         submit: impl AsyncFnOnce(Vec<OffsetToCommit>) -> Vec<i16>,
@@ -71,8 +72,8 @@ impl OffsetsToCommit {
                 .next()
                 .expect("the coordinator returns a result for each offset")
             {
-                // The topic was deleted after `add` validated it. Older request versions have no error code for unknown
-                // topic IDs.
+                // The topic was deleted after `add` validated it. Older request versions have no
+                // error code for unknown topic IDs.
                 UNKNOWN_TOPIC_ID => UNKNOWN_TOPIC_OR_PARTITION,
                 code => code,
             },

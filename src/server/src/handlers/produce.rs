@@ -69,7 +69,8 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
     }));
     produce.reserve(partition_count(request));
 
-    // Move each partition's records out of the request. The broker reports an unknown or denied topic as the outcome of the topic's partitions.
+    // Move each partition's records out of the request. The broker reports an unknown or denied
+    // topic as the outcome of the topic's partitions.
     for topic in &mut request.topics {
         let target = if is_denied {
             TopicTarget::DeniedTransaction
@@ -85,8 +86,8 @@ pub(crate) fn begin(shard: &Shard, incoming: &mut Incoming) -> bool {
     produce.try_submit()
 }
 
-/// Polls a produce until it completes, then appends its response to `pipelined_responses`. Always ready for other APIs,
-/// whose handlers have already set the reply.
+/// Polls a produce until it completes, then appends its response to `pipelined_responses`. Always
+/// ready for other APIs, whose handlers have already set the reply.
 pub(crate) fn poll_reply(
     shard: &Shard,
     in_flight: &mut InFlightRequest<Incoming>,
@@ -118,8 +119,8 @@ pub(crate) fn poll_reply(
         write_response(shard, response, request, produce, incoming.throttle_ms);
     }
 
-    // Free the frame's data and its memory reservation now, because the response may wait a long time for a slow
-    // reader.
+    // Free the frame's data and its memory reservation now, because the response may wait a long
+    // time for a slow reader.
     context.client_id = None;
     incoming.body = None;
     incoming.produce = None;
@@ -135,7 +136,8 @@ fn partition_count(request: &ProduceRequest) -> usize {
         .sum()
 }
 
-/// Describes a request for the slow-request log, by its first partition and the number of other partitions.
+/// Describes a request for the slow-request log, by its first partition and the number of other
+/// partitions.
 fn subject(shard: &Shard, request: &ProduceRequest) -> String {
     let Some(topic) = request.topics.first() else {
         return String::new();

@@ -52,7 +52,8 @@ pub(crate) async fn describe(
     )
 }
 
-/// Asks the controller for the state of the quorum, if the request names the metadata log and nothing else.
+/// Asks the controller for the state of the quorum, if the request names the metadata log and
+/// nothing else.
 async fn try_describe(
     shard: &Shard,
     context: &RequestContext,
@@ -143,7 +144,8 @@ fn reply(quorum: &QuorumDescription) -> DescribeQuorumResponse {
         .with_nodes(members(true).map(node).collect())
 }
 
-/// Adds a voter. The request's listeners are not used, because the node's registration has its address.
+/// Adds a voter. The request's listeners are not used, because the node's registration has its
+/// address.
 pub(crate) async fn add_voter(
     shard: &Shard,
     context: &RequestContext,

@@ -25,7 +25,8 @@ use crate::request::router::encode;
 use crate::security::{Action, AuthFailure, Event, Step};
 use crate::shard::Shard;
 
-/// The first SaslHandshake version after which SASL messages are wrapped in SaslAuthenticate requests.
+/// The first SaslHandshake version after which SASL messages are wrapped in SaslAuthenticate
+/// requests.
 const WRAPPED_FROM: i16 = 1;
 
 /// The challenge that rejects a bearer token (RFC 7628, section 3.2.2).
@@ -155,8 +156,8 @@ async fn authenticate(
             return Outcome::keep_open(response.with_auth_bytes(challenge.into()));
         }
         Step::Authenticated(last, lifetime) => {
-            // Re-authenticating with an OAuth token that lists different groups changes the client's permissions, so
-            // the fetch session must be authorized again.
+            // Re-authenticating with an OAuth token that lists different groups changes the
+            // client's permissions, so the fetch session must be authorized again.
             let principal = session.access.principal();
             if principal != previous {
                 session.fetches_at.set(None);
@@ -173,7 +174,8 @@ async fn authenticate(
             }
             return Outcome::keep_open(response.with_session_lifetime_ms(lifetime_ms));
         }
-        // Report the failure now, because the client may disconnect instead of acknowledging the rejection.
+        // Report the failure now, because the client may disconnect instead of acknowledging the
+        // rejection.
         Step::TokenRejected(failure) => {
             report_failure(shard, context, &failure);
             return Outcome::keep_open(response.with_auth_bytes(INVALID_TOKEN.into()));
@@ -225,7 +227,8 @@ fn report_failure(shard: &Shard, context: &RequestContext, failure: &AuthFailure
     }
 }
 
-/// Builds a headerless response: a length prefix and the SASL message. Nothing is sent if authentication failed.
+/// Builds a headerless response: a length prefix and the SASL message. Nothing is sent if
+/// authentication failed.
 fn bare(context: &RequestContext, result: &SaslAuthenticateResponse, then_close: bool) -> Reply {
     let message = &result.auth_bytes;
     let mut bytes = BytesMut::with_capacity(size_of::<i32>() + message.len());

@@ -65,7 +65,8 @@ async fn try_heartbeat(
     }
 }
 
-/// Handles ShareGroupDescribe. A group is described only if the client may describe all topics that are assigned in it.
+/// Handles ShareGroupDescribe. A group is described only if the client may describe all topics that
+/// are assigned in it.
 pub(crate) async fn describe(
     shard: &Shard,
     context: &RequestContext,
@@ -168,7 +169,8 @@ async fn group_offsets(
     let image = authorizer.image();
     admit(authorizer, SHARE_FEATURE, Operation::Describe, group)?;
 
-    // Get the stored offsets from the coordinator. As in Kafka, a group that does not exist has no offsets.
+    // Get the stored offsets from the coordinator. As in Kafka, a group that does not exist has no
+    // offsets.
     let request = (group.clone(), Request::ShareOffsets(group.clone()));
     let reply = shard
         .broker
@@ -191,7 +193,8 @@ async fn group_offsets(
     Ok(topics.collect_yielding().await)
 }
 
-/// Groups the partitions of `stored` by topic, leaving out deleted topics and those that the client may not describe.
+/// Groups the partitions of `stored` by topic, leaving out deleted topics and those that the client
+/// may not describe.
 fn visible_topics(
     authorizer: &Authorizer<'_>,
     stored: &[ShareOffset],
@@ -213,7 +216,8 @@ fn visible_topics(
     topics
 }
 
-/// Builds the entry of one requested topic. A partition that is not in `progress` gets -1 as its offset and lag.
+/// Builds the entry of one requested topic. A partition that is not in `progress` gets -1 as its
+/// offset and lag.
 fn topic_offsets(
     authorizer: &Authorizer<'_>,
     image: &MetadataImage,
@@ -304,7 +308,8 @@ pub(crate) async fn alter_offsets(
     }))
 }
 
-/// Resets the start offsets of the valid partitions, and returns the result for every requested partition.
+/// Resets the start offsets of the valid partitions, and returns the result for every requested
+/// partition.
 async fn try_alter_offsets(
     shard: &Shard,
     context: &RequestContext,
@@ -369,7 +374,8 @@ pub(crate) async fn delete_offsets(
     }))
 }
 
-/// Deletes the group's offsets for the topics that the client may read, and returns the result for every requested topic.
+/// Deletes the group's offsets for the topics that the client may read, and returns the result for
+/// every requested topic.
 async fn try_delete_offsets(
     shard: &Shard,
     context: &RequestContext,

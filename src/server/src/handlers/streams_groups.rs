@@ -60,7 +60,8 @@ async fn try_heartbeat(
         &request.group_id,
     )?;
 
-    // The topology may name only valid topics that are not the broker's own, and that the client may describe.
+    // The topology may name only valid topics that are not the broker's own, and that the client
+    // may describe.
     let topics = || request.topology.iter().flat_map(topology_topics);
     let is_forbidden = |name: &&Arc<str>| {
         matches!(&***name, OFFSETS_TOPIC | TRANSACTIONS_TOPIC) || check_topic_name(name).is_err()

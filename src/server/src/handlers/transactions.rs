@@ -8,17 +8,20 @@ use tailwater_wire::messages::TopicName;
 
 use super::common::topic_name;
 
-/// The first EndTxn version that supports TRANSACTION_ABORTABLE. librdkafka does not know that error and treats
-/// INVALID_TXN_STATE as fatal, so older versions get an error code that makes librdkafka abort the transaction.
+/// The first EndTxn version that supports TRANSACTION_ABORTABLE. librdkafka does not know that
+/// error and treats INVALID_TXN_STATE as fatal, so older versions get an error code that makes
+/// librdkafka abort the transaction.
 const ABORTABLE_FROM: i16 = 4;
 
-/// Returns the transaction version implied by an AddPartitionsToTxn or EndTxn version. From version 5, produce requests
-/// add their own partitions, and every EndTxn bumps the producer epoch (KIP-890).
+/// Returns the transaction version implied by an AddPartitionsToTxn or EndTxn version. From version
+/// 5, produce requests add their own partitions, and every EndTxn bumps the producer epoch
+/// (KIP-890).
 pub(super) fn transaction_version(version: i16) -> i16 {
     if version > 4 { 2 } else { 0 }
 }
 
-/// Returns the Kafka error code for `version`. Versions before `fenced_from` do not support PRODUCER_FENCED.
+/// Returns the Kafka error code for `version`. Versions before `fenced_from` do not support
+/// PRODUCER_FENCED.
 pub(super) fn code(error: TransactionError, version: i16, fenced_from: i16) -> i16 {
     match error {
         TransactionError::ProducerFenced if version < fenced_from => INVALID_PRODUCER_EPOCH,

@@ -27,7 +27,8 @@ use crate::shard::Shard;
 const ADDS_FROM: i16 = 5;
 /// The first version that supports TRANSACTION_ABORTABLE.
 const CAN_ABORT_FROM: i16 = 4;
-/// The first version that may be sent COORDINATOR_LOAD_IN_PROGRESS. Older clients may fail on that error (KAFKA-7296).
+/// The first version that may be sent COORDINATOR_LOAD_IN_PROGRESS. Older clients may fail on that
+/// error (KAFKA-7296).
 const LOADING_FROM: i16 = 2;
 
 pub(crate) async fn handle(

@@ -1,5 +1,5 @@
-//! DescribeUserScramCredentials and AlterUserScramCredentials (KIP-554). Passwords are never returned or received:
-//! clients send them salted and hashed.
+//! DescribeUserScramCredentials and AlterUserScramCredentials (KIP-554). Passwords are never
+//! returned or received: clients send them salted and hashed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,7 +44,8 @@ pub(crate) async fn describe(
         return Response::DescribeUserScramCredentials(denied);
     }
 
-    // The request may carry a key to compare with the stored keys. That allows guessing passwords, so it is only for clients that could replace the passwords anyway.
+    // The request may carry a key to compare with the stored keys. That allows guessing passwords,
+    // so it is only for clients that could replace the passwords anyway.
     let mut candidate = credential_check::candidate(&request);
     if candidate.is_some()
         && !context

@@ -1,4 +1,5 @@
-//! WriteTxnMarkers: writes commit or abort markers for other brokers and for `kafka-transactions.sh abort`.
+//! WriteTxnMarkers: writes commit or abort markers for other brokers and for
+//! `kafka-transactions.sh abort`.
 
 use std::sync::Arc;
 

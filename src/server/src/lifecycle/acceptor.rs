@@ -39,8 +39,8 @@ impl Acceptor {
     }
 }
 
-/// Binds `addr`, retrying briefly if it is in use. The kernel releases a killed process's address only after its
-/// in-flight I/O completes, which may be after the process has exited.
+/// Binds `addr`, retrying briefly if it is in use. The kernel releases a killed process's address
+/// only after its in-flight I/O completes, which may be after the process has exited.
 pub(crate) async fn bind(addr: SocketAddr) -> std::io::Result<Listener> {
     let until = now() + LISTEN_RETRY_MAX;
     loop {
@@ -80,7 +80,8 @@ pub(crate) async fn listen_at_shards(
 }
 
 impl ShardMain {
-    /// Binds this shard's own ports. Clients wait in the backlog until [`ShardMain::accept_direct`] runs.
+    /// Binds this shard's own ports. Clients wait in the backlog until [`ShardMain::accept_direct`]
+    /// runs.
     pub(crate) async fn listen(
         &self,
         addrs: Vec<SocketAddr>,
@@ -190,8 +191,8 @@ impl ShardMain {
         match admitted {
             Err(rejected) => reject_connection(peer, rejected),
             Ok((ShardId(0), permit)) => self.serve(accepted, permit, listener),
-            // Connections need no ordering, so the target shard's reply is not awaited. If the cross-shard queue is
-            // full, the next connection waits in the listener's backlog.
+            // Connections need no ordering, so the target shard's reply is not awaited. If the
+            // cross-shard queue is full, the next connection waits in the listener's backlog.
             Ok((shard, permit)) => {
                 drop(
                     mesh.send(shard, Message::Accepted(accepted, permit, listener))
@@ -201,7 +202,8 @@ impl ShardMain {
         }
     }
 
-    /// Requests a permit from shard 0, then serves the connection. The next connection waits in the backlog meanwhile.
+    /// Requests a permit from shard 0, then serves the connection. The next connection waits in the
+    /// backlog meanwhile.
     async fn admit_direct(
         &self,
         mesh: &Mesh<Message, ShardResponse>,

@@ -28,7 +28,8 @@ impl Barrier {
         self.open.is_triggered()
     }
 
-    /// Waits until all shards have arrived, or for at most `within`. Each shard must call this once.
+    /// Waits until all shards have arrived, or for at most `within`. Each shard must call this
+    /// once.
     pub(crate) async fn pass(&self, within: Duration) {
         if self.missing.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.open.trigger();

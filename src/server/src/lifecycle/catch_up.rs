@@ -1,4 +1,5 @@
-//! Tracks a node's replicas until they are back in sync, so that a rolling restart can wait for that.
+//! Tracks a node's replicas until they are back in sync, so that a rolling restart can wait for
+//! that.
 
 use tailwater_metadata::{NO_LEADER, PartitionState};
 

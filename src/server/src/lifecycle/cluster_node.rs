@@ -1,12 +1,12 @@
 //! The startup and shutdown steps of a cluster node.
 //!
-//! Startup: every shard starts its broker with empty metadata, and its replica fetchers. Shard 0 then starts the control
-//! plane and accepts other nodes. It accepts clients only once the node has joined the cluster, because until then the
-//! metadata has no ACLs or credentials.
+//! Startup: every shard starts its broker with empty metadata, and its replica fetchers. Shard 0
+//! then starts the control plane and accepts other nodes. It accepts clients only once the node has
+//! joined the cluster, because until then the metadata has no ACLs or credentials.
 //!
-//! Shutdown: the node hands its leaderships to other nodes while it still serves everyone. Clients are drained next,
-//! while followers can still acknowledge their records. Replication, the brokers, the control plane and storage then
-//! stop, in that order.
+//! Shutdown: the node hands its leaderships to other nodes while it still serves everyone. Clients
+//! are drained next, while followers can still acknowledge their records. Replication, the brokers,
+//! the control plane and storage then stop, in that order.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -49,13 +49,14 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// Returns whether the node accepts clients and, as far as it knows, is not fenced and has a controller.
+    /// Returns whether the node accepts clients and, as far as it knows, is not fenced and has a
+    /// controller.
     pub fn is_ready(&self) -> bool {
         self.is_ready.load(Ordering::Acquire)
     }
 
-    /// Returns the number of replicas that are not yet back in sync since the node started or was fenced. It is
-    /// meaningful once [`is_ready`](Self::is_ready) has returned true.
+    /// Returns the number of replicas that are not yet back in sync since the node started or was
+    /// fenced. It is meaningful once [`is_ready`](Self::is_ready) has returned true.
     pub fn replicas_catching_up(&self) -> usize {
         self.replicas_catching_up.load(Ordering::Relaxed)
     }
@@ -74,7 +75,8 @@ pub(super) struct ClusterContext {
 }
 
 impl ClusterContext {
-    /// Loads the credentials for traffic between nodes. The error names the invalid setting or file.
+    /// Loads the credentials for traffic between nodes. The error names the invalid setting or
+    /// file.
     pub(super) fn new(server: &ServerConfig, config: &ClusterConfig) -> Result<Self, String> {
         Ok(Self {
             config: config.clone(),
@@ -89,7 +91,8 @@ impl ClusterContext {
     }
 }
 
-/// One shard's part of a cluster node: its server for the cluster listener, and its replica fetchers.
+/// One shard's part of a cluster node: its server for the cluster listener, and its replica
+/// fetchers.
 pub(super) struct ClusterShard {
     server: Rc<Shard>,
     fetchers: Task<()>,
@@ -97,7 +100,8 @@ pub(super) struct ClusterShard {
 }
 
 impl ClusterShard {
-    /// Connects the broker of `clients`, this shard's server for a client listener, to the other nodes.
+    /// Connects the broker of `clients`, this shard's server for a client listener, to the other
+    /// nodes.
     pub(super) fn start(context: &ClusterContext, clients: &Shard, memory: ClusterMemory) -> Self {
         let broker = &clients.broker;
         let peers = &context.security.connector;
@@ -164,8 +168,8 @@ impl ShardMain {
             .expect("the server is a cluster node")
     }
 
-    /// Starts the node, and runs it until it has failed or completed its controlled shutdown. Returns the control plane
-    /// if it has started. Runs on shard 0.
+    /// Starts the node, and runs it until it has failed or completed its controlled shutdown.
+    /// Returns the control plane if it has started. Runs on shard 0.
     pub(super) async fn run_node(
         self: &Rc<Self>,
         mesh: &Mesh<Message, ShardResponse>,
@@ -359,7 +363,8 @@ impl ShardMain {
         Ok(())
     }
 
-    /// Keeps [`NodeStatus::is_ready`] and [`NodeStatus::replicas_catching_up`] current. Never returns.
+    /// Keeps [`NodeStatus::is_ready`] and [`NodeStatus::replicas_catching_up`] current. Never
+    /// returns.
     async fn track_readiness(&self, broker: &Broker, node: &Node) {
         let status = &self.cluster().status;
         let id = self.context.config.node_id;
@@ -381,7 +386,8 @@ impl ShardMain {
                     status.replicas_catching_up.store(count, Ordering::Relaxed);
                 }
 
-                // Store with `Release`, so that a thread that sees the node as ready also sees the count.
+                // Store with `Release`, so that a thread that sees the node as ready also sees the
+                // count.
                 status
                     .is_ready
                     .store(is_unfenced && node.is_connected(), Ordering::Release);

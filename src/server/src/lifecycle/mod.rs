@@ -1,5 +1,5 @@
-//! Startup and shutdown: the public [`Server`](server::Server), the main task of each shard, and the assignment of
-//! accepted connections to shards.
+//! Startup and shutdown: the public [`Server`](server::Server), the main task of each shard, and
+//! the assignment of accepted connections to shards.
 //!
 //! This module assembles the others, and none of them depends on it.
 

@@ -26,8 +26,9 @@ use crate::observability::shard_query::ShardQueries;
 pub struct Server;
 
 impl Server {
-    /// Recovers the data directory, starts the shards and opens the listeners. Clients can connect once this returns.
-    /// A cluster node does not wait for other nodes, and serves clients only once it has joined them.
+    /// Recovers the data directory, starts the shards and opens the listeners. Clients can connect
+    /// once this returns. A cluster node does not wait for other nodes, and serves clients only
+    /// once it has joined them.
     ///
     /// # Errors
     /// Startup failed before any request was served.
@@ -36,7 +37,8 @@ impl Server {
         Self::start_with(config, run)
     }
 
-    /// Like [`Server::start`], in a process that belongs to another program; see [`RunConfig::is_embedded`].
+    /// Like [`Server::start`], in a process that belongs to another program; see
+    /// [`RunConfig::is_embedded`].
     ///
     /// # Errors
     /// Startup failed before any request was served.
@@ -229,7 +231,8 @@ pub struct StartInfo {
     pub is_encrypted: bool,
     /// The bucket's URL, if there is one.
     pub remote_url: Option<String>,
-    /// The cluster ID in Kafka's 22-character format; `None` on a node that has not yet joined a cluster.
+    /// The cluster ID in Kafka's 22-character format; `None` on a node that has not yet joined a
+    /// cluster.
     pub cluster_id: Option<String>,
     /// The node's place in its cluster; `None` for a standalone broker.
     pub cluster: Option<ClusterInfo>,
@@ -335,9 +338,9 @@ impl RunningServer {
         self.running.skipped_engines()
     }
 
-    /// Returns a shutdown trigger that any thread can use. Once triggered, the server stops accepting, finishes
-    /// in-flight requests, checkpoints and exits, within a second. A cluster node first hands its leaderships to other
-    /// nodes, which may take a few seconds more.
+    /// Returns a shutdown trigger that any thread can use. Once triggered, the server stops
+    /// accepting, finishes in-flight requests, checkpoints and exits, within a second. A cluster
+    /// node first hands its leaderships to other nodes, which may take a few seconds more.
     pub fn shutdown_handle(&self) -> Shutdown {
         self.shutdown.clone()
     }
@@ -347,7 +350,8 @@ impl RunningServer {
         self.shard_queries.clone()
     }
 
-    /// Returns a new collector of the metrics of topics, partitions, groups, errors, memory and disk.
+    /// Returns a new collector of the metrics of topics, partitions, groups, errors, memory and
+    /// disk.
     pub fn metrics_collector(&self) -> MetricsCollector {
         self.metrics_collector.clone()
     }

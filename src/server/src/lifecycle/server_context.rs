@@ -49,7 +49,8 @@ pub struct ServerContext {
     pub(super) mesh: PerShard<UnattachedMesh<Message, ShardResponse>>,
     /// Each shard's ends of the mesh for the brokers' messages.
     pub(super) broker_mesh: PerShard<BrokerMeshEnds>,
-    /// The bound addresses, by shard and then by listener. Set before the shards start their brokers.
+    /// The bound addresses, by shard and then by listener. Set before the shards start their
+    /// brokers.
     pub(super) shard_addrs: OnceLock<Vec<Vec<SocketAddr>>>,
     /// Each listener's advertised identity. Set before the shards start their brokers.
     pub(super) identities: OnceLock<Vec<Identity>>,
@@ -70,8 +71,8 @@ pub struct ServerContext {
 }
 
 impl ServerContext {
-    /// Creates the context for `config`, and a channel that receives the startup result. The channel disconnects
-    /// without a result if shard 0 fails.
+    /// Creates the context for `config`, and a channel that receives the startup result. The
+    /// channel disconnects without a result if shard 0 fails.
     ///
     /// # Errors
     /// The configuration is invalid.
@@ -149,7 +150,8 @@ impl ServerContext {
         Some(Arc::clone(&self.cluster.as_ref()?.status))
     }
 
-    /// Calls `hook` on each shard when its broker has started, so that a simulation can check the broker's state.
+    /// Calls `hook` on each shard when its broker has started, so that a simulation can check the
+    /// broker's state.
     #[doc(hidden)]
     pub fn on_broker_started(&self, hook: fn(&Broker)) {
         self.broker_hook.get_or_init(|| hook);

@@ -58,7 +58,8 @@ pub(crate) enum Message {
 
 /// The response to a message between the shards' servers.
 pub(crate) enum ShardResponse {
-    /// The result of starting a shard: whether it has an acks=1 staging buffer, or the startup error.
+    /// The result of starting a shard: whether it has an acks=1 staging buffer, or the startup
+    /// error.
     Booted(Result<bool, String>),
     /// The connection is being served, or was dropped.
     Taken,
@@ -80,13 +81,15 @@ pub(crate) struct ShardMain {
 /// The parts of a shard that exist between startup and shutdown.
 struct RunningShard {
     booted: Booted,
-    /// The shard's servers, one entry per listener. On a standalone broker, empty until the first connection.
+    /// The shard's servers, one entry per listener. On a standalone broker, empty until the first
+    /// connection.
     servers: Vec<Servers>,
     /// The shard's part of a cluster node.
     cluster: Option<ClusterShard>,
 }
 
-/// A shard's servers for one listener: one for the bootstrap port, and one for its own port with `--shard-direct`.
+/// A shard's servers for one listener: one for the bootstrap port, and one for its own port with
+/// `--shard-direct`.
 #[derive(Clone)]
 struct Servers {
     /// Serves the bootstrap port, forwarding requests to any shard.
@@ -189,7 +192,8 @@ impl ShardMain {
         }
     }
 
-    /// Runs this shard's part of the links, from when all shards have started until the future is dropped.
+    /// Runs this shard's part of the links, from when all shards have started until the future is
+    /// dropped.
     async fn run_links(self: Rc<Self>) {
         self.context.opened.triggered().await;
         if let Some(broker) = self.broker() {
@@ -278,7 +282,8 @@ impl ShardMain {
         Ok(is_staged)
     }
 
-    /// Starts all shards, then accepts forever. A startup error is sent to `started` and shuts every shard down.
+    /// Starts all shards, then accepts forever. A startup error is sent to `started` and shuts
+    /// every shard down.
     async fn start_and_accept(
         self: &Rc<Self>,
         mesh: &Mesh<Message, ShardResponse>,
@@ -343,8 +348,8 @@ impl ShardMain {
             .await;
     }
 
-    /// Binds the client listeners, recovers the data directory and starts every shard's storage and broker. Runs on
-    /// shard 0.
+    /// Binds the client listeners, recovers the data directory and starts every shard's storage and
+    /// broker. Runs on shard 0.
     pub(super) async fn start_shards(
         &self,
         mesh: &Mesh<Message, ShardResponse>,
@@ -352,8 +357,8 @@ impl ShardMain {
         let context = &self.context;
         let config = &self.context.config;
 
-        // Bind before touching the data directory, so that an address in use changes nothing on disk. Clients wait in
-        // the backlog until the first accept.
+        // Bind before touching the data directory, so that an address in use changes nothing on
+        // disk. Clients wait in the backlog until the first accept.
         let shard_addrs = listen_at_shards(mesh, config.shard_addrs()).await?;
         let mut listeners = Vec::new();
         let mut addrs = Vec::new();
@@ -383,7 +388,8 @@ impl ShardMain {
         })
     }
 
-    /// Starts every shard from its recovered state. Returns the number of shards that have a staging buffer.
+    /// Starts every shard from its recovered state. Returns the number of shards that have a
+    /// staging buffer.
     async fn boot_all(
         &self,
         mesh: &Mesh<Message, ShardResponse>,
@@ -420,7 +426,8 @@ impl ShardMain {
         Ok(staged)
     }
 
-    /// Loads the client listeners' current certificates and keys, and keeps them current. Runs on shard 0.
+    /// Loads the client listeners' current certificates and keys, and keeps them current. Runs on
+    /// shard 0.
     pub(super) async fn start_security_refresh(&self, broker: Broker) {
         let listeners = &self.context.listener_securities;
         refresh::renew_certificates(&broker, listeners).await;
@@ -538,7 +545,8 @@ impl ShardMain {
 
         // Stop replication and the broker.
         if let Some(running) = &mut running {
-            // Replication ends only now, because the requests that were drained may have waited for followers.
+            // Replication ends only now, because the requests that were drained may have waited for
+            // followers.
             if let Some(cluster) = running.cluster.take() {
                 cluster.stop().await;
             }

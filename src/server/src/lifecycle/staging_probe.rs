@@ -1,5 +1,5 @@
-//! Checks whether the shards can have staging buffers, which let acks=1 produces be acknowledged before the WAL write,
-//! and describes the result for the startup banner.
+//! Checks whether the shards can have staging buffers, which let acks=1 produces be acknowledged
+//! before the WAL write, and describes the result for the startup banner.
 
 use std::path::{Path, PathBuf};
 

@@ -112,7 +112,8 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
     })
 }
 
-/// Returns whether the server is standalone, or has a standalone data directory that it is to convert.
+/// Returns whether the server is standalone, or has a standalone data directory that it is to
+/// convert.
 async fn recovers_as_standalone(
     server: &ServerConfig,
     config: &StorageConfig,
@@ -220,7 +221,8 @@ fn describe_recovery(report: &RecoveryReport) -> String {
     summary
 }
 
-/// Loads the bucket of a read-only broker. Fails if the broker would not enforce the ACLs that it finds there.
+/// Loads the bucket of a read-only broker. Fails if the broker would not enforce the ACLs that it
+/// finds there.
 pub(crate) async fn load_read_only_bucket(broker: &Broker) -> Result<(), StartError> {
     let loaded = broker.follow_bucket().await;
     loaded.map_err(|error| StartError::Config(format!("cannot serve --read-only: {error}")))

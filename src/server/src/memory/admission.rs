@@ -44,8 +44,8 @@ impl Admission {
         }
     }
 
-    /// Moves the request's memory to the pool for long-polling requests. Returns `false` if that pool is full, in which
-    /// case the request must not wait.
+    /// Moves the request's memory to the pool for long-polling requests. Returns `false` if that
+    /// pool is full, in which case the request must not wait.
     pub(crate) fn park(&mut self, memory: &RequestMemory) -> bool {
         let parked = self.try_park(memory);
         if !parked {
@@ -66,13 +66,15 @@ impl Admission {
         self.frame = None;
     }
 
-    /// Releases the frame's memory and the working memory, once a coordinator has taken over the request.
+    /// Releases the frame's memory and the working memory, once a coordinator has taken over the
+    /// request.
     pub(crate) fn release_request(&mut self) {
         self.frame = None;
         self.working = None;
     }
 
-    /// Records the permit for a large request from a lagging client (one that is slow to read its responses).
+    /// Records the permit for a large request from a lagging client (one that is slow to read its
+    /// responses).
     pub(crate) fn take_lagging_permit(&mut self, permit: Permit) {
         self.lagging_permit = Some(permit);
     }
@@ -96,7 +98,8 @@ impl Admission {
         self.build_permit = Some(build_permit);
     }
 
-    /// Releases the frame and the permits once the response is encoded, and keeps the response's memory instead.
+    /// Releases the frame and the permits once the response is encoded, and keeps the response's
+    /// memory instead.
     pub(crate) fn responded(&mut self, response: Option<ResponseReservation>) {
         self.frame = None;
         self.lagging_permit = None;

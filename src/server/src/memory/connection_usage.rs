@@ -1,12 +1,13 @@
 //! Tracks the shard memory that a connection holds, and how long its peer has been stalled.
 //!
-//! The broker waits for a peer while a frame is incomplete and no bytes arrive, or while responses are ready and the
-//! peer does not read them. The peer makes progress when a frame completes, a response is sent, or
-//! [`SLOW_PROGRESS_BYTES`] are transferred.
+//! The broker waits for a peer while a frame is incomplete and no bytes arrive, or while responses
+//! are ready and the peer does not read them. The peer makes progress when a frame completes, a
+//! response is sent, or [`SLOW_PROGRESS_BYTES`] are transferred.
 //!
-//! Stall time is measured only up to the connection's last poll of the socket, because the peer's data may lie unread
-//! while other tasks run. The scheduling delay before that poll is not counted either, provided that the poll transfers
-//! [`QUEUED_PROGRESS_BYTES`]. A peer that trickles single bytes still counts as stalled.
+//! Stall time is measured only up to the connection's last poll of the socket, because the peer's
+//! data may lie unread while other tasks run. The scheduling delay before that poll is not counted
+//! either, provided that the poll transfers [`QUEUED_PROGRESS_BYTES`]. A peer that trickles single
+//! bytes still counts as stalled.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -81,7 +82,8 @@ impl IoProgress {
             // The peer has made progress, so restart the clock.
             stall = Stall::new(now());
         } else if stall.poll_bytes >= QUEUED_PROGRESS_BYTES {
-            // The peer's bytes were waiting for the shard, so do not count the scheduling delay against the peer.
+            // The peer's bytes were waiting for the shard, so do not count the scheduling delay
+            // against the peer.
             stall.since = stall.since + std::mem::take(&mut stall.delay);
         }
         self.0.set(Some(stall));
@@ -92,8 +94,9 @@ impl IoProgress {
         self.0.set(None);
     }
 
-    /// Returns how long the peer had been stalled at the last poll. Returns `None` if the connection is not blocked on
-    /// the peer, or if that poll is more than [`STALL_OBSERVATION_AGE_MAX`] before `at` and thus outdated.
+    /// Returns how long the peer had been stalled at the last poll. Returns `None` if the
+    /// connection is not blocked on the peer, or if that poll is more than
+    /// [`STALL_OBSERVATION_AGE_MAX`] before `at` and thus outdated.
     pub(crate) fn stalled_for(&self, at: Instant) -> Option<Duration> {
         let stall = self
             .0
@@ -117,8 +120,8 @@ pub(crate) struct ConnectionUsage {
     /// Bytes held by unsent responses in each of the two response memory pools: index 0 for clients
     /// that read promptly, and index 1 for slow readers.
     pub(crate) replies: Cell<[u64; 2]>,
-    /// Set when other connections are waiting for response memory. This connection then copies its unsent bytes, to
-    /// free the larger buffers that those bytes reference.
+    /// Set when other connections are waiting for response memory. This connection then copies its
+    /// unsent bytes, to free the larger buffers that those bytes reference.
     pub(crate) copies: Cell<bool>,
     /// Progress of reading an incomplete frame.
     pub(crate) reading: IoProgress,
@@ -156,8 +159,8 @@ impl ConnectionUsage {
         stalls.into_iter().flatten().max().unwrap_or_default()
     }
 
-    /// Returns whether the peer could have been stalled for the duration `least`. If so, the socket must be polled to
-    /// confirm the stall.
+    /// Returns whether the peer could have been stalled for the duration `least`. If so, the socket
+    /// must be polled to confirm the stall.
     pub(crate) fn may_be_stalled(&self, at: Instant, least: Duration) -> bool {
         self.reading.may_be_stalled(at, least) || self.writing.may_be_stalled(at, least)
     }

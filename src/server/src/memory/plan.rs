@@ -27,22 +27,27 @@ const FREED_BUFFERS_BYTES_MAX: u64 = 64 * MIB;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemoryPlan {
     shards: u64,
-    /// Memory for the tail cache (recently appended batches), the read cache and the acks=1 staging buffer.
+    /// Memory for the tail cache (recently appended batches), the read cache and the acks=1 staging
+    /// buffer.
     pub(crate) caches_bytes: u64,
-    /// The part of `caches_bytes` that the group and transaction coordinators may borrow for their state.
+    /// The part of `caches_bytes` that the group and transaction coordinators may borrow for their
+    /// state.
     pub(crate) coordinators_bytes: u64,
-    /// Memory for freed buffers that the allocator keeps for reuse, in addition to its default limit.
+    /// Memory for freed buffers that the allocator keeps for reuse, in addition to its default
+    /// limit.
     pub(crate) freed_buffers_bytes: u64,
-    /// Memory for request frames, held until their responses are ready. It is always large enough for one ordinary
-    /// request.
+    /// Memory for request frames, held until their responses are ready. It is always large enough
+    /// for one ordinary request.
     pub(crate) requests_bytes: u64,
-    /// Working memory for large requests: their decoded form, and the lists that their handlers build.
+    /// Working memory for large requests: their decoded form, and the lists that their handlers
+    /// build.
     pub(crate) working_bytes: u64,
-    /// Memory for the broker state that is copied to build one response. A shard builds at most two such responses at a
-    /// time: one for a client that reads promptly, and one for a slow reader, which gets half this amount.
+    /// Memory for the broker state that is copied to build one response. A shard builds at most two
+    /// such responses at a time: one for a client that reads promptly, and one for a slow reader,
+    /// which gets half this amount.
     pub(crate) response_build_bytes: u64,
-    /// Memory for fetch sessions, and for large responses until they are sent. It is always large enough for two
-    /// ordinary fetch responses.
+    /// Memory for fetch sessions, and for large responses until they are sent. It is always large
+    /// enough for two ordinary fetch responses.
     pub(crate) replies_bytes: u64,
     /// The limit on the data that links fetch at a time. Most brokers have no links, so this is not
     /// taken from the other budgets.
@@ -109,7 +114,8 @@ impl MemoryPlan {
         }
     }
 
-    /// Sets aside an eighth of `total_bytes` for remote storage, half from the caches and half from the responses.
+    /// Sets aside an eighth of `total_bytes` for remote storage, half from the caches and half from
+    /// the responses.
     pub(crate) fn with_remote_storage(self, total_bytes: u64) -> Self {
         let half = total_bytes / self.shards / 16;
         Self {

@@ -29,11 +29,13 @@ use crate::memory::connection_usage::ConnectionUsage;
 pub(crate) enum Pool {
     /// Frames of at most [`SMALL_FRAME_BYTES_MAX`].
     Small,
-    /// Frames above the small-frame limit. Small frames also use this pool while it has spare capacity.
+    /// Frames above the small-frame limit. Small frames also use this pool while it has spare
+    /// capacity.
     Large,
     /// Long-polling requests. This pool never has waiters.
     Parked,
-    /// Working memory of large requests: their decoded form and the lists that their handlers work on.
+    /// Working memory of large requests: their decoded form and the lists that their handlers work
+    /// on.
     Working,
 }
 
@@ -57,7 +59,8 @@ pub(crate) struct RequestMemory {
     budget: Budget,
 }
 
-/// Returns the size of the pool for large frames, given the total request memory. No frame can be larger.
+/// Returns the size of the pool for large frames, given the total request memory. No frame can be
+/// larger.
 pub(crate) fn large_frames_bytes(bytes: u64) -> u64 {
     bytes - bytes / SMALL_FRAMES_DIVISOR - bytes / PARKED_DIVISOR
 }
@@ -113,8 +116,8 @@ impl RequestMemory {
         })
     }
 
-    /// Reserves memory for a whole frame, waiting without a timeout. The caller must not hold memory that another frame
-    /// may wait for.
+    /// Reserves memory for a whole frame, waiting without a timeout. The caller must not hold
+    /// memory that another frame may wait for.
     pub(crate) async fn charge(&self, bytes: usize, usage: &Rc<ConnectionUsage>) -> Charge {
         if let Some(charge) = self.try_charge(bytes, usage) {
             return charge;
@@ -126,15 +129,17 @@ impl RequestMemory {
         Charge::new(pool, permit, usage)
     }
 
-    /// Returns the working memory limit for one request, in bytes, in a cluster with `partitions` partitions. The limit
-    /// also bounds the request's CPU time, so it is capped however large the pool is.
+    /// Returns the working memory limit for one request, in bytes, in a cluster with `partitions`
+    /// partitions. The limit also bounds the request's CPU time, so it is capped however large the
+    /// pool is.
     pub(crate) fn working_bytes_max(&self, partitions: usize) -> usize {
         let pool = usize::try_from(self.budget.total(Pool::Working as usize)).unwrap_or(usize::MAX);
         let base = pool.clamp(*WORKING_BYTES_LIMIT.start(), *WORKING_BYTES_LIMIT.end());
         base + partitions * WORKING_BYTES_PER_PARTITION
     }
 
-    /// Waits for `bytes` of working memory. A request that needs more than the pool has takes all of it.
+    /// Waits for `bytes` of working memory. A request that needs more than the pool has takes all
+    /// of it.
     pub(crate) async fn charge_working(&self, bytes: usize, usage: &Rc<ConnectionUsage>) -> Charge {
         let pool = Pool::Working as usize;
         let bytes = self.budget.total(pool).min(bytes as u64);
@@ -148,16 +153,16 @@ impl RequestMemory {
         Charge::new(Pool::Working, permit, usage)
     }
 
-    /// Returns whether `bytes` may be read ahead. That is allowed only while half of the pool for large frames is free
-    /// and nothing is waiting for that pool.
+    /// Returns whether `bytes` may be read ahead. That is allowed only while half of the pool for
+    /// large frames is free and nothing is waiting for that pool.
     pub(crate) fn can_read_ahead(&self, bytes: usize) -> bool {
         let large = Pool::Large as usize;
         let free_min = (self.budget.total(large) / 2).max(bytes as u64);
         self.budget.free(large) >= free_min && self.budget.waiters(large) == 0
     }
 
-    /// Reserves memory for read-ahead bytes. Succeeds right after [`Self::can_read_ahead`] returned `true`. Never
-    /// waits, because holders of such memory could otherwise deadlock.
+    /// Reserves memory for read-ahead bytes. Succeeds right after [`Self::can_read_ahead`] returned
+    /// `true`. Never waits, because holders of such memory could otherwise deadlock.
     pub(crate) fn try_charge_ahead(
         &self,
         bytes: usize,
@@ -167,12 +172,12 @@ impl RequestMemory {
         Some(Charge::new(Pool::Large, permit, usage))
     }
 
-    /// Moves a memory reservation to the long-poll pool, so that a request of unknown duration does not block other
-    /// requests. Returns `false` if that pool is full.
+    /// Moves a memory reservation to the long-poll pool, so that a request of unknown duration does
+    /// not block other requests. Returns `false` if that pool is full.
     pub(crate) fn park(&self, charge: &mut Charge) -> bool {
         let bytes = match charge.pool {
-            // Keep a quarter of the working memory: a waiting fetch holds only its partition list, and most of the
-            // estimate was for the per-partition results.
+            // Keep a quarter of the working memory: a waiting fetch holds only its partition list,
+            // and most of the estimate was for the per-partition results.
             Pool::Working => charge.bytes() / 4,
             _ => charge.bytes(),
         };

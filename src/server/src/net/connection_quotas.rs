@@ -1,7 +1,7 @@
 //! Connection limits, in total and per client address.
 //!
-//! Shard 0 owns the counts for all ports. Each accepted socket gets a permit, which moves to the serving shard and is
-//! released when dropped there.
+//! Shard 0 owns the counts for all ports. Each accepted socket gets a permit, which moves to the
+//! serving shard and is released when dropped there.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,8 +14,8 @@ use tailwater_shards::{Counter, ShardId, now};
 
 use crate::config::ConnectionLimits;
 
-/// Addresses without connections are evicted once the table exceeds the number of open connections by this many
-/// entries.
+/// Addresses without connections are evicted once the table exceeds the number of open connections
+/// by this many entries.
 const STALE_ADDRESSES_MAX: usize = 1024;
 
 /// The reason for rejecting a connection.
@@ -145,8 +145,8 @@ impl ConnectionQuotas {
         Ok((shard, self.admit_to(shard, address)?))
     }
 
-    /// Admits a connection that arrived on the port of `shard`. The limits apply to all ports together, so one shard
-    /// may take all allowed connections.
+    /// Admits a connection that arrived on the port of `shard`. The limits apply to all ports
+    /// together, so one shard may take all allowed connections.
     ///
     /// # Errors
     /// As [`ConnectionQuotas::admit`].

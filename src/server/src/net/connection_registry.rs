@@ -78,8 +78,8 @@ impl ConnectionRegistry {
         self.open.borrow().values().for_each(visit);
     }
 
-    /// Closes connections that have been idle for `idle_max`. Sweeps every quarter of that time, within fixed limits.
-    /// Never returns.
+    /// Closes connections that have been idle for `idle_max`. Sweeps every quarter of that time,
+    /// within fixed limits. Never returns.
     pub(crate) async fn close_idle(self: Rc<Self>, idle_max: Duration) {
         let interval = (idle_max / 4).clamp(IDLE_SWEEP_INTERVAL_MIN, IDLE_SWEEP_INTERVAL_MAX);
         loop {

@@ -7,8 +7,9 @@ use tailwater_shards::{Accepted, Listener, now, sleep, yield_now};
 
 use crate::constants::{ACCEPT_BACKOFF_MAX, ACCEPT_BACKOFF_MIN, ACCEPTING_MAX};
 
-/// Accepts connections forever, passing each to `take` before accepting the next. Yields periodically, so that a
-/// connection flood cannot starve the shard's other tasks or its I/O polling.
+/// Accepts connections forever, passing each to `take` before accepting the next. Yields
+/// periodically, so that a connection flood cannot starve the shard's other tasks or its I/O
+/// polling.
 pub(crate) async fn accept(listener: Listener, take: impl AsyncFn(Accepted, SocketAddr)) {
     let mut backoff = Backoff::new(ACCEPT_BACKOFF_MIN, ACCEPT_BACKOFF_MAX);
     let mut began = now();

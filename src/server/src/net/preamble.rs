@@ -18,8 +18,8 @@ use crate::constants::{
 };
 use crate::net::listener::accept;
 
-/// Accepts connections forever, and passes each to `take` with the shard that it asks for. Dropping the future closes
-/// the listener and all connections that have not been passed on.
+/// Accepts connections forever, and passes each to `take` with the shard that it asks for. Dropping
+/// the future closes the listener and all connections that have not been passed on.
 pub(crate) async fn accept_peers(
     listener: Listener,
     take: impl AsyncFn(Accepted, ShardId) + Clone + 'static,

@@ -44,7 +44,8 @@ pub(crate) struct SlowClientEvictor {
 #[derive(Debug, Clone, Copy)]
 enum Memory {
     Frames(Pool),
-    /// Response memory: either the pool for slow readers or the pool for clients that read promptly.
+    /// Response memory: either the pool for slow readers or the pool for clients that read
+    /// promptly.
     Replies {
         lags: bool,
     },
@@ -66,7 +67,8 @@ impl Memory {
         Self::Replies { lags: true },
     ];
 
-    /// Returns the bytes that a connection holds in this pool, and how long its peer has been stalled at `at`.
+    /// Returns the bytes that a connection holds in this pool, and how long its peer has been
+    /// stalled at `at`.
     fn held(self, usage: &ConnectionUsage, at: Instant) -> (u64, Duration) {
         match self {
             Self::Frames(pool) => (usage.held(pool), usage.stalled_for(at)),
@@ -367,8 +369,8 @@ mod tests {
             // The connection is not polled, so its progress is unknown.
             sleep(FRAME_STALL_MAX * 2).await;
             assert_eq!(control.command(), ConnectionCommand::Serve);
-            // The elapsed time does not count as a stall: most of it was scheduling delay, and the next poll transfers
-            // enough bytes.
+            // The elapsed time does not count as a stall: most of it was scheduling delay, and the
+            // next poll transfers enough bytes.
             control
                 .usage
                 .reading

@@ -39,11 +39,11 @@ const RECORD_OVERHEAD: usize = 128;
 const SMALL_STEP_BYTES: usize = RECORD_BYTES;
 /// The most bytes that encryption adds to a small step, which may be split into several records.
 const SMALL_STEP_OVERHEAD: usize = (SMALL_STEP_BYTES / PIECE_BYTES_MIN + 1) * RECORD_OVERHEAD;
-/// The bytes encrypted per write while fewer than [`LARGE_STEPS_MAX`] of the shard's connections have a write of this
-/// size buffered.
+/// The bytes encrypted per write while fewer than [`LARGE_STEPS_MAX`] of the shard's connections
+/// have a write of this size buffered.
 const LARGE_STEP_BYTES: usize = 16 * RECORD_BYTES;
-/// The maximum connections per shard that may buffer the ciphertext of a large write (`LARGE_STEP_BYTES`): 16 MiB in
-/// total.
+/// The maximum connections per shard that may buffer the ciphertext of a large write
+/// (`LARGE_STEP_BYTES`): 16 MiB in total.
 const LARGE_STEPS_MAX: usize = 64;
 /// Response pieces shorter than this are combined into one record.
 const PIECE_BYTES_MIN: usize = 4 * 1024;
@@ -78,8 +78,8 @@ pub(crate) enum HandshakeError {
     NoPrincipal,
 }
 
-/// State shared by a shard's TLS connections: handshake permits, buffers, and the number of connections that have a
-/// large encrypted write buffered.
+/// State shared by a shard's TLS connections: handshake permits, buffers, and the number of
+/// connections that have a large encrypted write buffered.
 #[derive(Debug)]
 pub(crate) struct TlsShared {
     handshake_permits: Semaphore,
@@ -185,14 +185,15 @@ impl Records {
         })
     }
 
-    /// Processes all complete records at the start of `records`, appending their plaintext to `text`. Returns the bytes
-    /// consumed and the resulting state.
+    /// Processes all complete records at the start of `records`, appending their plaintext to
+    /// `text`. Returns the bytes consumed and the resulting state.
     fn take(
         &mut self,
         records: &mut [u8],
         text: &mut Vec<u8>,
     ) -> (usize, Result<TlsProgress, rustls::Error>) {
-        // Drive rustls's state machine until it has nothing more to do. Each state yields either the outcome, or `None` to continue.
+        // Drive rustls's state machine until it has nothing more to do. Each state yields either
+        // the outcome, or `None` to continue.
         let mut used = 0;
         loop {
             let (_, rest) = records.split_at_mut(used);
@@ -243,7 +244,8 @@ impl Records {
         }
     }
 
-    /// Processes newly received bytes like [`Records::take`], and buffers a trailing incomplete record.
+    /// Processes newly received bytes like [`Records::take`], and buffers a trailing incomplete
+    /// record.
     fn receive(
         &mut self,
         received: &mut [u8],
@@ -281,7 +283,8 @@ impl Records {
         let total: usize = pieces.iter().map(|piece| piece.len()).sum();
         let total = total.min(step);
 
-        // Process the buffered input first, because it may produce TLS protocol messages that must precede the data.
+        // Process the buffered input first, because it may produce TLS protocol messages that must
+        // precede the data.
         let mut partial = std::mem::take(&mut self.partial);
         let (used, ready) = self.take(&mut partial, text);
         partial.drain(..used);
@@ -357,7 +360,8 @@ impl TlsRecords {
         Self(Records::new(config).expect("the TLS configuration is valid"))
     }
 
-    /// Processes received bytes, appends their plaintext to `text`, and returns the bytes to send back.
+    /// Processes received bytes, appends their plaintext to `text`, and returns the bytes to send
+    /// back.
     ///
     /// # Errors
     /// A TLS error, which ends the connection.
@@ -454,7 +458,8 @@ impl Tls {
         chain.first().cloned()
     }
 
-    /// Passes up to `bytes_max` decrypted bytes to `deliver`, and returns their number; zero means end of stream.
+    /// Passes up to `bytes_max` decrypted bytes to `deliver`, and returns their number; zero means
+    /// end of stream.
     pub(crate) fn poll_read(
         &self,
         stream: &Stream,
@@ -510,8 +515,8 @@ impl Tls {
         }
     }
 
-    /// Writes some of `pieces` and returns the number of their bytes that the socket accepted. Further bytes may already
-    /// be encrypted, so the next call must pass the rest.
+    /// Writes some of `pieces` and returns the number of their bytes that the socket accepted.
+    /// Further bytes may already be encrypted, so the next call must pass the rest.
     pub(crate) fn poll_write(
         &self,
         stream: &Stream,
@@ -528,7 +533,8 @@ impl Tls {
         }
 
         let flushed = self.poll_flush(inner, stream, cx)?;
-        // Ciphertext is longer than its plaintext, so this never reports more than the socket has accepted.
+        // Ciphertext is longer than its plaintext, so this never reports more than the socket has
+        // accepted.
         let written = inner.promised.saturating_sub(inner.unsent.len());
         inner.promised -= written;
         if written > 0 || flushed.is_ready() {

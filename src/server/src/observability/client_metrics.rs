@@ -65,7 +65,8 @@ pub struct ClientReport {
 pub(crate) struct ClientMetrics(RefCell<Vec<Arc<ClientReport>>>);
 
 impl ClientMetrics {
-    /// Stores a report. At the limit, the newest client of the principal that has the most is dropped.
+    /// Stores a report. At the limit, the newest client of the principal that has the most is
+    /// dropped.
     pub(crate) fn insert(&self, report: ClientReport) {
         let mut all = self.0.borrow_mut();
         all.retain(|stored| stored.expires > now() && !stored.series.is_empty());
@@ -137,7 +138,8 @@ pub(crate) fn decode(
     Some((series, omitted))
 }
 
-/// Returns a data point's attributes, as `KEY=VALUE,KEY=VALUE`, and its value. The value is NaN if the point has none.
+/// Returns a data point's attributes, as `KEY=VALUE,KEY=VALUE`, and its value. The value is NaN if
+/// the point has none.
 fn decode_point(point: &[u8]) -> Option<(String, f64)> {
     let mut value = f64::NAN;
     visit(point, POINT_DOUBLE, &mut |bytes| {
@@ -206,7 +208,8 @@ fn visit<'a>(
     Some(())
 }
 
-/// Takes a varint from the start of `bytes`: seven bits per byte, least significant first, with the high bit set in all bytes but the last.
+/// Takes a varint from the start of `bytes`: seven bits per byte, least significant first, with the
+/// high bit set in all bytes but the last.
 fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let last = bytes
         .iter()

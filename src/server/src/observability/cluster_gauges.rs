@@ -1,4 +1,5 @@
-//! The gauges of a cluster node. Shards publish them periodically, so that a scrape never waits for a shard.
+//! The gauges of a cluster node. Shards publish them periodically, so that a scrape never waits for
+//! a shard.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -119,7 +120,8 @@ impl ClusterGauges {
     }
 }
 
-/// Publishes the state of one shard's replicas. Never returns, and skips a round instead of waiting for the lock.
+/// Publishes the state of one shard's replicas. Never returns, and skips a round instead of waiting
+/// for the lock.
 pub(crate) async fn publish_replicas(status: Arc<NodeStatus>, broker: Broker, shard: ShardId) {
     loop {
         let replicas = broker.replication_stats().map(ReplicaGauges::of);

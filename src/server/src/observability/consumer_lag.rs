@@ -154,7 +154,8 @@ impl LagCollector {
         }
     }
 
-    /// Returns a zero lag for each group and topic, and the queries for each leader. Empties [`Self::oldest`].
+    /// Returns a zero lag for each group and topic, and the queries for each leader. Empties
+    /// [`Self::oldest`].
     async fn plan(&self, committed: Vec<TopicOffsets>) -> (Vec<GroupLag>, BTreeMap<i32, Queries>) {
         let image = self.broker.image();
         let mut oldest = self.oldest.take();
@@ -233,7 +234,8 @@ impl LagCollector {
     }
 }
 
-/// Returns whether the leader had to read the oldest unread batch, because the query did not have it.
+/// Returns whether the leader had to read the oldest unread batch, because the query did not have
+/// it.
 fn needed_read(query: &LagQuery, lag: Option<PartitionLag>) -> bool {
     lag.is_some_and(|lag| !lag.is_caught_up && (lag.oldest.is_none() || lag.oldest != query.oldest))
 }

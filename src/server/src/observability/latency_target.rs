@@ -1,10 +1,11 @@
-//! `--latency-target`: throttles background I/O while durable acknowledgements are slower than the target.
+//! `--latency-target`: throttles background I/O while durable acknowledgements are slower than the
+//! target.
 //!
-//! Each shard runs its own feedback loop, but all observe the acknowledgements of the whole process, because shards
-//! share a device. Once a second the background's share of I/O is halved if more than one acknowledgement in a thousand
-//! was late, and raised by a step otherwise (AIMD). The share never falls below what is needed to free the WAL, and a
-//! nearly full WAL is flushed unthrottled: appends that wait for a free WAL file are delayed more than by any
-//! background I/O.
+//! Each shard runs its own feedback loop, but all observe the acknowledgements of the whole
+//! process, because shards share a device. Once a second the background's share of I/O is halved if
+//! more than one acknowledgement in a thousand was late, and raised by a step otherwise (AIMD). The
+//! share never falls below what is needed to free the WAL, and a nearly full WAL is flushed
+//! unthrottled: appends that wait for a free WAL file are delayed more than by any background I/O.
 //!
 //! The cost is two counters per shard and some integer arithmetic.
 
@@ -16,7 +17,8 @@ use tailwater_storage::{Storage, WalPressure};
 /// The interval between checks of whether the WAL is nearly full.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The number of checks between adjustments of the background I/O share, chosen to give one adjustment per second.
+/// The number of checks between adjustments of the background I/O share, chosen to give one
+/// adjustment per second.
 const CHECKS_PER_DECISION: u32 = 20;
 
 /// One in this many acknowledgements may be late: p99.9.
@@ -32,7 +34,8 @@ const SHARE_MIN: u32 = FULL_SHARE / 32;
 #[derive(Debug)]
 struct BackgroundIoThrottle {
     share: u32,
-    /// The remaining budget of late acknowledgements, in thousandths. Each acknowledgement adds one thousandth.
+    /// The remaining budget of late acknowledgements, in thousandths. Each acknowledgement adds one
+    /// thousandth.
     allowance: u64,
 }
 
@@ -44,10 +47,12 @@ impl BackgroundIoThrottle {
         }
     }
 
-    /// Returns the background I/O share for the next second, given the last second's acknowledgement counts.
+    /// Returns the background I/O share for the next second, given the last second's
+    /// acknowledgement counts.
     fn decide(&mut self, of_second: AckCounts) -> u32 {
-        // The unused allowance for late acknowledgements carries over, so cap it at the larger of one late
-        // acknowledgement and one second's allowance. Otherwise a quiet hour could hide a bad minute.
+        // The unused allowance for late acknowledgements carries over, so cap it at the larger of
+        // one late acknowledgement and one second's allowance. Otherwise a quiet hour could hide a
+        // bad minute.
         let allowance_max = of_second.all.max(ONE_IN);
         let allowance = self
             .allowance
@@ -169,8 +174,8 @@ mod tests {
         assert_eq!(controller.decide(of(10_000, 11)), FULL_SHARE / 2);
     }
 
-    /// Runs a backfill reader beside a producer for twenty seconds. Returns the blocks read and the final background
-    /// share. The producer's acknowledgement latency is its write latency.
+    /// Runs a backfill reader beside a producer for twenty seconds. Returns the blocks read and the
+    /// final background share. The producer's acknowledgement latency is its write latency.
     fn backfilled(target: Duration, pressure: WalPressure, class: IoClass) -> (u64, u32) {
         const CREATE: OpenOptions = OpenOptions::CREATE;
         let read = Rc::new(Cell::new(0));

@@ -1,4 +1,5 @@
-//! Collects the shards' reports for a scrape, adds them up and applies the series limits. Runs outside the shards.
+//! Collects the shards' reports for a scrape, adds them up and applies the series limits. Runs
+//! outside the shards.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,7 +18,8 @@ use crate::config::ServerConfig;
 
 /// The longest wait for a round of the lag computation, which also reads the committed offsets.
 const LAG_TIMEOUT: Duration = LOOKUP_TIME_MAX.saturating_add(Duration::from_secs(1));
-/// The lag is reused for this multiple of the time that it took to compute, so that frequent scrapes stay cheap.
+/// The lag is reused for this multiple of the time that it took to compute, so that frequent
+/// scrapes stay cheap.
 const LAG_REUSE_FACTOR: u32 = 10;
 /// The longest time for which the lag is reused.
 const LAG_REUSE_MAX: Duration = Duration::from_secs(10);
@@ -78,7 +80,8 @@ pub struct BrokerTotals {
     pub partitions: Vec<(Arc<str>, LogMetrics)>,
     /// The number of local replicas beyond the limit.
     pub partitions_omitted: usize,
-    /// The number of local replicas that have stopped tiering because the bucket does not match their logs.
+    /// The number of local replicas that have stopped tiering because the bucket does not match
+    /// their logs.
     pub remote_conflicts: usize,
     /// The longest time for which the snapshot of a compacted partition has been due.
     pub snapshot_lag: Duration,
@@ -106,7 +109,8 @@ impl BrokerTotals {
             *self.errors.entry(*key).or_default() += count;
         }
 
-        // A client may have pushed to several shards. Keep its latest report, which another principal cannot replace.
+        // A client may have pushed to several shards. Keep its latest report, which another
+        // principal cannot replace.
         for client in &report.clients {
             let is_kept = match self.clients.get(&client.instance) {
                 Some(known) => {
@@ -121,7 +125,8 @@ impl BrokerTotals {
         }
     }
 
-    /// Adds one shard's traffic and logs to `topics`, and lists its replicas. Topics that are not in `topics` have been deleted, and are ignored.
+    /// Adds one shard's traffic and logs to `topics`, and lists its replicas. Topics that are not
+    /// in `topics` have been deleted, and are ignored.
     fn add_topics(&mut self, report: &ShardReport, topics: &mut BTreeMap<Uuid, TopicSeries>) {
         for (id, traffic) in &report.topics.traffic {
             if let Some(topic) = topics.get_mut(id) {
@@ -247,7 +252,8 @@ impl MetricsCollector {
         totals
     }
 
-    /// Returns the consumer lag within the limit on groups, or `None` if it could not be computed in time.
+    /// Returns the consumer lag within the limit on groups, or `None` if it could not be computed
+    /// in time.
     #[expect(clippy::disallowed_methods, reason = "runs outside the shards")]
     fn consumer_lag(&mut self) -> Option<ConsumerLag> {
         // Reuse the last report until it expires, and then have shard 0 compute a new report.

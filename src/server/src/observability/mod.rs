@@ -1,5 +1,5 @@
-//! Measurements of the running server: request timings, slow requests, the admin API's queries, and the feedback loop
-//! that throttles background I/O by measured latency.
+//! Measurements of the running server: request timings, slow requests, the admin API's queries, and
+//! the feedback loop that throttles background I/O by measured latency.
 //!
 //! Counters and histograms are defined in `tailwater_shards`, and served by `tailwater_admin`.
 

@@ -7,7 +7,8 @@ use tailwater_client::kafka_protocol::ResponseError;
 use tailwater_metadata::error_code::NONE;
 use tailwater_wire::{ApiKey, Response};
 
-/// The number of occurrences of each API and error code. The broker chooses the codes, so the size is bounded.
+/// The number of occurrences of each API and error code. The broker chooses the codes, so the size
+/// is bounded.
 pub type ErrorCounts = BTreeMap<(ApiKey, i16), u64>;
 
 /// One shard's error counters.
@@ -40,7 +41,8 @@ impl RequestErrors {
     }
 }
 
-/// Returns Kafka's name of an error code, such as `NOT_LEADER_OR_FOLLOWER`, or the number if it has no known name.
+/// Returns Kafka's name of an error code, such as `NOT_LEADER_OR_FOLLOWER`, or the number if it has
+/// no known name.
 pub fn error_name(code: i16) -> String {
     let camel_case = match ResponseError::try_from_code(code) {
         None | Some(ResponseError::Unknown(_)) => return code.to_string(),
@@ -69,7 +71,8 @@ macro_rules! visit_path {
     };
 }
 
-/// Matches a response, given the paths to the error codes of each API. An API without a row does not compile.
+/// Matches a response, given the paths to the error codes of each API. An API without a row does
+/// not compile.
 macro_rules! visit_response {
     ($visit:ident, $response:ident, $($api:ident: $($($field:ident).+),+;)+) => {
         match $response {

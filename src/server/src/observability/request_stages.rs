@@ -41,7 +41,8 @@ pub struct Stages {
 }
 
 impl Stages {
-    /// Creates the timestamps of a received frame. Decoding and queueing count as zero until they are stamped.
+    /// Creates the timestamps of a received frame. Decoding and queueing count as zero until they
+    /// are stamped.
     pub(crate) fn new(api: ApiKey, began: Instant, read: Instant) -> Self {
         let read_ns = read.as_nanos();
         Self {

@@ -1,4 +1,5 @@
-//! Limits the number of series whose labels clients choose. What exceeds a limit is added up under [`OTHER`].
+//! Limits the number of series whose labels clients choose. What exceeds a limit is added up under
+//! [`OTHER`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -161,8 +162,8 @@ impl TopicSelection {
 
 /// Chooses the pairs of group and topic that have their own series.
 ///
-/// A pair keeps its series while it exists, so that a client cannot displace other groups by committing old offsets.
-/// Free places go to the pairs with the most lag.
+/// A pair keeps its series while it exists, so that a client cannot displace other groups by
+/// committing old offsets. Free places go to the pairs with the most lag.
 #[derive(Clone, Debug, Default)]
 pub(super) struct GroupSelection {
     selected: BTreeSet<(Arc<str>, Arc<str>)>,
@@ -221,7 +222,8 @@ mod tests {
 
     use super::*;
 
-    /// Updates `selection` with a limit of one. Each topic is its ID, which is also its name, and its bytes in.
+    /// Updates `selection` with a limit of one. Each topic is its ID, which is also its name, and
+    /// its bytes in.
     fn update(selection: &mut TopicSelection, topics: &[(u128, u64)]) -> String {
         let topic = |&(id, bytes_in): &(u128, u64)| {
             let mut series = TopicSeries {

@@ -122,7 +122,8 @@ impl<T: Clone> ShardQuery<T> {
         let inner = &*self.inner;
         let number = inner.queried.fetch_add(1, Ordering::SeqCst) + 1;
 
-        // Wake the responders. A shard that has never had a connection has no responder task yet, and is not waited for.
+        // Wake the responders. A shard that has never had a connection has no responder task yet,
+        // and is not waited for.
         let mut is_woken = Vec::with_capacity(inner.responders.len());
         for responder in &inner.responders {
             let waker = responder

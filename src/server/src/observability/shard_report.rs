@@ -40,7 +40,8 @@ pub(crate) struct ShardReport {
 }
 
 impl ShardReport {
-    /// Measures the current shard. `server` is its server for clients, which exists from the first connection on.
+    /// Measures the current shard. `server` is its server for clients, which exists from the first
+    /// connection on.
     pub(crate) async fn collect(
         config: &ServerConfig,
         broker: &Broker,

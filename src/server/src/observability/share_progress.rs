@@ -63,7 +63,8 @@ pub(super) async fn collect(broker: &Broker) -> (Vec<ShareProgress>, usize) {
     (all, unknown)
 }
 
-/// Asks the leaders of one topic's partitions for a group's progress. Returns the sum, or `None` if the status of any partition is unknown.
+/// Asks the leaders of one topic's partitions for a group's progress. Returns the sum, or `None` if
+/// the status of any partition is unknown.
 async fn topic_progress(
     broker: &Broker,
     group: &Arc<str>,

@@ -1,7 +1,7 @@
 //! Records the client and partition of slow requests, with their stage timings, for the admin API.
 //!
-//! Slowness is evaluated when the response is ready, so a request that is slow only in sending is not recorded.
-//! Long-polling requests are never recorded.
+//! Slowness is evaluated when the response is ready, so a request that is slow only in sending is
+//! not recorded. Long-polling requests are never recorded.
 
 use std::sync::Arc;
 
@@ -22,8 +22,8 @@ pub(crate) struct SlowRequestInfo {
 }
 
 impl SlowRequestInfo {
-    /// Returns the details to record if the request is slow, or if `explains` is set ([`EXPLAINED_CLIENT`]).
-    /// `subject` describes what the request is about, such as a partition.
+    /// Returns the details to record if the request is slow, or if `explains` is set
+    /// ([`EXPLAINED_CLIENT`]). `subject` describes what the request is about, such as a partition.
     pub(crate) fn of(
         client_id: Option<&Arc<str>>,
         explains: bool,

@@ -34,7 +34,8 @@ pub(crate) struct Api {
     pub(crate) needs: RequiredPermissions,
 }
 
-/// The APIs of the cluster listener, in key order. Client listeners serve all APIs except ClusterRpc.
+/// The APIs of the cluster listener, in key order. Client listeners serve all APIs except
+/// ClusterRpc.
 pub(crate) const PEER_APIS: &[ApiKey] = &[
     ApiKey::Fetch,
     ApiKey::SaslHandshake,
@@ -49,7 +50,8 @@ pub(crate) const PEER_APIS: &[ApiKey] = &[
 /// Pairs of an ACL operation and the resource type that it applies to.
 pub(crate) type RequiredPermissions = &'static [(Operation, ResourceType)];
 
-/// The size class of a response, which decides whether building it needs a permit from `large_responses`.
+/// The size class of a response, which decides whether building it needs a permit from
+/// `large_responses`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ResponseClass {
     /// The response is no larger than the request.
@@ -58,17 +60,19 @@ pub(crate) enum ResponseClass {
     FromImage,
     /// The response may be large, and may need data from other shards or the disk.
     FromOthers,
-    /// The response can be far larger than both the request and the broker's state, because the request can name the
-    /// same item many times. The handler reads state through a [`ResponseBudget`](tailwater_broker::ResponseBudget).
+    /// The response can be far larger than both the request and the broker's state, because the
+    /// request can name the same item many times. The handler reads state through a
+    /// [`ResponseBudget`](tailwater_broker::ResponseBudget).
     Budgeted,
-    /// The response size is unknown until the other group members have sent their requests, so the large-response
-    /// permit is acquired only after that wait.
+    /// The response size is unknown until the other group members have sent their requests, so the
+    /// large-response permit is acquired only after that wait.
     FromMembers,
     /// The handler does its own memory accounting.
     Charged,
 }
 
-/// Defines the API table. Each row gives the ordering, response class, required permissions and handler.
+/// Defines the API table. Each row gives the ordering, response class, required permissions and
+/// handler.
 macro_rules! api_table {
     (
         by the router { $($own:ident: $own_begins:ident, $own_response:ident, $own_needs:tt;)* }
@@ -102,8 +106,8 @@ macro_rules! api_table {
 }
 
 api_table! {
-    // Special cases: Produce is pipelined, Fetch holds memory until its response is sent, and SASL may close the
-    // connection.
+    // Special cases: Produce is pipelined, Fetch holds memory until its response is sent, and SASL
+    // may close the connection.
     by the router {
         Produce: Pipelined, Charged, [Write Topic, Write TransactionalId];
         Fetch: ExclusiveLongPoll, Charged, [Read Topic];
@@ -135,7 +139,8 @@ api_table! {
         DeleteRecords: Exclusive, Small, [Delete Topic] => delete_records::handle.await;
         OffsetForLeaderEpoch: Exclusive, Small, [ClusterAction Cluster, Describe Topic]
             => offset_for_leader_epoch::handle.await;
-        // These requests may wait until the previous transaction's markers are written to all partitions.
+        // These requests may wait until the previous transaction's markers are written to all
+        // partitions.
         InitProducerId: ExclusiveLongPoll, Small, [Write TransactionalId, IdempotentWrite Cluster, Write Topic]
             => init_producer_id::handle.await;
         AddPartitionsToTxn: ExclusiveLongPoll, Small, [Write TransactionalId, Write Topic, ClusterAction Cluster]

@@ -22,8 +22,8 @@ pub(crate) struct RequestContext {
     pub(crate) frame_bytes: usize,
     /// The memory and the permits that the request holds.
     pub(crate) admission: RefCell<Admission>,
-    /// Whether the client was lagging (slow to read its responses) when the request queued for the permit to build a
-    /// large response.
+    /// Whether the client was lagging (slow to read its responses) when the request queued for the
+    /// permit to build a large response.
     pub(crate) lags: Cell<bool>,
     /// Set by a handler to close the connection after its response.
     pub(crate) closes_connection: Cell<bool>,
@@ -47,8 +47,8 @@ impl RequestContext {
         }
     }
 
-    /// Returns the details to record if the request is slow, or if its client has every request recorded. `subject`
-    /// describes what the request is about, such as a partition.
+    /// Returns the details to record if the request is slow, or if its client has every request
+    /// recorded. `subject` describes what the request is about, such as a partition.
     pub(crate) fn slow_request(
         &self,
         stages: &Stages,

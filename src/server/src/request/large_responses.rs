@@ -41,8 +41,8 @@ pub(crate) struct LargeResponses {
     from_image: Queue,
     /// The queues for the responses that may wait for other shards or the disk.
     others: Queue,
-    /// Admits one large request at a time from lagging clients (slow readers), so that they cannot fill the queue for
-    /// working memory.
+    /// Admits one large request at a time from lagging clients (slow readers), so that they cannot
+    /// fill the queue for working memory.
     lagging_requests: Semaphore,
     memory: ResponseMemory,
     /// The size of a [`ResponseBudget`], in bytes.
@@ -82,8 +82,8 @@ impl LargeResponses {
         }
     }
 
-    /// Waits until no other large request from a lagging client (a slow reader) is holding working memory while waiting
-    /// for response memory.
+    /// Waits until no other large request from a lagging client (a slow reader) is holding working
+    /// memory while waiting for response memory.
     pub(crate) async fn admit_lagging(&self, context: &RequestContext) {
         if let ResponseClass::FromMembers | ResponseClass::Charged =
             Api::of(context.header.api).response_class
@@ -98,8 +98,8 @@ impl LargeResponses {
 
     /// Waits for the permit to build a response of this class, unless it needs none.
     ///
-    /// Small requests of all users wait for this permit, so its holder must not wait for anything that a client
-    /// controls.
+    /// Small requests of all users wait for this permit, so its holder must not wait for anything
+    /// that a client controls.
     pub(crate) async fn acquire_permit(
         &self,
         context: &RequestContext,
@@ -119,11 +119,12 @@ impl LargeResponses {
         context.admission.borrow_mut().take_build_permit(permit);
     }
 
-    /// Creates the memory budget for building a response. The request must hold the large-response permit.
+    /// Creates the memory budget for building a response. The request must hold the large-response
+    /// permit.
     ///
     /// # Panics
-    /// If the API's response class is not [`ResponseClass::Budgeted`]: the memory plan allows for one budget per queue
-    /// of that class.
+    /// If the API's response class is not [`ResponseClass::Budgeted`]: the memory plan allows for
+    /// one budget per queue of that class.
     pub(crate) fn budget(&self, context: &RequestContext) -> ResponseBudget {
         let api = context.header.api;
         assert_eq!(
@@ -151,7 +152,8 @@ impl LargeResponses {
     ) -> Reply {
         let header = &context.header;
         if Api::of(header.api).response_class == ResponseClass::FromMembers {
-            // The request may have waited minutes for other group members, so it acquires the permit only now.
+            // The request may have waited minutes for other group members, so it acquires the
+            // permit only now.
             context.admission.borrow_mut().release_working();
             self.acquire_permit(context, ResponseClass::FromImage, lags())
                 .await;
@@ -197,7 +199,8 @@ impl LargeResponses {
         }
     }
 
-    /// Logs that a connection is closed because of a memory limit, at most once per [`LIMIT_WARNING_INTERVAL`].
+    /// Logs that a connection is closed because of a memory limit, at most once per
+    /// [`LIMIT_WARNING_INTERVAL`].
     pub(crate) fn warn(&self, context: &RequestContext, reason: &dyn std::fmt::Display) {
         let is_due = |last: Instant| now() - last >= LIMIT_WARNING_INTERVAL;
         if self.warned_at.get().is_none_or(is_due) {

@@ -1,5 +1,5 @@
-//! Request processing that all APIs share: decoding, dispatch through the API table, a request's context, and the
-//! queues that limit expensive work.
+//! Request processing that all APIs share: decoding, dispatch through the API table, a request's
+//! context, and the queues that limit expensive work.
 //!
 //! Code for a single API belongs in `handlers`.
 

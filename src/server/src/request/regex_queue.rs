@@ -20,8 +20,8 @@ use tailwater_shards::{spawn_blocking, yield_now};
 /// The most expressions that a shard compiles or matches at once. Each takes up to a few MiB.
 const ACTIVE_MAX: u64 = 2;
 
-/// The fixed cost of an ACL check, in the regex matcher's units of work. Each byte of the resource name costs one more
-/// unit.
+/// The fixed cost of an ACL check, in the regex matcher's units of work. Each byte of the resource
+/// name costs one more unit.
 const ACL_CHECK_WORK: usize = 128;
 
 /// One shard's queue of regular expressions.
@@ -32,7 +32,8 @@ pub(crate) struct RegexQueue {
     principals: RefCell<BTreeMap<Arc<str>, Rc<Semaphore>>>,
 }
 
-/// A request's reference to its principal's semaphore in the queue. Dropping the last reference removes the semaphore.
+/// A request's reference to its principal's semaphore in the queue. Dropping the last reference
+/// removes the semaphore.
 struct PrincipalEntry<'a> {
     queue: &'a RegexQueue,
     name: Arc<str>,
@@ -102,10 +103,11 @@ impl RegexQueue {
 }
 
 impl ActiveRegex<'_> {
-    /// Returns the items whose name is visible to the requester and matches the expression, yielding periodically.
+    /// Returns the items whose name is visible to the requester and matches the expression,
+    /// yielding periodically.
     ///
-    /// Names that the requester may not see are never matched, because the time or work that matching takes would
-    /// reveal them.
+    /// Names that the requester may not see are never matched, because the time or work that
+    /// matching takes would reveal them.
     ///
     /// # Errors
     /// As [`Matcher::poll_match`].

@@ -43,7 +43,8 @@ use crate::shard::Shard;
 /// The router's state for one request.
 pub(crate) struct Incoming {
     pub(crate) context: RequestContext,
-    /// The decoded body, until its handler takes it. A produce keeps it until the response is written.
+    /// The decoded body, until its handler takes it. A produce keeps it until the response is
+    /// written.
     pub(crate) body: Option<Request>,
     /// The state of a produce that has started.
     pub(crate) produce: Option<Produce>,
@@ -238,7 +239,8 @@ impl Router {
         }
     }
 
-    /// Estimates the working memory of a large request, and rejects the request if that exceeds the limit.
+    /// Estimates the working memory of a large request, and rejects the request if that exceeds the
+    /// limit.
     #[cold]
     fn check_large(
         &self,
@@ -260,8 +262,8 @@ impl Router {
         }))
     }
 
-    /// Decodes a large request, then runs its ordered stage (the part that must run in request order) as for any other
-    /// request.
+    /// Decodes a large request, then runs its ordered stage (the part that must run in request
+    /// order) as for any other request.
     async fn finish_large(
         &self,
         mut in_flight: Box<InFlightRequest<Incoming>>,
@@ -284,8 +286,8 @@ impl Router {
         self.finish_ordering(in_flight).await
     }
 
-    /// Waits for the request's working memory, then decodes the request. While waiting, the request holds no resource
-    /// that a small request needs.
+    /// Waits for the request's working memory, then decodes the request. While waiting, the request
+    /// holds no resource that a small request needs.
     async fn decode_large(
         &self,
         context: &RequestContext,
@@ -311,14 +313,15 @@ impl Router {
         }
     }
 
-    /// Returns the response class, which selects the permit that `request` needs before its handler runs.
+    /// Returns the response class, which selects the permit that `request` needs before its handler
+    /// runs.
     fn response_class(&self, context: &RequestContext, request: &Request) -> ResponseClass {
         match request {
             Request::Metadata(request) if metadata::creates(&self.shard, request) => {
                 ResponseClass::FromOthers
             }
-            // Regex matching may take seconds, so the handler acquires the large-response permit itself, after
-            // matching.
+            // Regex matching may take seconds, so the handler acquires the large-response permit
+            // itself, after matching.
             Request::ListTransactions(request) if list_transactions::pattern(request).is_some() => {
                 ResponseClass::Small
             }
@@ -349,7 +352,8 @@ impl Router {
             self.shard.broker.wait_for_failover().await;
         }
 
-        // Run the handler. An administrative request is audited, and a potentially large response needs a permit.
+        // Run the handler. An administrative request is audited, and a potentially large response
+        // needs a permit.
         let lags = || self.transport.lags();
         let recorder = Recorder::begin(&self.shard, context, &body).await;
         large_responses
@@ -377,13 +381,14 @@ impl Router {
     }
 }
 
-/// Encodes a response. Returns `None` if the request's version cannot represent it, which is a broker bug and closes
-/// the connection.
+/// Encodes a response. Returns `None` if the request's version cannot represent it, which is a
+/// broker bug and closes the connection.
 pub(crate) fn encode(header: &RequestHeader, response: Response) -> Option<Encoded> {
     encoded(header, encode_response(header, response))
 }
 
-/// Logs and discards an encoding error, as [`encode`] does, for a response that the handler encoded itself.
+/// Logs and discards an encoding error, as [`encode`] does, for a response that the handler encoded
+/// itself.
 pub(crate) fn encoded<T>(header: &RequestHeader, result: Result<T, WireError>) -> Option<T> {
     result
         .inspect_err(|error| tracing::error!(?header, %error, "failed to encode response"))

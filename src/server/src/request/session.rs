@@ -23,7 +23,8 @@ pub(crate) struct Session {
     client_id: RefCell<Option<Arc<str>>>,
     /// Whether the client ID asks for the timings of every request to be recorded.
     explains: Cell<bool>,
-    /// The ACL version at which the connection's fetch session was authorized, and the session's ID.
+    /// The ACL version at which the connection's fetch session was authorized, and the session's
+    /// ID.
     pub(crate) fetches_at: Cell<Option<(u64, i32)>>,
     /// The fetch session of a follower, on the cluster listener.
     pub(crate) replica_fetch: ReplicaSession,
@@ -93,8 +94,8 @@ impl Session {
         self.explains.get()
     }
 
-    /// Returns the request's client ID as a cached copy, which does not keep the frame alive. Invalid UTF-8 is replaced
-    /// as in Java.
+    /// Returns the request's client ID as a cached copy, which does not keep the frame alive.
+    /// Invalid UTF-8 is replaced as in Java.
     pub(super) fn client_id(&self, received: Option<&[u8]>) -> Option<Arc<str>> {
         let mut last = self.client_id.borrow_mut();
         if last.as_deref().map(str::as_bytes) != received {

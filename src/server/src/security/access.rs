@@ -49,7 +49,8 @@ impl Access {
         !self.decisions.borrow().principal().is_anonymous()
     }
 
-    /// Returns the name to which limits per user apply: the principal, or the address of an anonymous client.
+    /// Returns the name to which limits per user apply: the principal, or the address of an
+    /// anonymous client.
     pub(crate) fn limit_key(&self) -> Arc<str> {
         if self.is_known() {
             self.principal().full().clone()
@@ -135,8 +136,8 @@ impl Authorizer<'_> {
         self.image.access_version()
     }
 
-    /// Returns whether the client may perform `operation` on the named resource. Counts denials and audits both
-    /// outcomes.
+    /// Returns whether the client may perform `operation` on the named resource. Counts denials and
+    /// audits both outcomes.
     pub(crate) fn authorize(
         &self,
         operation: Operation,
@@ -168,15 +169,16 @@ impl Authorizer<'_> {
         }
     }
 
-    /// Audits a change that does not appear in the response, and that [`Recorder`](super::Recorder) therefore cannot
-    /// detect.
+    /// Audits a change that does not appear in the response, and that [`Recorder`](super::Recorder)
+    /// therefore cannot detect.
     pub(crate) fn audit_change(&self, error_code: i16, change: impl FnOnce() -> Change) {
         if let Some(audit) = self.audit {
             audit.record_change(self.context, error_code, change);
         }
     }
 
-    /// Authorizes a topic operation that may be granted on either the topic or the cluster, like [`Authorizer::authorize`].
+    /// Authorizes a topic operation that may be granted on either the topic or the cluster, like
+    /// [`Authorizer::authorize`].
     pub(crate) fn authorize_topic_or_cluster(&self, operation: Operation, name: &str) -> bool {
         let is_allowed = self.is_allowed_on_cluster(operation)
             || self.is_allowed(operation, ResourceType::Topic, name);
@@ -184,8 +186,8 @@ impl Authorizer<'_> {
         is_allowed
     }
 
-    /// Checks a permission like [`Authorizer::authorize`], without counting or auditing. Used to filter responses, and where
-    /// another permission may also grant access.
+    /// Checks a permission like [`Authorizer::authorize`], without counting or auditing. Used to
+    /// filter responses, and where another permission may also grant access.
     pub(crate) fn is_allowed(
         &self,
         operation: Operation,
@@ -248,7 +250,8 @@ impl Authorizer<'_> {
         decisions.topic_scope(self.image.access_version(), (rules, acls))
     }
 
-    /// Restricts the connection to what its principal may also do from `client`. Returns the hosts in its ACLs.
+    /// Restricts the connection to what its principal may also do from `client`. Returns the hosts
+    /// in its ACLs.
     pub(crate) fn forward_for(&self, client: IpAddr) -> AclHosts {
         let session = &self.context.session;
         let mut decisions = session.access.decisions.borrow_mut();
@@ -270,7 +273,8 @@ impl Authorizer<'_> {
         decisions.is_allowed_on_any(version, (rules, acls), operation, ResourceType::Topic)
     }
 
-    /// Authorizes `operation` on a topic and resolves it. A denied client does not learn whether a topic name exists.
+    /// Authorizes `operation` on a topic and resolves it. A denied client does not learn whether a
+    /// topic name exists.
     pub(crate) fn topic(&self, operation: Operation, topic: &TopicRef) -> TopicTarget {
         let id = match topic {
             TopicRef::Name(name) => return self.topic_named(operation, name),
@@ -296,7 +300,8 @@ impl Authorizer<'_> {
         }
     }
 
-    /// Returns the operations allowed on a resource, as Kafka's bit field indexed by operation code.
+    /// Returns the operations allowed on a resource, as Kafka's bit field indexed by operation
+    /// code.
     pub(crate) fn operations(&self, resource: ResourceType, name: &str) -> i32 {
         let all = resource.operations().iter().copied();
         let bit = |operation: Operation| 1 << operation as i32;
@@ -313,8 +318,8 @@ impl Authorizer<'_> {
         allowed.map(bit).sum()
     }
 
-    /// Returns [`Authorizer::operations`] for the cluster if the client requested them. The set is empty if the client
-    /// lacks DESCRIBE on the cluster.
+    /// Returns [`Authorizer::operations`] for the cluster if the client requested them. The set is
+    /// empty if the client lacks DESCRIBE on the cluster.
     pub(crate) fn cluster_operations(&self, is_requested: bool) -> i32 {
         if !is_requested {
             return AUTHORIZED_OPERATIONS_OMITTED;

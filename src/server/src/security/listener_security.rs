@@ -22,7 +22,8 @@ pub(crate) struct ListenerSecurity {
     /// Whether the listener overrides the global keystore.
     pub(crate) has_own_keystore: bool,
     pub(crate) sasl: Option<Sasl>,
-    /// On the cluster listener, the accounts of the cluster secrets, which replace all users and delegation tokens.
+    /// On the cluster listener, the accounts of the cluster secrets, which replace all users and
+    /// delegation tokens.
     pub(crate) peer_accounts: Vec<Account>,
     /// The token validator, if OAUTHBEARER is enabled.
     pub(crate) tokens: Option<Arc<Validator>>,
@@ -126,7 +127,8 @@ impl ListenerSecurity {
         Some(Arc::clone(&current.unwrap_or_else(PoisonError::into_inner)))
     }
 
-    /// Maps a client certificate to a principal. Returns `None` if no mapping rule yields a usable name.
+    /// Maps a client certificate to a principal. Returns `None` if no mapping rule yields a usable
+    /// name.
     pub(crate) fn owner_of(&self, certificate: &[u8]) -> Option<Principal> {
         let name = tailwater_security::tls::distinguished_name(certificate)?;
         Principal::user(&self.mapping.name_of(&name)?)
@@ -179,8 +181,8 @@ impl ListenerSecurity {
         Ok(true)
     }
 
-    /// Returns the JWKS URL if the keys need reloading: the refresh interval has passed, the last load failed, or a
-    /// token used an unknown key.
+    /// Returns the JWKS URL if the keys need reloading: the refresh interval has passed, the last
+    /// load failed, or a token used an unknown key.
     pub(crate) fn keys_due(&self, at: Instant) -> Option<String> {
         let tokens = self.tokens.as_ref()?;
         let sasl = self.sasl.as_ref()?;
@@ -190,7 +192,8 @@ impl ListenerSecurity {
         };
         let age = at - last.at;
 
-        // A file is read at every check. As in Kafka, a key that is removed from the file stops working without waiting for the refresh.
+        // A file is read at every check. As in Kafka, a key that is removed from the file stops
+        // working without waiting for the refresh.
         let is_file = last.succeeded && url.starts_with("file:");
         if is_file || age >= sasl.oauth.keys_refresh {
             return Some(url.clone());

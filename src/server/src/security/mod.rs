@@ -1,9 +1,9 @@
 //! Authentication, authorization, quotas and auditing for client connections.
 //!
-//! Contains a listener's security settings ([`ListenerSecurity`]), SASL ([`SaslAuthenticator`]), authorization for
-//! handlers ([`Authorizer`]), quota accounting ([`QuotaTracker`]), the audit log ([`Audit`]), and the periodic
-//! reloading of certificates and keys. The rules themselves are in `tailwater_security`, and the TLS record layer is in
-//! `net`.
+//! Contains a listener's security settings ([`ListenerSecurity`]), SASL ([`SaslAuthenticator`]),
+//! authorization for handlers ([`Authorizer`]), quota accounting ([`QuotaTracker`]), the audit log
+//! ([`Audit`]), and the periodic reloading of certificates and keys. The rules themselves are in
+//! `tailwater_security`, and the TLS record layer is in `net`.
 
 mod access;
 mod audit;

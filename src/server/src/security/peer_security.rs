@@ -29,11 +29,12 @@ const MECHANISM: Scram = Scram::Sha512;
 /// The user name under which peers appear in logs.
 const PEER_USER: &str = "tailwater-node";
 
-/// The salt of the peers' credential. It is fixed so that each process derives the key only once, and so that one
-/// challenge serves both secrets during a rotation.
+/// The salt of the peers' credential. It is fixed so that each process derives the key only once,
+/// and so that one challenge serves both secrets during a rotation.
 const SALT: &[u8] = b"tailwater cluster secret";
 
-/// The security state of the cluster listener and of the connections to other nodes. Clones share state.
+/// The security state of the cluster listener and of the connections to other nodes. Clones share
+/// state.
 #[derive(Clone)]
 pub(crate) struct PeerSecurity {
     pub(crate) listener: Arc<ListenerSecurity>,
@@ -47,7 +48,8 @@ impl PeerSecurity {
     /// # Errors
     /// A message that names the invalid setting or file.
     pub(crate) fn new(config: &ServerConfig, cluster: &ClusterConfig) -> Result<Self, String> {
-        // Derive the keys from the secrets. The secondary secret is only accepted, and never used to connect.
+        // Derive the keys from the secrets. The secondary secret is only accepted, and never used
+        // to connect.
         let secret = config.security.cluster_secret.as_ref();
         let derive = |secret: &Secret| {
             MECHANISM.salted(secret.0.as_bytes(), SALT, ITERATIONS_DEFAULT.unsigned_abs())
@@ -123,7 +125,8 @@ impl PeerSecurity {
         })
     }
 
-    /// Reloads the certificate and the truststore whenever their files change. Returns at once without TLS.
+    /// Reloads the certificate and the truststore whenever their files change. Returns at once
+    /// without TLS.
     pub(crate) async fn refresh_periodically(self) {
         if self.client_tls.is_none() {
             return;

@@ -28,7 +28,8 @@ struct Quota {
     rate: f64,
 }
 
-/// The inputs with which a connection's quotas were looked up. The quotas are valid until these change.
+/// The inputs with which a connection's quotas were looked up. The quotas are valid until these
+/// change.
 struct LookupKey {
     access_version: u64,
     client_id: Option<Arc<str>>,
@@ -96,8 +97,9 @@ impl QuotaTracker {
 }
 
 impl RequestContext {
-    /// Charges created or deleted partitions to the mutation quota. Returns `false` if the quota is exhausted and the
-    /// request must be rejected. Request versions without that error are throttled instead.
+    /// Charges created or deleted partitions to the mutation quota. Returns `false` if the quota is
+    /// exhausted and the request must be rejected. Request versions without that error are
+    /// throttled instead.
     pub(crate) fn try_charge_mutations(&self, shard: &Shard, partitions: usize) -> bool {
         let image = shard.broker.image();
         if image.security().quotas.is_empty() {
@@ -128,8 +130,8 @@ impl RequestContext {
         true
     }
 
-    /// Mutes a connection that has authenticated as an edge site until the site is within its quotas. Otherwise, as in
-    /// Kafka, each new connection could send one request.
+    /// Mutes a connection that has authenticated as an edge site until the site is within its
+    /// quotas. Otherwise, as in Kafka, each new connection could send one request.
     pub(crate) fn inherit_site_throttle(&self, shard: &Shard) {
         if site_of_user(self.session.access.principal().name()).is_none() {
             return;
@@ -180,8 +182,8 @@ impl RequestContext {
         }
 
         let control = &self.session.control;
-        // Look up the request-time quota on every request, because the lookup is what enables CPU timing for clients
-        // that have this quota.
+        // Look up the request-time quota on every request, because the lookup is what enables CPU
+        // timing for clients that have this quota.
         if let Some(Quota { bucket, rate }) = quotas.quota(&image, self, shard, QuotaKey::Request) {
             // The quota is a percentage of one thread's time.
             let spent = control.spent.take().as_secs_f64() * 100.0;

@@ -48,10 +48,12 @@ pub(crate) async fn create_first_user(broker: &Broker, user: &FirstUser) -> Resu
     Ok(())
 }
 
-/// Creates the first user like [`create_first_user`], on a cluster node. Retries until the controller responds.
+/// Creates the first user like [`create_first_user`], on a cluster node. Retries until the
+/// controller responds.
 ///
-/// Several nodes do this at once, and any may stop between two mechanisms. The salts are therefore derived from the
-/// cluster ID: all nodes store the same credentials, and can tell an incomplete first user from one that was changed.
+/// Several nodes do this at once, and any may stop between two mechanisms. The salts are therefore
+/// derived from the cluster ID: all nodes store the same credentials, and can tell an incomplete
+/// first user from one that was changed.
 ///
 /// # Errors
 /// A message that says why the name or password is invalid.
@@ -147,8 +149,8 @@ fn prefix(listener_security: &ListenerSecurity) -> String {
     format!("listener.name.{}.", listener_security.name.to_lowercase())
 }
 
-/// Reloads changed certificates of all listeners, for new connections. On failure the previous certificate stays in
-/// use, and the error is logged once.
+/// Reloads changed certificates of all listeners, for new connections. On failure the previous
+/// certificate stays in use, and the error is logged once.
 pub(crate) async fn renew_certificates(
     broker: &Broker,
     listener_securities: &[Arc<ListenerSecurity>],
@@ -158,7 +160,8 @@ pub(crate) async fn renew_certificates(
             continue;
         }
 
-        // A dynamic config for this listener takes precedence over the general config, which does not apply to a listener with a keystore of its own.
+        // A dynamic config for this listener takes precedence over the general config, which does
+        // not apply to a listener with a keystore of its own.
         let image = broker.image();
         let listener_key = format!("{}{KEYSTORE}", prefix(listener_security));
         let mut file = image.settings().value(&listener_key);

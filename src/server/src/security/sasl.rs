@@ -87,7 +87,8 @@ enum Phase {
     Rejected(Mechanism),
 }
 
-/// The source of a SCRAM exchange's credential, kept so that it can be checked again when the proof arrives.
+/// The source of a SCRAM exchange's credential, kept so that it can be checked again when the proof
+/// arrives.
 enum CredentialSource {
     User(Account),
     DelegationToken(Box<str>),
@@ -194,7 +195,8 @@ impl SaslAuthenticator {
         Ok(())
     }
 
-    /// Starts an exchange with the named mechanism. `is_bare` says that its messages have no request header.
+    /// Starts an exchange with the named mechanism. `is_bare` says that its messages have no
+    /// request header.
     ///
     /// # Errors
     /// The listener does not offer that mechanism.
@@ -215,7 +217,8 @@ impl SaslAuthenticator {
         Ok(())
     }
 
-    /// Handles the next message of the SASL exchange, which must be in progress (see `is_in_progress`).
+    /// Handles the next message of the SASL exchange, which must be in progress (see
+    /// `is_in_progress`).
     pub(crate) async fn step(&self, shard: &Shard, access: &Access, message: &[u8]) -> Step {
         let mechanism = match &*self.phase.borrow() {
             Phase::AwaitingFirstMessage(mechanism) | Phase::Rejected(mechanism) => *mechanism,
@@ -225,11 +228,13 @@ impl SaslAuthenticator {
             }
         };
 
-        // Set the phase to `Rejected` first, so that any path that does not advance the exchange fails authentication.
+        // Set the phase to `Rejected` first, so that any path that does not advance the exchange
+        // fails authentication.
         let previous = self.phase.replace(Phase::Rejected(mechanism));
         let step = match (previous, mechanism) {
             (Phase::Rejected(_), _) => Ok(Step::RejectionAcknowledged(self.invalid(mechanism))),
-            // The size limit below is only for SCRAM and PLAIN, because a bearer token can be longer.
+            // The size limit below is only for SCRAM and PLAIN, because a bearer token can be
+            // longer.
             (_, Mechanism::OAuthBearer) => self.verify_bearer(shard, access, message).await,
             _ if message.len() > SASL_MESSAGE_BYTES_MAX => Err("the SASL message is too large"),
             (Phase::AwaitingProof(exchange, source), _) => {
@@ -304,7 +309,8 @@ impl SaslAuthenticator {
             return Err("the authzid is another user");
         }
 
-        // Record the name only after validating the message: in a malformed one, the second field may be the password.
+        // Record the name only after validating the message: in a malformed one, the second field
+        // may be the password.
         self.attempt.borrow_mut().name = Box::from(user);
 
         // Hash the password with any mechanism that the user has a credential for.
@@ -359,8 +365,8 @@ impl SaslAuthenticator {
         Ok(self.complete(access, mechanism, identity, Vec::new()))
     }
 
-    /// Starts the session of an authenticated client. Fails if the user name is reserved, or if re-authentication would
-    /// change the connection's identity.
+    /// Starts the session of an authenticated client. Fails if the user name is reserved, or if
+    /// re-authentication would change the connection's identity.
     fn complete(
         &self,
         access: &Access,
@@ -369,7 +375,8 @@ impl SaslAuthenticator {
         last_message: Vec<u8>,
     ) -> Step {
         let principal = identity.principal;
-        // The anonymous user is often a super user, so no identity provider or token may claim its name.
+        // The anonymous user is often a super user, so no identity provider or token may claim its
+        // name.
         if principal.is_anonymous() {
             return Step::Failed(self.failure(mechanism, "the user name is reserved"));
         }

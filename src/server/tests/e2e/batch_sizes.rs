@@ -1,4 +1,5 @@
-//! Tests of configured and effective batch size limits: a batch must fit in a shard's request memory.
+//! Tests of configured and effective batch size limits: a batch must fit in a shard's request
+//! memory.
 
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::incremental_alter_configs_request::{

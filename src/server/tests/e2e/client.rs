@@ -97,7 +97,8 @@ impl Client {
         self.exactly(usize::try_from(length).unwrap()).await
     }
 
-    /// Sends a frame and reads the response without keeping it. Returns false if the connection ended instead.
+    /// Sends a frame and reads the response without keeping it. Returns false if the connection
+    /// ended instead.
     pub(crate) async fn exchange_discarding(&self, frame: Bytes) -> bool {
         if self.stream.write_vectored_all(&[frame]).await.is_err() {
             return false;

@@ -119,7 +119,8 @@ impl Cluster {
         self.shutdown.clone()
     }
 
-    /// Shuts the server down gracefully. Returns the simulation and the simulated time that shutdown took.
+    /// Shuts the server down gracefully. Returns the simulation and the simulated time that
+    /// shutdown took.
     pub(crate) fn stop(mut self) -> (Simulation, Duration) {
         let before = self.simulation.now();
         self.shutdown.trigger();

@@ -1,4 +1,5 @@
-//! Servers that are nodes of a cluster: startup, the cluster listener, and authentication between nodes.
+//! Servers that are nodes of a cluster: startup, the cluster listener, and authentication between
+//! nodes.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! Tests of malformed input: the server closes the connection or returns Kafka's error, and keeps serving.
+//! Tests of malformed input: the server closes the connection or returns Kafka's error, and keeps
+//! serving.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! End-to-end tests under simulation: the full server, with Kafka protocol clients on the simulated network.
+//! End-to-end tests under simulation: the full server, with Kafka protocol clients on the simulated
+//! network.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 mod admin;

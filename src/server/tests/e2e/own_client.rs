@@ -1,5 +1,5 @@
-//! Tests of `tailwater_client` against the simulated server, where timeouts pass instantly and the broker can be killed
-//! at any point.
+//! Tests of `tailwater_client` against the simulated server, where timeouts pass instantly and the
+//! broker can be killed at any point.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,7 +116,8 @@ fn failing_partition_loses_no_records_of_others() {
             let failed = consumer.poll(WAIT).await;
             assert!(matches!(failed, Err(Error::Broker(_))), "{failed:?}");
         }
-        // If no record is as recent as the reset timestamp, the consumer resets to the log end, not the log start.
+        // If no record is as recent as the reset timestamp, the consumer resets to the log end, not
+        // the log start.
         write(&topic, 1, 5..8).await;
         consumer.reset = Some(OffsetQuery::At(i64::MAX / 2));
         let read = numbers(&consumer.poll(WAIT).await.expect("the poll succeeds"));

@@ -51,7 +51,8 @@ fn small_requests_overtake_requests_that_wait_for_patterns_or_working_memory() {
         };
         let probe = async {
             until_finished(1).await;
-            // This request takes all working memory, then queues behind the other connections' regular expressions.
+            // This request takes all working memory, then queues behind the other connections'
+            // regular expressions.
             let list_id = large_list.send(2, &list_transactions(15_000)).await;
             until_finished(SLOW_CLIENTS / 4).await;
             let metadata_id = large_metadata.send(9, &metadata(1_000)).await;

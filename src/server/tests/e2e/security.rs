@@ -1,4 +1,5 @@
-//! Tests of TLS, authentication, authorization and quotas, using `tailwater_client` under simulation.
+//! Tests of TLS, authentication, authorization and quotas, using `tailwater_client` under
+//! simulation.
 
 use std::sync::Arc;
 use std::time::Duration;

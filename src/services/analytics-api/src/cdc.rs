@@ -14,7 +14,8 @@ pub struct CdcSpec {
     /// A PostgreSQL database: `postgres://USER@HOST[:PORT]/DATABASE[?sslmode=MODE]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub postgres: Option<String>,
-    /// Instead, a MySQL or MariaDB server: `mysql://USER@HOST[:PORT][?sslmode=MODE]`. Its databases are the schemas.
+    /// Instead, a MySQL or MariaDB server: `mysql://USER@HOST[:PORT][?sslmode=MODE]`. Its databases
+    /// are the schemas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mysql: Option<String>,
     /// The secret with the user's password.
@@ -41,17 +42,21 @@ pub struct CdcSpec {
     /// Whether deleting the job leaves its replication slot in the database.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_slot: bool,
-    /// Whether MySQL tables may have foreign keys with cascading actions, whose changes the server does not log.
+    /// Whether MySQL tables may have foreign keys with cascading actions, whose changes the server
+    /// does not log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignore_cascades: bool,
-    /// Whether a first or requested snapshot may take MySQL's global read lock if it cannot lock its tables.
+    /// Whether a first or requested snapshot may take MySQL's global read lock if it cannot lock
+    /// its tables.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub global_lock: bool,
-    /// Whether a table is read again, which repeats its rows, after a change that the log does not have as rows. If it is not
-    /// set, that happens only after a routine migration, such as adding a column with a default.
+    /// Whether a table is read again, which repeats its rows, after a change that the log does not
+    /// have as rows. If it is not set, that happens only after a routine migration, such as adding
+    /// a column with a default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auto_snapshot: Option<bool>,
-    /// The time between full reads of a MySQL table, which find writes that were not logged. The default is a day, and 0 is never.
+    /// The time between full reads of a MySQL table, which find writes that were not logged. The
+    /// default is a day, and 0 is never.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify_interval_ms: Option<u64>,
 }
@@ -66,7 +71,8 @@ impl CdcSpec {
             .unwrap_or_default()
     }
 
-    /// Returns the time between comparisons of a MySQL table with its checksum, unless they are turned off.
+    /// Returns the time between comparisons of a MySQL table with its checksum, unless they are
+    /// turned off.
     #[must_use]
     pub fn verify_interval(&self) -> Option<Duration> {
         let interval = self.verify_interval_ms.map(Duration::from_millis);
@@ -78,7 +84,8 @@ impl CdcSpec {
         }
     }
 
-    /// Returns the topic of a job's table. As in Debezium, `_` replaces the characters that a topic's name cannot have.
+    /// Returns the topic of a job's table. As in Debezium, `_` replaces the characters that a
+    /// topic's name cannot have.
     #[must_use]
     pub fn topic(job: &str, table: &str) -> String {
         format!("{job}.{table}").replace(
@@ -93,7 +100,8 @@ impl CdcSpec {
         format!("tailwater_{job}")
     }
 
-    /// Returns a setting that differs in `new` and cannot be changed, because it decides the bytes of keys.
+    /// Returns a setting that differs in `new` and cannot be changed, because it decides the bytes
+    /// of keys.
     pub(crate) fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
         if self.encoding != new.encoding {
             Some("encoding")
@@ -133,8 +141,8 @@ pub enum DecimalMode {
     Double,
 }
 
-/// The progress of a job in a database's log. A position is PostgreSQL's LSN, or the number of a MySQL log file times 2³² plus an
-/// offset in it.
+/// The progress of a job in a database's log. A position is PostgreSQL's LSN, or the number of a
+/// MySQL log file times 2³² plus an offset in it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceStatus {
     /// The position before which all transactions are committed to the topics.
@@ -155,7 +163,8 @@ pub struct SourceStatus {
     /// The number of tables that may differ from their topics until a new snapshot.
     #[serde(default)]
     pub diverged_tables: usize,
-    /// The time since which each MySQL table has had a snapshot or a comparison with its checksum, in Unix milliseconds.
+    /// The time since which each MySQL table has had a snapshot or a comparison with its checksum,
+    /// in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compared_ms: Option<i64>,
 }

@@ -76,14 +76,16 @@ impl From<RestError> for AnalyticsError {
 
 type Result<T> = std::result::Result<T, AnalyticsError>;
 
-/// A blocking client for queries, jobs and search. Clones share connections, and redirects are not followed.
+/// A blocking client for queries, jobs and search. Clones share connections, and redirects are not
+/// followed.
 #[derive(Debug, Clone)]
 pub struct AnalyticsClient {
     pub(crate) rest: RestClient,
 }
 
 impl AnalyticsClient {
-    /// Creates a client without connecting. HTTPS trusts the certificates in `trust`, or else the system's CAs.
+    /// Creates a client without connecting. HTTPS trusts the certificates in `trust`, or else the
+    /// system's CAs.
     ///
     /// # Errors
     /// The URL or the truststore is invalid.
@@ -101,7 +103,8 @@ impl AnalyticsClient {
         client
     }
 
-    /// Returns a client with another time limit than 30 seconds for a request and its whole response.
+    /// Returns a client with another time limit than 30 seconds for a request and its whole
+    /// response.
     #[must_use]
     pub fn with_timeout(&self, timeout: Option<Duration>) -> Self {
         let mut client = self.clone();
@@ -216,7 +219,8 @@ fn job_path(kind: JobKind, name: &str) -> String {
     format!("/v1/{}/{}", kind.plural(), escape(name))
 }
 
-/// The events of a running query. The last item is [`QueryEvent::Done`] or an error, never [`QueryEvent::Error`].
+/// The events of a running query. The last item is [`QueryEvent::Done`] or an error, never
+/// [`QueryEvent::Error`].
 pub struct QueryEvents {
     body: Box<dyn BufRead + Send>,
     has_ended: bool,

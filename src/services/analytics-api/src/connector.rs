@@ -18,7 +18,8 @@ pub const BUILT_IN_PREFIX: &str = "tailwater.";
 /// The properties of a connector.
 pub type ConnectorConfig = BTreeMap<String, String>;
 
-/// Converts a JSON object to properties. As in Kafka Connect, numbers and booleans become text. A null is left out.
+/// Converts a JSON object to properties. As in Kafka Connect, numbers and booleans become text. A
+/// null is left out.
 ///
 /// # Errors
 /// It is not an object of scalars. The message quotes no value.
@@ -131,7 +132,8 @@ impl ConnectorStatus {
         [&self.connector].into_iter().chain(&self.tasks)
     }
 
-    /// Returns one state in lower case: `failed` if anything has failed, and `running` only if there are tasks and all run.
+    /// Returns one state in lower case: `failed` if anything has failed, and `running` only if
+    /// there are tasks and all run.
     #[must_use]
     pub fn summary(&self) -> String {
         let others = self
@@ -289,7 +291,8 @@ impl AnalyticsClient {
         self.get(&format!("/connector-plugins/{}/config", escape(class)))
     }
 
-    /// Returns what [`ConnectorRequest::Put`] would change, or fails with the reason why it would be rejected.
+    /// Returns what [`ConnectorRequest::Put`] would change, or fails with the reason why it would
+    /// be rejected.
     pub fn diff_connector(
         &self,
         name: &str,

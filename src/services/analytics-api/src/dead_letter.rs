@@ -18,5 +18,6 @@ pub const OFFSET: &str = "tailwater.dlq.offset";
 pub const TIMESTAMP: &str = "tailwater.dlq.timestamp";
 /// Why the record could not be processed.
 pub const ERROR: &str = "tailwater.dlq.error";
-/// Present if the original key, value and headers are left out, because they do not fit the dead-letter topic.
+/// Present if the original key, value and headers are left out, because they do not fit the
+/// dead-letter topic.
 pub const OMITTED: &str = "tailwater.dlq.omitted";

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct IndexSpec {
-    /// The fields of the value to index, such as `customer.name`, each with all fields inside it. Empty means all.
+    /// The fields of the value to index, such as `customer.name`, each with all fields inside it.
+    /// Empty means all.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub fields: Vec<String>,
     /// The vectors for semantic and hybrid search.
@@ -26,14 +27,16 @@ impl IndexSpec {
     }
 }
 
-/// The source of an index's vectors: `field`, `model`, or both, in which case the model embeds only queries.
+/// The source of an index's vectors: `field`, `model`, or both, in which case the model embeds only
+/// queries.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct VectorSpec {
     /// The field of the value that holds the record's vector, as an array of numbers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
-    /// A Hugging Face model ID, an absolute path of a folder on the service's host, or the model's name at `endpoint`.
+    /// A Hugging Face model ID, an absolute path of a folder on the service's host, or the model's
+    /// name at `endpoint`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model: Option<String>,
     /// The base URL of an OpenAI-compatible API, such as `https://api.openai.com/v1`.

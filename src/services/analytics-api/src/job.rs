@@ -79,14 +79,16 @@ impl fmt::Display for JobKind {
 pub struct JobSpec {
     /// The name: up to 100 letters, digits, `.`, `_` and `-`.
     pub name: String,
-    /// The topic that the job reads. A sink can have several, separated by commas, in which `*` matches any characters.
-    /// A transform can have several names. The service sets those of a view or a pipeline, and a capture has none.
+    /// The topic that the job reads. A sink can have several, separated by commas, in which `*`
+    /// matches any characters. A transform can have several names. The service sets those of a view
+    /// or a pipeline, and a capture has none.
     #[serde(default)]
     pub topic: String,
     /// The position at which the job starts to read.
     #[serde(default)]
     pub start: StartPosition,
-    /// Whether `start` also applies if a link has copied the job's topics, so that the job may have run in another cluster.
+    /// Whether `start` also applies if a link has copied the job's topics, so that the job may have
+    /// run in another cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub start_over: bool,
     /// The policy for a record that cannot be processed.
@@ -95,7 +97,8 @@ pub struct JobSpec {
     /// The topic for [`ErrorPolicy::DeadLetter`], which requires it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dead_letter_topic: Option<String>,
-    /// The secret with the client properties that the job logs in with. By default it uses a delegation token of its owner.
+    /// The secret with the client properties that the job logs in with. By default it uses a
+    /// delegation token of its owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials_secret: Option<String>,
     /// The connector that defines the job. Only Kafka Connect's API sets it.
@@ -180,7 +183,8 @@ impl JobSpec {
         }
     }
 
-    /// Returns the topic in which a pipeline's results wait for an external output. The ACLs of the state topic cover it.
+    /// Returns the topic in which a pipeline's results wait for an external output. The ACLs of the
+    /// state topic cover it.
     #[must_use]
     pub fn buffer_topic(&self, id: impl fmt::Display) -> Option<String> {
         match self.pipeline()?.output {
@@ -214,20 +218,22 @@ impl JobSpec {
         topics
     }
 
-    /// Returns the name of a processor's state topic, which is also its transactional ID. No processor's name has `..`, so an ACL
-    /// on the prefix up to there covers no other job.
+    /// Returns the name of a processor's state topic, which is also its transactional ID. No
+    /// processor's name has `..`, so an ACL on the prefix up to there covers no other job.
     #[must_use]
     pub fn state_topic(&self, id: impl fmt::Display) -> String {
         format!("{STATE_TOPIC_PREFIX}{}..{:.8}", self.name, id.to_string())
     }
 
-    /// Returns whether [`JobSpec::topic`] is a list or a pattern. A pipeline's is always a list, which may be empty.
+    /// Returns whether [`JobSpec::topic`] is a list or a pattern. A pipeline's is always a list,
+    /// which may be empty.
     #[must_use]
     pub fn has_several_topics(&self) -> bool {
         self.topic.contains([',', '*']) || self.kind() == JobKind::Pipeline
     }
 
-    /// Returns whether the job uses the service's files, network access or secrets, which requires `Alter` on the cluster.
+    /// Returns whether the job uses the service's files, network access or secrets, which requires
+    /// `Alter` on the cluster.
     #[must_use]
     pub fn is_privileged(&self) -> bool {
         self.credentials_secret.is_some()
@@ -239,7 +245,8 @@ impl JobSpec {
             }
     }
 
-    /// Returns the name of a setting that differs in `new` and cannot be changed in an existing job.
+    /// Returns the name of a setting that differs in `new` and cannot be changed in an existing
+    /// job.
     #[must_use]
     pub fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
         // The topics of a view or a pipeline follow from its other settings.
@@ -342,7 +349,8 @@ pub struct JobStatus {
     /// it. Only the stored status has this field: a response puts it first in `warning`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<String>,
-    /// The positions that can no longer be compared with their logs. Only the stored status has this: a response has a warning.
+    /// The positions that can no longer be compared with their logs. Only the stored status has
+    /// this: a response has a warning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing_records: Option<Box<MissingRecords>>,
     /// Records committed to the output.
@@ -352,13 +360,15 @@ pub struct JobStatus {
     /// Written records of which a value fit no column, and is in `_overflow`.
     #[serde(default)]
     pub records_overflowed: u64,
-    /// The size of the data files that a sink has rewritten to merge or compact. A crash can leave the last commits uncounted.
+    /// The size of the data files that a sink has rewritten to merge or compact. A crash can leave
+    /// the last commits uncounted.
     #[serde(default)]
     pub bytes_rewritten: u64,
     /// Records that a view has left out because they were behind its watermark.
     #[serde(default)]
     pub records_late: u64,
-    /// A view's aggregated or joined rows that are missing, because an expression currently fails for them.
+    /// A view's aggregated or joined rows that are missing, because an expression currently fails
+    /// for them.
     #[serde(default)]
     pub failed_rows: u64,
     /// A view's watermark in Unix milliseconds, if it has one.
@@ -373,13 +383,14 @@ pub struct JobStatus {
     /// A capture's progress in its database.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<SourceStatus>,
-    /// The rejected records and the warning of the source and steps of a pipeline that has a buffer. Only the stored status has
-    /// this: a response adds them to those of the output.
+    /// The rejected records and the warning of the source and steps of a pipeline that has a
+    /// buffer. Only the stored status has this: a response adds them to those of the output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before_buffer: Option<(u64, Option<String>)>,
     /// The time of the last commit, in Unix milliseconds.
     pub last_commit_ms: Option<i64>,
-    /// For a job that applies tombstones, a time in Unix milliseconds before which it has all records. It can be minutes old.
+    /// For a job that applies tombstones, a time in Unix milliseconds before which it has all
+    /// records. It can be minutes old.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caught_up_ms: Option<i64>,
     /// The progress in each partition.
@@ -403,11 +414,13 @@ impl JobStatus {
 /// The partitions in which retention or compaction has removed the last record that a job read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MissingRecords {
-    /// By topic and partition, the offsets of the records whose removal the job has seen or reported.
+    /// By topic and partition, the offsets of the records whose removal the job has seen or
+    /// reported.
     pub known: BTreeMap<String, BTreeMap<i32, i64>>,
     /// Some of the partitions where it happened while the job was not reading.
     pub unverified: BTreeSet<(String, i32)>,
-    /// The time of the last `resume --skip-deleted`, which empties `unverified`, in Unix milliseconds.
+    /// The time of the last `resume --skip-deleted`, which empties `unverified`, in Unix
+    /// milliseconds.
     pub dismissed_ms: i64,
 }
 
@@ -449,6 +462,7 @@ impl PartitionProgress {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ResumeRequest {
-    /// Whether to accept the loss of the records that have been deleted from the topic before the job read them.
+    /// Whether to accept the loss of the records that have been deleted from the topic before the
+    /// job read them.
     pub skip_deleted: bool,
 }

@@ -1,4 +1,5 @@
-//! Requests and responses of the analytics service (SQL, sinks and search), and a blocking client for it.
+//! Requests and responses of the analytics service (SQL, sinks and search), and a blocking client
+//! for it.
 //!
 //! The command line and the console use this crate, so it depends on none of the service's engines.
 //!

@@ -17,10 +17,12 @@ pub struct PipelineSpec {
     pub steps: Vec<PipelineStep>,
     /// The destination of the results.
     pub output: PipelineOutput,
-    /// The size of the undelivered results at which the source waits for an external output. The default is 1 GiB.
+    /// The size of the undelivered results at which the source waits for an external output. The
+    /// default is 1 GiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub buffer_bytes: Option<u64>,
-    /// Whether steps may drop changes and replace keys, although an output that merges or upserts then keeps the earlier rows.
+    /// Whether steps may drop changes and replace keys, although an output that merges or upserts
+    /// then keeps the earlier rows.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_stale_rows: bool,
 }
@@ -37,7 +39,8 @@ impl PipelineSpec {
         )
     }
 
-    /// Returns a setting that differs in `new` and cannot be changed, because the stored positions refer to it.
+    /// Returns a setting that differs in `new` and cannot be changed, because the stored positions
+    /// refer to it.
     pub(crate) fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
         self.source_difference(new)
             .or_else(|| self.output_difference(new))
@@ -158,7 +161,8 @@ pub struct HttpSource {
     pub timeout_ms: Option<u64>,
 }
 
-/// Subscriptions on an MQTT 5 server. A message's topic is the key of a record, and its payload the value.
+/// Subscriptions on an MQTT 5 server. A message's topic is the key of a record, and its payload the
+/// value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MqttSource {

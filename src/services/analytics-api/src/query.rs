@@ -5,8 +5,9 @@ use serde_json::value::RawValue;
 
 /// The body of `POST /v1/query`.
 ///
-/// A query that fails before the response has begun gets an error status and a [`QueryFailure`]. After that, a response
-/// with events ends with [`QueryEvent::Error`], and any other response is aborted before its last HTTP chunk.
+/// A query that fails before the response has begun gets an error status and a [`QueryFailure`].
+/// After that, a response with events ends with [`QueryEvent::Error`], and any other response is
+/// aborted before its last HTTP chunk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QueryRequest {
@@ -15,19 +16,23 @@ pub struct QueryRequest {
     /// The format of the result.
     #[serde(default)]
     pub format: QueryFormat,
-    /// Whether the response is a stream of [`QueryEvent`]s, which adds progress and statistics to any format.
+    /// Whether the response is a stream of [`QueryEvent`]s, which adds progress and statistics to
+    /// any format.
     #[serde(default)]
     pub events: bool,
-    /// Whether records that do not fit their table are skipped and counted. Otherwise they fail the query.
+    /// Whether records that do not fit their table are skipped and counted. Otherwise they fail the
+    /// query.
     #[serde(default)]
     pub skip_invalid: bool,
-    /// Whether to send the result's changes until the client leaves, with `+` or `-` in a first column `_change`. It needs `events`.
+    /// Whether to send the result's changes until the client leaves, with `+` or `-` in a first
+    /// column `_change`. It needs `events`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follow: bool,
     /// A time limit. The service's own limit applies if it is lower.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u64>,
-    /// The number of rows at which the result is cut off, which [`QueryStatistics::is_truncated`] then says.
+    /// The number of rows at which the result is cut off, which [`QueryStatistics::is_truncated`]
+    /// then says.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_rows: Option<u64>,
 }
@@ -53,7 +58,8 @@ pub enum QueryFormat {
 pub enum QueryEvent {
     /// The result's columns, before any rows or data. Their names are unique.
     Columns(Vec<Column>),
-    /// Rows of the JSON format, with a value for each column. The values stay JSON text so that decimals are exact.
+    /// Rows of the JSON format, with a value for each column. The values stay JSON text so that
+    /// decimals are exact.
     Rows(Vec<Vec<Box<RawValue>>>),
     /// The tag of a completed statement without a result, such as `CREATE MATERIALIZED VIEW`.
     Command(String),
@@ -141,7 +147,8 @@ impl SqlPosition {
 pub struct Column {
     /// The name.
     pub name: String,
-    /// The SQL type, such as `bigint`, `double`, `decimal(10,2)`, `text`, `timestamp`, `text[]` or `struct<a bigint>`.
+    /// The SQL type, such as `bigint`, `double`, `decimal(10,2)`, `text`, `timestamp`, `text[]` or
+    /// `struct<a bigint>`.
     #[serde(rename = "type")]
     pub data_type: String,
 }
@@ -158,7 +165,8 @@ impl Column {
     }
 }
 
-/// The response to `GET /v1/tables/NAME`. `GET /v1/tables` returns an array of the names that the caller may read.
+/// The response to `GET /v1/tables/NAME`. `GET /v1/tables` returns an array of the names that the
+/// caller may read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableDescription {
     /// The topic.

@@ -13,9 +13,11 @@ pub const SEARCH_LIMIT_MAX: usize = 1000;
 pub struct SearchRequest {
     /// The topic.
     pub topic: String,
-    /// The index to use. By default, it is the caller's own that supports the mode, or else the most complete one.
+    /// The index to use. By default, it is the caller's own that supports the mode, or else the
+    /// most complete one.
     pub index: Option<String>,
-    /// A query such as `customer:alice AND price:>10` in text mode, and natural language in the other modes.
+    /// A query such as `customer:alice AND price:>10` in text mode, and natural language in the
+    /// other modes.
     pub query: String,
     /// The method of matching records.
     pub mode: SearchMode,
@@ -31,7 +33,8 @@ pub struct SearchRequest {
     pub sort: SearchSort,
     /// The most hits to return: 1 to [`SEARCH_LIMIT_MAX`], by default [`SEARCH_LIMIT_DEFAULT`].
     pub limit: Option<usize>,
-    /// Set between service instances: the request is not forwarded again, and hits have no key, value or headers.
+    /// Set between service instances: the request is not forwarded again, and hits have no key,
+    /// value or headers.
     pub forwarded: bool,
 }
 
@@ -73,7 +76,8 @@ pub enum SearchSort {
 pub struct SearchResponse {
     /// The index that was used.
     pub index: String,
-    /// The number of matching records in the index, regardless of the limit. Modes with vectors lack it.
+    /// The number of matching records in the index, regardless of the limit. Modes with vectors
+    /// lack it.
     pub total: Option<u64>,
     /// The number of offsets in the topic that were not indexed yet.
     pub lag: i64,
@@ -85,7 +89,8 @@ pub struct SearchResponse {
     pub hits: Vec<SearchHit>,
 }
 
-/// A matching record. Data with a schema ID is JSON text, and other binary data is `\x` followed by hexadecimal digits.
+/// A matching record. Data with a schema ID is JSON text, and other binary data is `\x` followed by
+/// hexadecimal digits.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct SearchHit {
     /// The partition.

@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 use crate::{JobKind, JobOutput, JobSpec, PipelineOutput, PipelineSource, PipelineStep};
 
-/// The values of a [`JobSpec`] except its name, by keys such as `topic`, `partition_by` and `vectors.model`.
+/// The values of a [`JobSpec`] except its name, by keys such as `topic`, `partition_by` and
+/// `vectors.model`.
 pub type JobSettings = BTreeMap<String, Value>;
 
 /// The keys that all kinds of job have.
@@ -92,7 +93,8 @@ impl JobSpec {
             .filter_map(|key| Some(((*key).to_owned(), spec.get(key)?.clone())));
         let mut settings: JobSettings = common.collect();
 
-        // Flatten the output's nested objects into `parent.child`. A pipeline's source and output stay whole.
+        // Flatten the output's nested objects into `parent.child`. A pipeline's source and output
+        // stay whole.
         let kind = self.kind();
         let output = spec[kind.to_string()].as_object();
         for (key, value) in output.into_iter().flatten() {

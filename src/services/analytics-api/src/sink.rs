@@ -4,9 +4,11 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The table that a sink writes, and how. Exactly one of `iceberg`, `delta` and `parquet` must be set.
+/// The table that a sink writes, and how. Exactly one of `iceberg`, `delta` and `parquet` must be
+/// set.
 ///
-/// A location is an absolute path on the service's host, or a `file://`, `s3://`, `gs://` or `az://` URL.
+/// A location is an absolute path on the service's host, or a `file://`, `s3://`, `gs://` or
+/// `az://` URL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SinkSpec {
@@ -25,15 +27,16 @@ pub struct SinkSpec {
     /// The warehouse to request from the Iceberg catalog.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warehouse: Option<String>,
-    /// The secret with the Iceberg catalog's credentials: a line `token=TOKEN` or `credential=CLIENT_ID:CLIENT_SECRET`.
+    /// The secret with the Iceberg catalog's credentials: a line `token=TOKEN` or
+    /// `credential=CLIENT_ID:CLIENT_SECRET`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub catalog_secret: Option<String>,
-    /// The secret with the bucket's settings, in lines such as `AWS_ACCESS_KEY_ID=...`. By default they come from the
-    /// service's environment.
+    /// The secret with the bucket's settings, in lines such as `AWS_ACCESS_KEY_ID=...`. By default
+    /// they come from the service's environment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub storage_secret: Option<String>,
-    /// Up to three fields, separated by commas: `hour`, `day` or `month` of the record's timestamp; `day(FIELD)` and so on
-    /// for the time in a field; or a column's name.
+    /// Up to three fields, separated by commas: `hour`, `day` or `month` of the record's timestamp;
+    /// `day(FIELD)` and so on for the time in a field; or a column's name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partition_by: Option<String>,
     /// The types of new columns, each as `FIELD=TYPE`. A nested field has a dotted name.
@@ -42,16 +45,20 @@ pub struct SinkSpec {
     /// The fields that are left out of the table, by their dotted names.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exclude: Vec<String>,
-    /// Whether `_key` is text, decoded with its schema if it has one. `_raw_key` then has the bytes.
+    /// Whether `_key` is text, decoded with its schema if it has one. `_raw_key` then has the
+    /// bytes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub decode_keys: bool,
-    /// How records change the table. Versions that can only append reject this field, so the default is not stored.
+    /// How records change the table. Versions that can only append reject this field, so the
+    /// default is not stored.
     #[serde(skip_serializing_if = "SinkMode::is_append")]
     pub mode: SinkMode,
-    /// Whether a merge lets keys move between partitions, and takes the later timestamp. Otherwise that stops the sink.
+    /// Whether a merge lets keys move between partitions, and takes the later timestamp. Otherwise
+    /// that stops the sink.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub order_by_timestamp: bool,
-    /// Whether the sink combines the small files of an Iceberg or Delta Lake table. [`SinkMode::Merge`] always does.
+    /// Whether the sink combines the small files of an Iceberg or Delta Lake table.
+    /// [`SinkMode::Merge`] always does.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub compact: bool,
     /// The compression of the Parquet files.
@@ -169,7 +176,8 @@ impl fmt::Display for SinkCompression {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SchemaMode {
-    /// The table gets a nullable column or a wider type, or else the value goes to the column `_overflow`.
+    /// The table gets a nullable column or a wider type, or else the value goes to the column
+    /// `_overflow`.
     #[default]
     AddColumns,
     /// The record is rejected, and the job's error policy applies.

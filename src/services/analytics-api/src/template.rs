@@ -1,4 +1,5 @@
-//! Values from a template with placeholders, for `produce --template` and the generator of pipelines.
+//! Values from a template with placeholders, for `produce --template` and the generator of
+//! pipelines.
 
 use jiff::Timestamp;
 use jiff::fmt::strtime;

@@ -9,10 +9,12 @@ use serde_json::value::RawValue;
 pub struct ViewSpec {
     /// The `SELECT` statement.
     pub sql: String,
-    /// How far the watermark stays behind the event time of the slowest partition. The default is an hour.
+    /// How far the watermark stays behind the event time of the slowest partition. The default is
+    /// an hour.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lateness_ms: Option<u64>,
-    /// The time without rows after which the watermark ignores a completely read partition. The default is a minute.
+    /// The time without rows after which the watermark ignores a completely read partition. The
+    /// default is a minute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_timeout_ms: Option<u64>,
     /// The topic to which late records are copied, with the headers of dead letters.
@@ -24,7 +26,8 @@ pub struct ViewSpec {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LookupRequest {
-    /// Up to 1,000 keys. Each is a value, an array with one for each key column, or an object with their names.
+    /// Up to 1,000 keys. Each is a value, an array with one for each key column, or an object with
+    /// their names.
     pub keys: Vec<Box<RawValue>>,
     /// The age of `time_column` from which a row counts as missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,6 +1,7 @@
 //! The request and the report of `apply` over HTTP (docs/decisions/apply.md).
 //!
-//! The commands implement [`ApplyFile`], and the binary passes it to the HTTP API, so that neither depends on the other.
+//! The commands implement [`ApplyFile`], and the binary passes it to the HTTP API, so that neither
+//! depends on the other.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +11,8 @@ use tailwater_client::Config;
 use tailwater_schema::RegistryClient;
 use utoipa::{IntoParams, ToSchema};
 
-/// A function that applies a file without reading this host's files or environment. It blocks, and does not limit its
-/// own time or memory.
+/// A function that applies a file without reading this host's files or environment. It blocks, and
+/// does not limit its own time or memory.
 pub type ApplyFile = fn(&ApplyRequest, ApplyOptions, &ApplyTarget) -> ApplyReport;
 
 /// A cluster and its services, with the caller's credentials.

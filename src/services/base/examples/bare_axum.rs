@@ -1,4 +1,5 @@
-//! An axum server with one constant response: the baseline of `tailwater-perf services`. Its argument is `HOST:PORT`.
+//! An axum server with one constant response: the baseline of `tailwater-perf services`. Its
+//! argument is `HOST:PORT`.
 
 use axum::Router;
 use hyper::server::conn::http1;

@@ -33,7 +33,8 @@ const OVERDUE_INTERVAL: Duration = Duration::from_micros(31_250);
 pub(crate) const FAILURE_WINDOW: Duration = Duration::from_secs(60);
 /// Maximum failures that are remembered of one address. At the limit, the oldest is forgotten.
 const FAILURES_PER_ADDRESS_MAX: usize = 16_384;
-/// Maximum addresses with recent failures. At the limit, the one whose last failure is oldest is evicted.
+/// Maximum addresses with recent failures. At the limit, the one whose last failure is oldest is
+/// evicted.
 const ADDRESSES_MAX: usize = 4096;
 
 /// The origin of a sign-in attempt.
@@ -142,7 +143,8 @@ impl SignInAttempts {
         // There is no wait unless this name is being guessed.
         self.last_guess(source, user)?;
 
-        // Queue behind the attempts of the same forwarded client, and then behind those of the address. One client of a proxy thus has only one place in the address's queue.
+        // Queue behind the attempts of the same forwarded client, and then behind those of the
+        // address. One client of a proxy thus has only one place in the address's queue.
         let address = limit_key(source.address);
         let AttemptKey { user: name, client } = self.key(source, user);
         let overdue = Instant::now() + OVERDUE_AFTER;
@@ -184,7 +186,8 @@ impl SignInAttempts {
         attempts.push(Attempt { at: now, key });
     }
 
-    /// Forgets the latest attempt of this user from this source, because it succeeded or was not checked.
+    /// Forgets the latest attempt of this user from this source, because it succeeded or was not
+    /// checked.
     pub fn withdraw(&self, source: SignInSource, user: &str) {
         let key = self.key(source, user);
         if let Some(attempts) = lock(&self.by_address).get_mut(&limit_key(source.address))

@@ -9,15 +9,16 @@ use tokio::time::timeout;
 
 use crate::{Quota, QuotaPermit, ServiceError};
 
-/// The bytes of the bodies of all requests in this process, and of one user's. Further requests get status 503.
+/// The bytes of the bodies of all requests in this process, and of one user's. Further requests get
+/// status 503.
 pub(crate) static BUDGET: LazyLock<Quota<String>> =
     LazyLock::new(|| Quota::new(256 << 20, 128 << 20));
 const FULL: ServiceError = ServiceError::Busy("memory for request bodies");
 /// Time for which the body of a rejected request is read and discarded.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Reads a whole body. The permit is its share of `budget`, which grows as bytes arrive, so that a declared length alone
-/// reserves nothing.
+/// Reads a whole body. The permit is its share of `budget`, which grows as bytes arrive, so that a
+/// declared length alone reserves nothing.
 pub(crate) async fn read(
     body: &mut Body,
     bytes_max: usize,
@@ -54,8 +55,8 @@ pub(crate) async fn read(
     Ok((bytes.into(), permit))
 }
 
-/// Briefly reads the rest of a rejected request. Closing a socket with unread bytes resets the connection, and a client
-/// that is still sending would then miss the response.
+/// Briefly reads the rest of a rejected request. Closing a socket with unread bytes resets the
+/// connection, and a client that is still sending would then miss the response.
 pub(crate) async fn discard(mut body: Body) {
     let drained = async { while let Some(Ok(_)) = next_chunk(&mut body).await {} };
     // At the timeout, dropping the body closes the connection after the response.

@@ -8,7 +8,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::lock;
 
-/// Returns a buffer that holds `permit` until its last slice is dropped, also in a socket's write queue.
+/// Returns a buffer that holds `permit` until its last slice is dropped, also in a socket's write
+/// queue.
 pub fn with_permit(bytes: Vec<u8>, permit: impl Send + 'static) -> Bytes {
     struct Owner<P> {
         bytes: Vec<u8>,

@@ -12,12 +12,13 @@ use crate::login::Login;
 use crate::logins::{Logins, UNKNOWN_OWNER};
 use crate::{LoginId, PooledClient, ServiceError, limit_key};
 
-/// The authenticated sender of a request, and its access to Kafka. An extension of every request to a path that is not
-/// public.
+/// The authenticated sender of a request, and its access to Kafka. An extension of every request to
+/// a path that is not public.
 ///
-/// Requests with the same credentials share a login, and so its clients, cached permissions and state. A login is not
-/// evicted while a `Caller` refers to it. The methods that use Kafka fail with status 401 if the broker rejects the
-/// credentials, and with 503 if it is unreachable or a limit is reached.
+/// Requests with the same credentials share a login, and so its clients, cached permissions and
+/// state. A login is not evicted while a `Caller` refers to it. The methods that use Kafka fail
+/// with status 401 if the broker rejects the credentials, and with 503 if it is unreachable or a
+/// limit is reached.
 #[derive(Clone)]
 pub struct Caller {
     pub(crate) login: Arc<Login>,
@@ -32,8 +33,8 @@ impl fmt::Debug for Caller {
 }
 
 impl Caller {
-    /// Returns the user name, a delegation token's ID, or `ANONYMOUS`. It is for logs, not for authorization: the broker
-    /// need not know a bearer token by its subject.
+    /// Returns the user name, a delegation token's ID, or `ANONYMOUS`. It is for logs, not for
+    /// authorization: the broker need not know a bearer token by its subject.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.login.name
@@ -50,7 +51,8 @@ impl Caller {
         }
     }
 
-    /// Returns the owner of what the caller stores: like [`Caller::name`], but a delegation token's owner if it is known.
+    /// Returns the owner of what the caller stores: like [`Caller::name`], but a delegation token's
+    /// owner if it is known.
     #[must_use]
     pub fn owner(&self) -> &str {
         match self.login.principal.as_str() {
@@ -59,8 +61,8 @@ impl Caller {
         }
     }
 
-    /// Returns this caller with a private login, which does not count against the limit on logins. Nothing closes its
-    /// idle clients, so use it only with [`Caller::connect`] and the audit log.
+    /// Returns this caller with a private login, which does not count against the limit on logins.
+    /// Nothing closes its idle clients, so use it only with [`Caller::connect`] and the audit log.
     #[must_use]
     pub fn detach(&self) -> Self {
         Self {
@@ -75,8 +77,8 @@ impl Caller {
         self.address
     }
 
-    /// Returns the addresses whose clients must not use this caller's login, because ACLs name them. Each new connection
-    /// to a broker updates them.
+    /// Returns the addresses whose clients must not use this caller's login, because ACLs name
+    /// them. Each new connection to a broker updates them.
     #[must_use]
     pub fn excluded_hosts(&self) -> Arc<AclHosts> {
         self.login.kafka.excluded_hosts()
@@ -94,8 +96,8 @@ impl Caller {
         self.login.authorization.clone()
     }
 
-    /// Returns a client from the login's pool. Its calls time out within about 15 seconds, and its cached metadata is
-    /// up to 30 seconds old.
+    /// Returns a client from the login's pool. Its calls time out within about 15 seconds, and its
+    /// cached metadata is up to 30 seconds old.
     pub async fn client(&self) -> Result<PooledClient, ServiceError> {
         self.login.check()?;
         let connect = self.login.kafka.connect();
@@ -103,34 +105,38 @@ impl Caller {
         self.login.observe(Box::pin(client).await)
     }
 
-    /// Opens a client that is not pooled, for a consumer or a transactional producer. The service must limit their number.
+    /// Opens a client that is not pooled, for a consumer or a transactional producer. The service
+    /// must limit their number.
     pub async fn connect(&self) -> Result<Client<Tokio>, ServiceError> {
         self.login.check()?;
         let connected = self.login.kafka.connect().await;
         self.login.observe(connected.map_err(Into::into))
     }
 
-    /// Returns the client configuration with the caller's credentials, for a process that works for the caller.
+    /// Returns the client configuration with the caller's credentials, for a process that works for
+    /// the caller.
     pub fn kafka(&self) -> Result<Config, ServiceError> {
         self.login.check()?;
         let connector = &self.login.kafka;
         Ok(connector.known.append_to(connector.config.clone()))
     }
 
-    /// Returns the login's producer, which is idempotent, waits for all replicas and does not linger. A batch
-    /// can hold the records of several requests, and the broker rejects it as a whole.
+    /// Returns the login's producer, which is idempotent, waits for all replicas and does not
+    /// linger. A batch can hold the records of several requests, and the broker rejects it as a
+    /// whole.
     pub async fn producer(&self) -> Result<Arc<BackgroundProducer>, ServiceError> {
         self.login.check()?;
         self.login.observe(Box::pin(self.login.producer()).await)
     }
 
-    /// Makes [`Caller::producer`] start a new producer after a fatal error of this one, unless it has been replaced.
+    /// Makes [`Caller::producer`] start a new producer after a fatal error of this one, unless it
+    /// has been replaced.
     pub async fn discard_producer(&self, failed: &Arc<BackgroundProducer>) {
         self.login.discard_producer(failed).await;
     }
 
-    /// Returns the operations that the caller may perform on each topic, whether or not it exists, in the order given.
-    /// An illegal topic name has none. The result is up to 5 seconds old.
+    /// Returns the operations that the caller may perform on each topic, whether or not it exists,
+    /// in the order given. An illegal topic name has none. The result is up to 5 seconds old.
     pub async fn topic_operations(
         &self,
         topics: &[&str],
@@ -144,21 +150,23 @@ impl Caller {
         )
     }
 
-    /// Returns the operations that the caller may perform on the cluster. The result is up to 5 seconds old.
+    /// Returns the operations that the caller may perform on the cluster. The result is up to 5
+    /// seconds old.
     pub async fn cluster_operations(&self) -> Result<Vec<Operation>, ServiceError> {
         self.login.check()?;
         self.login
             .observe(self.login.permissions.cluster(&self.login.kafka).await)
     }
 
-    /// Returns the login's value of type `T`, which `create` provides at first use. The value must not contain a
-    /// `Caller`, because the login would then never be evicted.
+    /// Returns the login's value of type `T`, which `create` provides at first use. The value must
+    /// not contain a `Caller`, because the login would then never be evicted.
     pub fn state<T: Send + Sync + 'static>(&self, create: impl FnOnce() -> T) -> Arc<T> {
         self.login.state(create)
     }
 
-    /// Completes when the token has expired, or within a minute after the broker stops accepting the credentials or
-    /// an ACL first names the caller's address. The client must then authenticate again.
+    /// Completes when the token has expired, or within a minute after the broker stops accepting
+    /// the credentials or an ACL first names the caller's address. The client must then
+    /// authenticate again.
     pub async fn revoked(&self) {
         let mut hosts = self.login.kafka.acl_hosts.subscribe();
         let mut revoked = Box::pin(self.login.revoked());

@@ -20,7 +20,8 @@ use crate::{Caller, Quota, QuotaPermit, ServiceError, lock};
 /// A weak reference keeps its allocation, and with it a page of the heap.
 const CLOSED_ALLOWANCE: usize = 16;
 
-/// Returns the address by which a client is limited. For IPv6 that is its /64 prefix, all of which one host can use.
+/// Returns the address by which a client is limited. For IPv6 that is its /64 prefix, all of which
+/// one host can use.
 #[must_use]
 pub fn limit_key(client: IpAddr) -> IpAddr {
     match client.to_canonical() {
@@ -49,8 +50,8 @@ struct Addresses {
     total: usize,
 }
 
-/// A connection's place in a [`ConnectionTable`], which is free once all clones are dropped. It is an extension of every
-/// HTTP request.
+/// A connection's place in a [`ConnectionTable`], which is free once all clones are dropped. It is
+/// an extension of every HTTP request.
 #[derive(Debug, Clone)]
 pub struct ConnectionPermit(Arc<CountedConnection>);
 
@@ -78,8 +79,9 @@ impl Drop for CountedConnection {
 }
 
 impl ConnectionTable {
-    /// Creates a table with limits in total and for each [`limit_key`]. `open` counts the connections. One user can keep
-    /// three quarters of an address's connections busy, which leaves room for others behind the same proxy.
+    /// Creates a table with limits in total and for each [`limit_key`]. `open` counts the
+    /// connections. One user can keep three quarters of an address's connections busy, which leaves
+    /// room for others behind the same proxy.
     #[must_use]
     pub fn new(total_max: usize, per_address_max: usize, open: Gauge) -> Self {
         let addresses = Addresses {
@@ -95,7 +97,8 @@ impl ConnectionTable {
         }
     }
 
-    /// Adds a connection, which starts idle. At a limit it evicts an idle one, or returns `None` if all are busy.
+    /// Adds a connection, which starts idle. At a limit it evicts an idle one, or returns `None` if
+    /// all are busy.
     pub fn admit(&mut self, client: IpAddr) -> Option<ConnectionPermit> {
         let address = limit_key(client);
         self.open.inc();
@@ -226,8 +229,8 @@ impl ConnectionPermit {
         }
     }
 
-    /// Counts the connection in the caller's share until it is idle again. An anonymous caller has only the limit of its
-    /// address.
+    /// Counts the connection in the caller's share until it is idle again. An anonymous caller has
+    /// only the limit of its address.
     ///
     /// # Errors
     /// Fails with status 503 if the caller's share is in use.
@@ -254,7 +257,8 @@ impl ConnectionPermit {
         self.0.evicted.notified().await;
     }
 
-    /// Postpones the idle timeout once, for a response that is still being computed and has nothing to send.
+    /// Postpones the idle timeout once, for a response that is still being computed and has nothing
+    /// to send.
     pub fn mark_active(&self) {
         self.0.is_active.store(true, Ordering::Relaxed);
     }

@@ -83,7 +83,8 @@ impl Connector {
         }
     }
 
-    /// Returns a connector for all callers with these credentials, except for those that it [excludes](Self::excluded_hosts).
+    /// Returns a connector for all callers with these credentials, except for those that it
+    /// [excludes](Self::excluded_hosts).
     pub(crate) fn for_callers(&self, sasl: Option<SaslCredentials>) -> Self {
         let mut config = self.config.clone();
         config.sasl = sasl;
@@ -105,7 +106,8 @@ impl Connector {
         known.unwrap_or_else(|| Arc::new(AclHosts::Any))
     }
 
-    /// Connects to the first of `bootstrap` that responds, and updates the hosts in the user's ACLs.
+    /// Connects to the first of `bootstrap` that responds, and updates the hosts in the user's
+    /// ACLs.
     pub(crate) async fn connect_to(&self, bootstrap: Vec<Address>) -> Result<Client<Tokio>, Error> {
         static WARNING: Once = Once::new();
         let config = Config {
@@ -156,7 +158,8 @@ impl Connector {
         connected
     }
 
-    /// Connects to a bootstrap server or a known broker, and refreshes the known brokers if they are stale.
+    /// Connects to a bootstrap server or a known broker, and refreshes the known brokers if they
+    /// are stale.
     pub(crate) async fn connect(&self) -> Result<Client<Tokio>, Error> {
         let mut client = self.connect_to(self.brokers()).await?;
         if self.known.is_stale() {

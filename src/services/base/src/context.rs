@@ -34,7 +34,8 @@ const DISCOVERY_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub struct ServiceConfig {
     /// The client configuration. Its credentials, client ID and timeouts are replaced.
     pub kafka: Config,
-    /// The SASL mechanisms of the broker's listener. If there are none, every caller is `ANONYMOUS`.
+    /// The SASL mechanisms of the broker's listener. If there are none, every caller is
+    /// `ANONYMOUS`.
     pub sasl_mechanisms: Vec<String>,
     /// The TLS configuration, or `None` for plain HTTP.
     pub tls: Option<Arc<rustls::ServerConfig>>,
@@ -42,7 +43,8 @@ pub struct ServiceConfig {
     pub host_names: Vec<String>,
     /// The proxies that are trusted to report their clients' addresses.
     pub trusted_proxies: TrustedProxies,
-    /// The other origins whose web pages may send requests, such as `https://app.example`. `*` allows all.
+    /// The other origins whose web pages may send requests, such as `https://app.example`. `*`
+    /// allows all.
     pub allowed_origins: Vec<String>,
     /// The audit log.
     pub audit: AuditLog,
@@ -59,8 +61,9 @@ pub struct ServerOptions {
     pub connections_per_address_max: usize,
     /// Maximum size of a request body. Larger ones get status 413.
     pub body_bytes_max: usize,
-    /// The exact paths that need no authentication. Their requests have no [`Caller`](crate::Caller) and no body.
-    /// `ws:/PATH` is public only for upgrades, after which the service authenticates the client.
+    /// The exact paths that need no authentication. Their requests have no
+    /// [`Caller`](crate::Caller) and no body. `ws:/PATH` is public only for upgrades, after which
+    /// the service authenticates the client.
     pub public_paths: &'static [&'static str],
 }
 
@@ -165,11 +168,12 @@ impl ServiceContext {
         !self.logins.mechanisms.is_empty()
     }
 
-    /// Authenticates a caller of a protocol other than HTTP, with the same logins and failure limits. The password may
-    /// be a JSON Web Token if the broker accepts those.
+    /// Authenticates a caller of a protocol other than HTTP, with the same logins and failure
+    /// limits. The password may be a JSON Web Token if the broker accepts those.
     ///
     /// # Errors
-    /// Fails if the broker rejects the credentials or is unreachable, or `address` has too many failures.
+    /// Fails if the broker rejects the credentials or is unreachable, or `address` has too many
+    /// failures.
     pub async fn authenticate(
         &self,
         user: &str,
@@ -182,7 +186,8 @@ impl ServiceContext {
             .await
     }
 
-    /// Authenticates a request by its `Authorization` header. All requests of a connection share `connection`.
+    /// Authenticates a request by its `Authorization` header. All requests of a connection share
+    /// `connection`.
     ///
     /// # Errors
     /// Same as [`Self::authenticate`].
@@ -209,7 +214,8 @@ impl ServiceContext {
         self.clients.insert(user, address, id)
     }
 
-    /// Returns the service itself as a caller, with the credentials of `identity`. It is never revoked.
+    /// Returns the service itself as a caller, with the credentials of `identity`. It is never
+    /// revoked.
     #[must_use]
     pub fn own_caller(&self, identity: &Config) -> Caller {
         let logins = Arc::clone(&self.logins);
@@ -234,8 +240,8 @@ impl ServiceContext {
         *lock(&self.readiness.reported) = reason;
     }
 
-    /// Makes `GET /ready` also depend on `check`, whose error anyone can read. It runs at most once a second, after a
-    /// broker has responded, and is cancelled after three seconds.
+    /// Makes `GET /ready` also depend on `check`, whose error anyone can read. It runs at most once
+    /// a second, after a broker has responded, and is cancelled after three seconds.
     pub fn set_readiness_check(
         &self,
         check: impl Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync + 'static,
@@ -248,14 +254,16 @@ impl ServiceContext {
         self.readiness.check(&self.logins).await.err()
     }
 
-    /// Serves `router` until `shutdown` completes, and then lets requests finish for up to half a second.
+    /// Serves `router` until `shutdown` completes, and then lets requests finish for up to half a
+    /// second.
     ///
-    /// Adds the Host and Origin checks, CORS, `GET /health`, `/ready` and `/metrics`, and the limits on bodies and time.
-    /// A handler's panic becomes status 500. Every request that reaches `router` has the extension
-    /// [`Caller`](crate::Caller), except for [`ServerOptions::public_paths`].
+    /// Adds the Host and Origin checks, CORS, `GET /health`, `/ready` and `/metrics`, and the
+    /// limits on bodies and time. A handler's panic becomes status 500. Every request that reaches
+    /// `router` has the extension [`Caller`](crate::Caller), except for
+    /// [`ServerOptions::public_paths`].
     ///
-    /// A connection, also an upgraded one, is closed after a write has been blocked for 30 seconds, or after two minutes
-    /// without traffic.
+    /// A connection, also an upgraded one, is closed after a write has been blocked for 30 seconds,
+    /// or after two minutes without traffic.
     pub async fn serve(
         self: Arc<Self>,
         listener: TcpListener,
@@ -274,10 +282,11 @@ impl ServiceContext {
         .await;
     }
 
-    /// Serves a protocol in which the client speaks first. Connections that begin with `GET /` or `DELETE /` are served as by
-    /// [`Self::serve`], and the same limits apply to both kinds.
+    /// Serves a protocol in which the client speaks first. Connections that begin with `GET /` or
+    /// `DELETE /` are served as by [`Self::serve`], and the same limits apply to both kinds.
     ///
-    /// A handler's future is dropped when its connection is evicted, and half a second after `shutdown` completes.
+    /// A handler's future is dropped when its connection is evicted, and half a second after
+    /// `shutdown` completes.
     pub async fn serve_protocol<F: Future<Output = ()> + Send + 'static>(
         self: Arc<Self>,
         listener: TcpListener,
@@ -344,13 +353,15 @@ impl ServiceContext {
             tokio::select! {
                 () = served => {}
                 () = expire => {}
-                // With SASL the service has no credentials, so only its callers' clients discover brokers.
+                // With SASL the service has no credentials, so only its callers' clients discover
+                // brokers.
                 () = self.discover_brokers(), if self.logins.mechanisms.is_empty() => {}
             }
         })
     }
 
-    /// Keeps the known brokers, and the hosts in the anonymous user's ACLs, current while there are no requests.
+    /// Keeps the known brokers, and the hosts in the anonymous user's ACLs, current while there are
+    /// no requests.
     async fn discover_brokers(&self) {
         loop {
             let is_connected = self.logins.anonymous.kafka.connect().await.is_ok();
@@ -364,7 +375,8 @@ impl ServiceContext {
     }
 }
 
-/// Returns `kafka` with the client ID, timeouts and limits of the service `name`, and without credentials.
+/// Returns `kafka` with the client ID, timeouts and limits of the service `name`, and without
+/// credentials.
 #[must_use]
 pub fn client_config(name: &str, kafka: Config) -> Config {
     Config {

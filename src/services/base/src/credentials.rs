@@ -47,8 +47,8 @@ pub fn supported_mechanisms(
     Ok(mechanisms)
 }
 
-/// Returns the credentials for a supported mechanism, or `None` if they are too long or contain control characters.
-/// `secret` is a password or a bearer token.
+/// Returns the credentials for a supported mechanism, or `None` if they are too long or contain
+/// control characters. `secret` is a password or a bearer token.
 #[must_use]
 pub fn sasl_credentials(mechanism: &str, user: &str, secret: &str) -> Option<SaslCredentials> {
     if user.len() > USER_BYTES_MAX
@@ -94,7 +94,8 @@ pub(crate) enum Scheme {
     Bearer,
 }
 
-/// Returns the `Authorization` header, or else the value of the WebSocket subprotocol `authorization.<base64url>`.
+/// Returns the `Authorization` header, or else the value of the WebSocket subprotocol
+/// `authorization.<base64url>`.
 pub(crate) fn authorization(headers: &HeaderMap) -> Result<Cow<'_, str>, ServiceError> {
     if let Some(value) = headers.get(header::AUTHORIZATION) {
         return value.to_str().map(Cow::Borrowed).map_err(|_| MALFORMED);
@@ -113,7 +114,8 @@ pub(crate) fn authorization(headers: &HeaderMap) -> Result<Cow<'_, str>, Service
     decoded.map(Cow::Owned).ok_or(MALFORMED)
 }
 
-/// Returns the `Authorization` header that is equivalent to a user name and a password or JSON Web Token.
+/// Returns the `Authorization` header that is equivalent to a user name and a password or JSON Web
+/// Token.
 pub(crate) fn from_password(
     user: &str,
     password: &str,

@@ -71,7 +71,8 @@ impl From<ServiceError> for std::io::Error {
 impl ServiceError {
     pub(crate) const REJECTED: Self = Self::Unauthenticated("the broker rejected the credentials");
 
-    /// Converts the error of a request that checks the caller. Unless the credentials were rejected, its status is 503.
+    /// Converts the error of a request that checks the caller. Unless the credentials were
+    /// rejected, its status is 503.
     pub(crate) fn unverified(error: Error) -> Self {
         match Self::from(error) {
             Self::Kafka(error) => Self::Unverified(error),

@@ -1,11 +1,13 @@
-//! The code that all services share: the HTTP server, authentication of callers, metrics and the audit log.
+//! The code that all services share: the HTTP server, authentication of callers, metrics and the
+//! audit log.
 //!
-//! A request passes `server` (connection limits, TLS) and then `pipeline`, which applies `origin` (Host and Origin
-//! checks, CORS), finds the caller's `login` in `logins`, reads the `body`, and calls the service's router with a
-//! [`Caller`]. A service has no Kafka credentials for its callers' requests: the broker checks the caller's own.
+//! A request passes `server` (connection limits, TLS) and then `pipeline`, which applies `origin`
+//! (Host and Origin checks, CORS), finds the caller's `login` in `logins`, reads the `body`, and
+//! calls the service's router with a [`Caller`]. A service has no Kafka credentials for its
+//! callers' requests: the broker checks the caller's own.
 //!
-//! Each principal gets a share of the `connections`, the `memory` and the threads of `workers`. Work that cannot be
-//! bounded runs in a worker `process`.
+//! Each principal gets a share of the `connections`, the `memory` and the threads of `workers`.
+//! Work that cannot be bounded runs in a worker `process`.
 //!
 //! ```no_run
 //! use axum::{Extension, Router, routing::get};

@@ -23,7 +23,8 @@ use crate::{ServiceError, lock, now_ms};
 /// One permit for each Kafka client that the logins of this process are using.
 static CLIENTS_IN_USE: Semaphore = Semaphore::const_new(512);
 
-/// The time for which a changed password keeps working. A broker checks credentials only for new connections.
+/// The time for which a changed password keeps working. A broker checks credentials only for new
+/// connections.
 pub(crate) const VERIFY_INTERVAL: Duration = Duration::from_secs(55);
 /// The time for which a failure to reach the broker is reported without a new attempt.
 const VERIFY_BACKOFF: Duration = Duration::from_secs(1);
@@ -33,7 +34,8 @@ const PRODUCER_IDLE_MAX: Duration = Duration::from_mins(5);
 
 pub(crate) const EXPIRED: ServiceError = ServiceError::Unauthenticated("the token has expired");
 
-/// A keyed hash of credentials, and of the client's address if an ACL names it. Callers with equal IDs have equal permissions.
+/// A keyed hash of credentials, and of the client's address if an ACL names it. Callers with equal
+/// IDs have equal permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LoginId(pub(crate) [u8; 32]);
 
@@ -47,7 +49,8 @@ struct SharedProducer {
 pub(crate) struct Login {
     pub(crate) id: LoginId,
     pub(crate) name: String,
-    /// The name under which the login is limited. For a delegation token it is not `name`, which is the token's ID.
+    /// The name under which the login is limited. For a delegation token it is not `name`, which is
+    /// the token's ID.
     pub(crate) principal: String,
     /// `None` for the anonymous login.
     pub(crate) authorization: Option<Secret>,

@@ -30,7 +30,8 @@ use crate::login::{EXPIRED, Login, VERIFY_INTERVAL};
 use crate::sign_in_queue::{QueueKind, QueuedAttempt, SignInQueues};
 use crate::{AuditLog, LoginId, ServiceError, SignInAttempts, SignInSource, lock, now_ms};
 
-/// Maximum logins, in total and of one principal. At a limit, the longest-idle one that is not in use is evicted.
+/// Maximum logins, in total and of one principal. At a limit, the longest-idle one that is not in
+/// use is evicted.
 const LOGINS_MAX: usize = 1024;
 const LOGINS_PER_NAME_MAX: usize = 256;
 const IDLE_MAX: Duration = Duration::from_mins(15);
@@ -45,8 +46,8 @@ pub(crate) const UNKNOWN_OWNER: &str = "delegation tokens";
 /// The result of a running attempt, which several requests can await.
 type Attempt = Shared<BoxFuture<'static, Result<Arc<Login>, ServiceError>>>;
 
-/// Credentials that were rejected within [`FAILURE_WINDOW`]. Repeating them is not a new guess, so a client with an old
-/// password does not delay the others at its address.
+/// Credentials that were rejected within [`FAILURE_WINDOW`]. Repeating them is not a new guess, so
+/// a client with an old password does not delay the others at its address.
 struct Rejection {
     first: Instant,
     /// When the broker may be asked again. The delay doubles.
@@ -77,7 +78,8 @@ impl Table {
         Some(Arc::clone(&cached.login))
     }
 
-    /// Returns whether this user has a valid login with another password. The cache miss has then already tested `credentials` as a guess.
+    /// Returns whether this user has a valid login with another password. The cache miss has then
+    /// already tested `credentials` as a guess.
     fn has_other_password(&self, credentials: &Credentials) -> bool {
         let mut logins = self.logins.values().map(|cached| &cached.login);
         credentials.scheme == Scheme::Basic
@@ -86,7 +88,8 @@ impl Table {
 
     /// Adds a login. Fails at a limit if all logins that could be evicted are in use.
     fn insert(&mut self, login: &Arc<Login>) -> Result<(), ServiceError> {
-        // Make room by evicting the longest-idle unused login. A principal at its own limit loses one of its own.
+        // Make room by evicting the longest-idle unused login. A principal at its own limit loses
+        // one of its own.
         let is_own = |cached: &CachedLogin| cached.login.principal == login.principal;
         let own_count = self.logins.values().filter(|cached| is_own(cached)).count();
         let is_at_name_limit = own_count >= LOGINS_PER_NAME_MAX;
@@ -117,7 +120,8 @@ impl Table {
 /// The authentication state of one HTTP connection.
 #[derive(Default)]
 pub struct ConnectionAuth {
-    /// The client and the login of its last authenticated request. A proxy's connection has many clients.
+    /// The client and the login of its last authenticated request. A proxy's connection has many
+    /// clients.
     last: Mutex<Option<(SignInSource, LoginId)>>,
 }
 
@@ -285,13 +289,15 @@ impl Logins {
         let name = &credentials.name;
         let limited_name = limiter_name(scheme, name);
 
-        // If the cache has already tested this guess, count it now, even if the broker never sees it.
+        // If the cache has already tested this guess, count it now, even if the broker never sees
+        // it.
         let is_tested = !is_repeat && table.has_other_password(&credentials);
         if is_tested {
             self.limiter.count(source, &limited_name, now);
         }
 
-        // Reject an expired token, and credentials that were just rejected, without asking the broker.
+        // Reject an expired token, and credentials that were just rejected, without asking the
+        // broker.
         if is_expired || is_early {
             let error = if is_expired {
                 EXPIRED
@@ -303,7 +309,8 @@ impl Logins {
             return Err(error);
         }
 
-        // Queue the attempt apart from those that are more or less likely to be guesses. Any other new guess counts once it has a place in the queue.
+        // Queue the attempt apart from those that are more or less likely to be guesses. Any other
+        // new guess counts once it has a place in the queue.
         let kind = if self.limiter.last_guess(source, &limited_name).is_some() {
             QueueKind::GuessedName
         } else if table.known_names.contains(name) {
@@ -472,7 +479,8 @@ fn scheme_name(scheme: Scheme) -> &'static str {
     }
 }
 
-/// Returns the name under which failures are counted. A token cannot reset the failures of a user of the same name.
+/// Returns the name under which failures are counted. A token cannot reset the failures of a user
+/// of the same name.
 fn limiter_name(scheme: Scheme, name: &str) -> String {
     format!("{scheme:?} {name}")
 }

@@ -77,12 +77,14 @@ impl MemoryUsage {
     }
 }
 
-/// Sets the limit, in bytes of resident anonymous memory. There is none by default. Call this before any service starts.
+/// Sets the limit, in bytes of resident anonymous memory. There is none by default. Call this
+/// before any service starts.
 pub fn set_memory_limit(bytes: usize) {
     lock(&USAGE).limit_bytes = bytes;
 }
 
-/// Returns whether the services use three quarters of the limit without their workers. Buffers should then be emptied early.
+/// Returns whether the services use three quarters of the limit without their workers. Buffers
+/// should then be emptied early.
 #[must_use]
 pub fn is_memory_short() -> bool {
     let mut usage = lock(&USAGE);
@@ -92,10 +94,12 @@ pub fn is_memory_short() -> bool {
 /// Memory that is counted in a principal's share until this is dropped.
 pub type MemoryReservation = QuotaPermit<String>;
 
-/// Reserves `bytes` that are kept for as long as a client likes, such as a result that it has not read.
+/// Reserves `bytes` that are kept for as long as a client likes, such as a result that it has not
+/// read.
 ///
 /// # Errors
-/// The principal would have more than an eighth of the memory limit, or all together more than half.
+/// The principal would have more than an eighth of the memory limit, or all together more than
+/// half.
 pub fn reserve_memory(principal: &str, bytes: usize) -> Result<MemoryReservation, ServiceError> {
     let reserved = RESERVED.try_acquire_many(principal.to_owned(), bytes);
     reserved.ok_or(ServiceError::Busy(

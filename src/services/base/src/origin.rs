@@ -1,4 +1,5 @@
-//! Defences against web pages: DNS rebinding and cross-origin requests, and CORS for the origins that are allowed.
+//! Defences against web pages: DNS rebinding and cross-origin requests, and CORS for the origins
+//! that are allowed.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -29,7 +30,8 @@ pub struct HostCheck {
 }
 
 impl HostCheck {
-    /// Creates the check for a service on `address`. It accepts `host_names` and the bootstrap servers of `kafka`.
+    /// Creates the check for a service on `address`. It accepts `host_names` and the bootstrap
+    /// servers of `kafka`.
     #[must_use]
     pub fn new(
         kafka: &Config,
@@ -55,7 +57,8 @@ impl HostCheck {
     }
 }
 
-/// Returns the `Origin` of an allowed cross-origin request, or `None` if the request is not cross-origin.
+/// Returns the `Origin` of an allowed cross-origin request, or `None` if the request is not
+/// cross-origin.
 pub(crate) fn cross_origin(
     headers: &HeaderMap,
     allowed: &[String],
@@ -83,8 +86,8 @@ pub(crate) fn preflight() -> Response {
     (StatusCode::NO_CONTENT, PREFLIGHT_HEADERS).into_response()
 }
 
-/// Lets a page of `origin` read the response. It must send its own `Authorization` header: credentials that the browser
-/// has stored are never allowed.
+/// Lets a page of `origin` read the response. It must send its own `Authorization` header:
+/// credentials that the browser has stored are never allowed.
 pub(crate) fn allow(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.insert(
@@ -113,7 +116,8 @@ fn is_known_host<'a>(host: &str, mut known: impl Iterator<Item = &'a str>) -> bo
         || known.any(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// Returns whether an `Origin` header names the `Host`. Accepts either scheme, because a reverse proxy may terminate TLS.
+/// Returns whether an `Origin` header names the `Host`. Accepts either scheme, because a reverse
+/// proxy may terminate TLS.
 #[must_use]
 pub fn is_same_origin(origin: &str, host: &str) -> bool {
     matches!(origin.split_once("://"), Some(("http" | "https", authority)) if authority == host)

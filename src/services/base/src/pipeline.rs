@@ -246,7 +246,8 @@ impl Pipeline {
     }
 }
 
-/// Returns the URI without the slash at the end of its path, if it has one. Confluent's servers ignore that slash.
+/// Returns the URI without the slash at the end of its path, if it has one. Confluent's servers
+/// ignore that slash.
 fn without_trailing_slash(uri: &Uri) -> Option<Uri> {
     let path = uri
         .path()

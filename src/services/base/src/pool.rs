@@ -13,8 +13,9 @@ use crate::lock;
 /// Maximum clients of one pool. Further requests wait for up to [`QUEUE_TIMEOUT`].
 pub(crate) const CLIENTS_MAX: usize = 32;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The age at which a client is no longer reused, which limits how stale its cached metadata can be. A broker checks
-/// credentials only for new connections, so this is also how long a deleted user keeps access to the console.
+/// The age at which a client is no longer reused, which limits how stale its cached metadata can
+/// be. A broker checks credentials only for new connections, so this is also how long a deleted
+/// user keeps access to the console.
 const CLIENT_AGE_MAX: Duration = Duration::from_secs(30);
 /// One permit for each idle client in this process. Further ones are closed after use.
 static IDLE: Semaphore = Semaphore::const_new(256);
@@ -42,7 +43,8 @@ pub struct PooledClient {
 }
 
 impl ClientPool {
-    /// Creates an empty pool. Each client in use holds a permit of `shared_limit`, which other pools may share.
+    /// Creates an empty pool. Each client in use holds a permit of `shared_limit`, which other
+    /// pools may share.
     #[must_use]
     pub fn new(shared_limit: &'static Semaphore) -> Arc<Self> {
         Arc::new(Self {
@@ -52,10 +54,12 @@ impl ClientPool {
         })
     }
 
-    /// Returns an idle client, or awaits `connect`, which must use the same credentials in every call.
+    /// Returns an idle client, or awaits `connect`, which must use the same credentials in every
+    /// call.
     ///
     /// # Errors
-    /// Fails like `connect`, or with `busy` of the resource's name after waiting 10 seconds at a limit of clients.
+    /// Fails like `connect`, or with `busy` of the resource's name after waiting 10 seconds at a
+    /// limit of clients.
     pub async fn take<E: From<Error>>(
         self: &Arc<Self>,
         connect: impl Future<Output = Result<Client<Tokio>, Error>>,

@@ -74,7 +74,8 @@ impl TrustedProxies {
                     stream.read_exact(&mut buffer[consumed..header_len]).await?;
                     return Ok(client.to_canonical());
                 }
-                // All bytes so far belong to the header. Consume them, so that the next peek waits for more.
+                // All bytes so far belong to the header. Consume them, so that the next peek waits
+                // for more.
                 Err(proxy_header::Error::BufferTooShort)
                     if consumed < end && end < buffer.len() =>
                 {
@@ -85,10 +86,11 @@ impl TrustedProxies {
         }
     }
 
-    /// Returns the client of a request from `peer`: the last address in `X-Forwarded-For` that is not a trusted proxy's.
-    /// That client can have forged those before it.
+    /// Returns the client of a request from `peer`: the last address in `X-Forwarded-For` that is
+    /// not a trusted proxy's. That client can have forged those before it.
     ///
-    /// Removes the header, unless no proxy is trusted. [`SignInSource`](crate::SignInSource) then uses it as a hint.
+    /// Removes the header, unless no proxy is trusted. [`SignInSource`](crate::SignInSource) then
+    /// uses it as a hint.
     pub fn client_of_request(&self, headers: &mut HeaderMap, peer: IpAddr) -> IpAddr {
         if self.0.is_empty() {
             static WARNING: Once = Once::new();

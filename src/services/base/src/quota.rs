@@ -47,7 +47,8 @@ impl<K: Eq + Hash + Clone> Quota<K> {
         self.try_acquire_many(key, 1)
     }
 
-    /// Returns a permit that counts as `units` permits, for example one for each byte, or `None` at either limit.
+    /// Returns a permit that counts as `units` permits, for example one for each byte, or `None` at
+    /// either limit.
     pub fn try_acquire_many(&self, key: K, units: usize) -> Option<QuotaPermit<K>> {
         let mut permit = QuotaPermit {
             counts: Arc::clone(&self.counts),

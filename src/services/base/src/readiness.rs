@@ -30,7 +30,8 @@ pub(crate) struct Readiness {
 }
 
 impl Readiness {
-    /// Returns the failure that the service has reported, or else the outcome of a recent or new probe.
+    /// Returns the failure that the service has reported, or else the outcome of a recent or new
+    /// probe.
     pub(crate) async fn check(&self, logins: &Arc<Logins>) -> Outcome {
         let reported = lock(&self.reported).clone();
         if let Some(reason) = reported {
@@ -82,7 +83,8 @@ async fn any_broker_responds(logins: &Logins) -> bool {
     false
 }
 
-/// Goes as far as a caller without credentials can: TLS and ApiVersions, and without SASL also Metadata.
+/// Goes as far as a caller without credentials can: TLS and ApiVersions, and without SASL also
+/// Metadata.
 async fn probe_broker(logins: &Logins, broker: Address) -> Result<(), Error> {
     if !logins.mechanisms.is_empty() {
         return logins.kafka.connect_to(vec![broker]).await.map(drop);

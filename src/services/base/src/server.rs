@@ -49,9 +49,11 @@ pub struct ConnectionLimits {
     pub connections_max: usize,
     /// Maximum open connections from one address, or one IPv6 /64 prefix.
     pub connections_per_address_max: usize,
-    /// Time allowed for the headers of each request. Also ends connections that are idle between requests.
+    /// Time allowed for the headers of each request. Also ends connections that are idle between
+    /// requests.
     pub header_timeout: Duration,
-    /// Time after the start of its last request at which a connection is closed, even in mid-response.
+    /// Time after the start of its last request at which a connection is closed, even in
+    /// mid-response.
     pub exchange_timeout: Option<Duration>,
     /// Time for which a write may be blocked because the peer does not read.
     pub write_timeout: Duration,
@@ -59,13 +61,16 @@ pub struct ConnectionLimits {
     pub idle_timeout: Duration,
 }
 
-/// The address from which a request came, which a trusted proxy may have named. An extension of every request.
+/// The address from which a request came, which a trusted proxy may have named. An extension of
+/// every request.
 #[derive(Debug, Clone, Copy)]
 pub struct Peer(pub IpAddr);
 
-/// Serves `router` until the future is dropped, which closes all connections. A panic ends only its own connection.
+/// Serves `router` until the future is dropped, which closes all connections. A panic ends only its
+/// own connection.
 ///
-/// This is for a service with its own authentication. Others use [`ServiceContext::serve`](crate::ServiceContext::serve).
+/// This is for a service with its own authentication. Others use
+/// [`ServiceContext::serve`](crate::ServiceContext::serve).
 pub async fn serve_router(
     listener: TcpListener,
     tls: Option<Arc<rustls::ServerConfig>>,
@@ -101,7 +106,8 @@ pub(crate) struct Transport {
     pub(crate) other_protocol: Option<SocketHandler>,
 }
 
-/// Serves each connection with a handler from `new_handler`, until `shutdown` completes. `open` counts the connections.
+/// Serves each connection with a handler from `new_handler`, until `shutdown` completes. `open`
+/// counts the connections.
 pub(crate) async fn accept<H, F>(
     listener: TcpListener,
     transport: Transport,
@@ -168,7 +174,8 @@ pub(crate) async fn accept<H, F>(
     }
 }
 
-/// Makes the kernel close a connection whose peer has vanished, which [`ConnectionPermit::keep_open`] relies on.
+/// Makes the kernel close a connection whose peer has vanished, which
+/// [`ConnectionPermit::keep_open`] relies on.
 fn enable_keepalive(stream: &TcpStream) -> rustix::io::Result<()> {
     sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
     sockopt::set_socket_keepalive(stream, true)

@@ -9,7 +9,8 @@ use tokio::time::timeout;
 
 use crate::{Budget, Quota, QuotaPermit, ServiceError, SignInSource, limit_key};
 
-/// Maximum attempts at the broker at once, in total and from one queue. Others wait for up to [`WAIT_MAX`].
+/// Maximum attempts at the broker at once, in total and from one queue. Others wait for up to
+/// [`WAIT_MAX`].
 const RUNNING_MAX: usize = 32;
 const RUNNING_PER_QUEUE_MAX: usize = 8;
 /// This many attempts at guessed names count as one running attempt. Their rate is already limited,
@@ -17,8 +18,8 @@ const RUNNING_PER_QUEUE_MAX: usize = 8;
 /// five mechanisms by 100 ms.
 const GUESSES_PER_ATTEMPT: usize = 4;
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// Maximum running and waiting attempts: in total, in one queue, and of one forwarded client in it. A queue has room
-/// for all connections of its address.
+/// Maximum running and waiting attempts: in total, in one queue, and of one forwarded client in it.
+/// A queue has room for all connections of its address.
 const ATTEMPTS_MAX: usize = 2048;
 const ATTEMPTS_PER_QUEUE_MAX: usize = 512;
 const ATTEMPTS_PER_CLIENT_MAX: usize = 32;

@@ -15,13 +15,15 @@ const HTTP_PREFIXES: [&[u8]; 2] = [b"GET /", b"DELETE /"];
 
 pub(crate) type SocketHandler = Arc<dyn Fn(Socket) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// An accepted connection. See [`ServiceContext::serve_protocol`](crate::ServiceContext::serve_protocol).
+/// An accepted connection. See
+/// [`ServiceContext::serve_protocol`](crate::ServiceContext::serve_protocol).
 pub struct Socket {
     /// The client's bytes.
     pub stream: ClientStream,
     /// The client's address, which a trusted proxy may have named.
     pub address: IpAddr,
-    /// The connection's place among those of the listener. Until it is set busy, a new connection can evict it.
+    /// The connection's place among those of the listener. Until it is set busy, a new connection
+    /// can evict it.
     pub permit: ConnectionPermit,
 }
 
@@ -29,7 +31,8 @@ trait Duplex: AsyncRead + AsyncWrite + Send + Sync {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Sync> Duplex for T {}
 
-/// A byte stream, after any PROXY header and TLS handshake. Writes must be flushed, because TLS buffers them.
+/// A byte stream, after any PROXY header and TLS handshake. Writes must be flushed, because TLS
+/// buffers them.
 pub struct ClientStream {
     inner: Pin<Box<dyn Duplex>>,
     /// The bytes that were read to find the protocol.

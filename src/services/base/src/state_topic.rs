@@ -1,4 +1,5 @@
-//! Creation of the topics in which services keep their state, and the check of their access to them.
+//! Creation of the topics in which services keep their state, and the check of their access to
+//! them.
 
 use tailwater_client::{Client, Error, ErrorCode, NewTopic, Tokio};
 use tailwater_security::Operation::{self, Create, DescribeConfigs, Read, Write};
@@ -7,9 +8,9 @@ const REPLICAS: usize = 3;
 
 /// Creates a compacted topic with one partition and the further `configs`, unless it exists.
 ///
-/// With fewer than three running brokers, the cluster may be small, or still forming, or have brokers down. Its default
-/// replication factor tells these apart: Tailwater's is three if it has three voters, and creation then fails until
-/// enough brokers have registered.
+/// With fewer than three running brokers, the cluster may be small, or still forming, or have
+/// brokers down. Its default replication factor tells these apart: Tailwater's is three if it has
+/// three voters, and creation then fails until enough brokers have registered.
 ///
 /// # Errors
 /// Fails if the user may not create the topic, or too few brokers have registered.
@@ -53,7 +54,8 @@ pub async fn create_state_topic(
     }
 }
 
-/// Returns the first of `Read`, `Write` and `DescribeConfigs` that the client's user lacks on a topic.
+/// Returns the first of `Read`, `Write` and `DescribeConfigs` that the client's user lacks on a
+/// topic.
 ///
 /// # Errors
 /// Fails if the topic neither exists nor may be created, or a request fails.

@@ -1,4 +1,5 @@
-//! A socket that fails when its peer stalls. It is below TLS and HTTP, so it also covers upgraded connections.
+//! A socket that fails when its peer stalls. It is below TLS and HTTP, so it also covers upgraded
+//! connections.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

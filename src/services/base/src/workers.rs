@@ -8,7 +8,8 @@ use tokio::time::timeout;
 
 use crate::{Budget, ServiceError};
 
-/// The number of principals that can use their whole share of a pool at once. Further ones take turns with them.
+/// The number of principals that can use their whole share of a pool at once. Further ones take
+/// turns with them.
 const PRINCIPALS_PER_POOL: usize = 8;
 /// One principal's concurrent calls of other services.
 const CALLS_PER_PRINCIPAL_MAX: usize = 16;
@@ -29,8 +30,8 @@ static CALLS: LazyLock<Budget> = LazyLock::new(|| {
 
 /// A set of threads that all services of the process share.
 ///
-/// The pools are separate because a service that is called may need a thread to respond. With one pool, its callers could
-/// hold all threads while they wait for it.
+/// The pools are separate because a service that is called may need a thread to respond. With one
+/// pool, its callers could hold all threads while they wait for it.
 #[derive(Debug, Clone, Copy)]
 pub enum WorkerPool {
     /// For work that waits for nothing.
@@ -66,8 +67,8 @@ impl Drop for CancelOnDrop {
 }
 
 impl WorkerPool {
-    /// Runs `work` once [`principal`](crate::Caller::principal) has a thread left of its share. Dropping the future
-    /// cancels the work, which keeps its thread until it returns.
+    /// Runs `work` once [`principal`](crate::Caller::principal) has a thread left of its share.
+    /// Dropping the future cancels the work, which keeps its thread until it returns.
     ///
     /// # Errors
     /// Fails with status 503 after waiting 10 seconds for a thread, and with 500 if `work` panics.

@@ -9,7 +9,8 @@ use tailwater_security::tls::Secret;
 /// The cluster that the console shows, and how it is served.
 #[derive(Debug, Clone)]
 pub struct ConsoleConfig {
-    /// The bootstrap servers and TLS settings. Credentials are ignored: each user signs in with their own.
+    /// The bootstrap servers and TLS settings. Credentials are ignored: each user signs in with
+    /// their own.
     pub kafka: tailwater_client::Config,
     /// The SASL mechanisms to offer at sign-in. Empty if the broker requires no authentication.
     pub sasl_mechanisms: Vec<String>,
@@ -19,7 +20,8 @@ pub struct ConsoleConfig {
     pub discovery: Option<AdminDiscovery>,
     /// The schema registry, which is called with each user's credentials.
     pub registry: Option<tailwater_schema::RegistryClient>,
-    /// The analytics service, for queries, jobs and search. It is also called with each user's credentials.
+    /// The analytics service, for queries, jobs and search. It is also called with each user's
+    /// credentials.
     pub analytics: Option<tailwater_analytics_api::AnalyticsClient>,
     /// The URL and the client of each gateway, which is also called with each user's credentials.
     pub gateways: Vec<(String, tailwater_schema::rest::RestClient)>,

@@ -34,8 +34,8 @@ const SIGN_INS_MAX: usize = 64;
 const SIGN_INS_PER_ADDRESS_MAX: usize = 16;
 /// Maximum running record scans. Each holds one poll's records.
 const RUNNING_SCANS_MAX: usize = 4;
-/// Maximum running and waiting scans, in total and of one user. Further ones are rejected, because each also counts
-/// towards [`REQUESTS_MAX`].
+/// Maximum running and waiting scans, in total and of one user. Further ones are rejected, because
+/// each also counts towards [`REQUESTS_MAX`].
 const SCANS_MAX: usize = 12;
 const SCANS_PER_USER_MAX: usize = 6;
 /// Maximum live tails, in total and of one user. Further ones are rejected.
@@ -152,7 +152,8 @@ impl Console {
         session.clients.take(connect, ConsoleError::Busy).await
     }
 
-    /// Returns a client of the schema registry that acts as the session's user, if there is a registry.
+    /// Returns a client of the schema registry that acts as the session's user, if there is a
+    /// registry.
     pub(crate) fn registry(&self, session: &Session) -> Option<RegistryClient> {
         let registry = self.config.registry.as_ref()?;
         Some(registry.with_credentials(session.credentials.as_ref()))
@@ -241,7 +242,8 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// Connects, or reuses a connection, and asks the broker whether the user may describe the cluster.
+    /// Connects, or reuses a connection, and asks the broker whether the user may describe the
+    /// cluster.
     pub(crate) async fn open(
         console: &Arc<Console>,
         session: &Arc<Session>,

@@ -1,5 +1,5 @@
-//! Checks and response headers that apply to every request: DNS rebinding, cross-site requests and the content
-//! security policy.
+//! Checks and response headers that apply to every request: DNS rebinding, cross-site requests and
+//! the content security policy.
 
 use std::sync::Arc;
 

@@ -155,7 +155,8 @@ impl History {
     }
 }
 
-/// Records written per second, derived from end offsets. Used when the brokers' metrics are unavailable.
+/// Records written per second, derived from end offsets. Used when the brokers' metrics are
+/// unavailable.
 #[derive(Default)]
 pub(crate) struct OffsetRate {
     last: Option<OffsetSample>,
@@ -171,7 +172,8 @@ struct OffsetSample {
 }
 
 impl OffsetRate {
-    /// Records the rate since the previous sample. `offset_sum` is the sum of the partitions' end offsets.
+    /// Records the rate since the previous sample. `offset_sum` is the sum of the partitions' end
+    /// offsets.
     pub(crate) fn sample(&mut self, at_ms: i64, partitions: usize, offset_sum: f64) {
         if let Some(last) = self.last {
             if at_ms < last.at_ms + SPACING_MIN_MS {

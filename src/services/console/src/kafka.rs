@@ -1,4 +1,5 @@
-//! Queries that cover the whole cluster in few requests, and tolerate offline partitions and brokers.
+//! Queries that cover the whole cluster in few requests, and tolerate offline partitions and
+//! brokers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -180,7 +181,8 @@ pub(crate) fn partition_sizes(disks: BTreeMap<i32, Disk>) -> ByPartition {
     sizes
 }
 
-/// Returns the committed offsets of many groups. Omits the groups whose coordinator does not respond.
+/// Returns the committed offsets of many groups. Omits the groups whose coordinator does not
+/// respond.
 pub(crate) async fn committed(
     client: &mut Kafka,
     cluster: &Cluster,

@@ -1,12 +1,14 @@
 //! The web console: an ordinary Kafka client that renders a cluster as HTML.
 //!
-//! A request passes the server of `tailwater-service` (connection limits), `guard` (Host and Origin checks) and `routes`
-//! (session, timeouts). It then reaches one of `pages`, which queries the cluster through `kafka` and builds HTML from
-//! `view`, or `changes`, which plans a change, asks for confirmation and applies it. `records` reads and filters
-//! records. `sampler` polls the brokers' admin APIs, which `discovery` finds, into `history`.
+//! A request passes the server of `tailwater-service` (connection limits), `guard` (Host and Origin
+//! checks) and `routes` (session, timeouts). It then reaches one of `pages`, which queries the
+//! cluster through `kafka` and builds HTML from `view`, or `changes`, which plans a change, asks
+//! for confirmation and applies it. `records` reads and filters records. `sampler` polls the
+//! brokers' admin APIs, which `discovery` finds, into `history`.
 //!
-//! The console has no Kafka credentials of its own. Every Kafka request is sent as the signed-in user, and data from
-//! another source is shown only after the broker has confirmed that this user may describe its subject.
+//! The console has no Kafka credentials of its own. Every Kafka request is sent as the signed-in
+//! user, and data from another source is shown only after the broker has confirmed that this user
+//! may describe its subject.
 //!
 //! ```no_run
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {

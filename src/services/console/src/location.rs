@@ -95,7 +95,8 @@ impl Location {
         self.number(name)?.ok_or_else(|| missing(name))
     }
 
-    /// Parses a time into Unix milliseconds: `2026-01-15T14:30` (UTC), RFC 3339, `-5m` or Unix milliseconds.
+    /// Parses a time into Unix milliseconds: `2026-01-15T14:30` (UTC), RFC 3339, `-5m` or Unix
+    /// milliseconds.
     pub(crate) fn time_ms(&self, name: &str) -> Result<i64> {
         let text = self.required(name)?.trim();
         parse_time_ms(text).ok_or_else(|| {

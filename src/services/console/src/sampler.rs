@@ -20,10 +20,12 @@ use crate::session::Session;
 use crate::{discovery, lock};
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// Once no page has been viewed for [`IDLE_AFTER_MS`], the brokers are polled only in one of this many intervals.
+/// Once no page has been viewed for [`IDLE_AFTER_MS`], the brokers are polled only in one of this
+/// many intervals.
 const IDLE_INTERVALS: u32 = 6;
 const IDLE_AFTER_MS: i64 = 300_000;
-/// A counter may be missing or too low for one scrape, if a shard is stalled. After this time it counts as reset.
+/// A counter may be missing or too low for one scrape, if a shard is stalled. After this time it
+/// counts as reset.
 const BASELINE_AGE_MAX_MS: i64 = 45_000;
 
 pub(crate) const PERCENTILES: [&str; 3] = ["50", "99", "99.9"];
@@ -184,7 +186,8 @@ fn add_rates(rates: &mut Rates, baselines: &mut Baselines, sample: &Sample) {
     }
 }
 
-/// Notes how many brokers were sampled. `rates_ms` is the time of the rates that resulted, if there were any.
+/// Notes how many brokers were sampled. `rates_ms` is the time of the rates that resulted, if there
+/// were any.
 fn record_coverage(history: &History, current: &[Option<Sample>], rates_ms: Option<i64>) {
     let mut coverage = lock(&history.coverage);
     // A rate needs two samples, so the rates also lack a broker that only the previous poll missed.

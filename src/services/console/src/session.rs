@@ -14,8 +14,8 @@ use crate::changes::Change;
 use crate::history::OffsetRate;
 use crate::lock;
 
-/// One permit for each Kafka client that sessions are using. The other services have their own, so that neither side can
-/// block the other.
+/// One permit for each Kafka client that sessions are using. The other services have their own, so
+/// that neither side can block the other.
 static CLIENTS_IN_USE: Semaphore = Semaphore::const_new(512);
 
 /// Maximum sessions, in total and of one user. At a limit, the longest-idle one ends.

@@ -80,7 +80,8 @@ impl Position {
         let all = &mut self.fingerprints;
         all.push(last);
 
-        // A fingerprint is not needed if its older neighbour is less than twice as far back as its newer neighbour.
+        // A fingerprint is not needed if its older neighbour is less than twice as far back as its
+        // newer neighbour.
         for index in (1..all.len() - 1).rev() {
             if distance(all[index - 1]) / 2 < distance(all[index + 1]) {
                 all.remove(index);

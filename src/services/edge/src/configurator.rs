@@ -50,7 +50,8 @@ struct Revision {
 struct StoredState {
     /// The last revision that worked.
     current: Option<Revision>,
-    /// What a rollback restores. It is stored before a file is tried, so that a crash also ends in a rollback.
+    /// What a rollback restores. It is stored before a file is tried, so that a crash also ends in
+    /// a rollback.
     undo: Option<Sections>,
 }
 
@@ -68,7 +69,8 @@ pub(crate) struct Configurator {
 }
 
 impl Configurator {
-    /// Puts the stored file into effect. If it is unreadable, the site waits for the upstream cluster's copy.
+    /// Puts the stored file into effect. If it is unreadable, the site waits for the upstream
+    /// cluster's copy.
     pub(crate) fn open(site: Arc<Site>, command: ApplyCommand, directory: PathBuf) -> Self {
         let load = || -> Result<(StoredState, SiteFile)> {
             let stored: StoredState = match fs::read(directory.join(STATE_FILE)) {
@@ -154,7 +156,8 @@ impl Configurator {
         }
     }
 
-    /// Updates `wanted`. On an open connection, it downloads the file only if the topic's end has moved.
+    /// Updates `wanted`. On an open connection, it downloads the file only if the topic's end has
+    /// moved.
     async fn fetch(&mut self) -> Result<()> {
         let name = &self.site.upstream.site;
         let known_end = self
@@ -226,8 +229,8 @@ impl Configurator {
         };
         self.command.restore_access(undo).await?;
 
-        // Applying the previous file can fail for good, as after added partitions. So a failure is reported, but the
-        // rollback counts as done.
+        // Applying the previous file can fail for good, as after added partitions. So a failure is
+        // reported, but the rollback counts as done.
         let reapplied = self.command.reapply(&self.file).await;
         self.store(StoredState {
             undo: None,
@@ -258,8 +261,8 @@ impl Configurator {
         Ok(())
     }
 
-    /// Checks on a new connection that the service may read the forwarded topics, which need not exist yet, and
-    /// that the downloads work.
+    /// Checks on a new connection that the service may read the forwarded topics, which need not
+    /// exist yet, and that the downloads work.
     async fn check_local(&self, file: &SiteFile) -> Result<()> {
         let mut client = connect(&self.site.local).await?;
         downloads::check_changed(&mut client, file, &self.file).await?;

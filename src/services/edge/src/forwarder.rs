@@ -39,7 +39,8 @@ pub(crate) async fn run(site: Arc<Site>) {
             _ => true,
         });
 
-        // Stay within the upstream quota too. Being throttled would keep transactions open, and delay the heartbeats.
+        // Stay within the upstream quota too. Being throttled would keep transactions open, and
+        // delay the heartbeats.
         let rate = settings
             .bandwidth
             .unwrap_or(u64::MAX)
@@ -260,7 +261,8 @@ impl Forwarder<'_> {
                 Arc::make_mut(&mut checkpoint).set_position(&topic.name, partition, first)?;
             }
 
-            // Check a corrected position again, because a replaced log can also have deleted records.
+            // Check a corrected position again, because a replaced log can also have deleted
+            // records.
             while let Some(position) = checkpoint.position(&topic.name, partition) {
                 let is_idle = position.topic_id == topic.id && position.offset == available.end;
                 if is_checked && is_idle {
@@ -270,7 +272,8 @@ impl Forwarder<'_> {
                     break;
                 };
 
-                // Reset only when no clone is running. Clones would keep resetting each other's positions.
+                // Reset only when no clone is running. Clones would keep resetting each other's
+                // positions.
                 if found.verdict == Verdict::Reset && !self.site.progress().clones.is_alone() {
                     return Err(EdgeError::AwaitingReset);
                 }
@@ -299,7 +302,8 @@ impl Forwarder<'_> {
                 ranges.push((partition, unread));
             }
         }
-        // Begin with another partition in each round, so that a busy one does not starve the others.
+        // Begin with another partition in each round, so that a busy one does not starve the
+        // others.
         let first = self.round.checked_rem(ranges.len()).unwrap_or(0);
         ranges.rotate_left(first);
 
@@ -328,7 +332,8 @@ fn memory_bytes(record: &Record) -> usize {
     size_of::<Record>() + record.bytes()
 }
 
-/// Moves a position into the log, and records the incident. It skips no record that may not have been forwarded.
+/// Moves a position into the log, and records the incident. It skips no record that may not have
+/// been forwarded.
 fn correct(
     checkpoint: &mut Checkpoint,
     topic: &TopicBounds,

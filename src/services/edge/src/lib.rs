@@ -1,11 +1,12 @@
 //! The edge service, which makes a broker a site of a fleet. See `docs/decisions/edge.md`.
 //!
-//! Three tasks share a `Site`. Each has its own connections, so that a site whose forwarding is stuck can still be
-//! observed and reconfigured:
+//! Three tasks share a `Site`. Each has its own connections, so that a site whose forwarding is
+//! stuck can still be observed and reconfigured:
 //!
-//! - `configurator` fetches the site's file, applies it through `apply`, and rolls it back if it fails.
-//! - `forwarder` reads the local topics (`source`), converts the records (`outgoing`), and commits them with their
-//!   `checkpoint` in an upstream `session`, at the rate that the `pacer` allows.
+//! - `configurator` fetches the site's file, applies it through `apply`, and rolls it back if it
+//!   fails.
+//! - `forwarder` reads the local topics (`source`), converts the records (`outgoing`), and commits
+//!   them with their `checkpoint` in an upstream `session`, at the rate that the `pacer` allows.
 //! - `reporter` writes the status, updates the `metrics` and detects clones.
 //!
 //! ```

@@ -21,7 +21,8 @@ use crate::site::Site;
 /// The header `SITE@UPSTREAM_CLUSTER_ID`, which a record has once for each site that it has passed.
 /// It includes the cluster, because the names of sites are unique only within a fleet.
 const SITE_HEADER: &str = "tailwater.site";
-/// `TOPIC_ID/PARTITION/GENERATION/OFFSET`, which is the same in each copy of a record that is delivered at least once.
+/// `TOPIC_ID/PARTITION/GENERATION/OFFSET`, which is the same in each copy of a record that is
+/// delivered at least once.
 const ORIGIN_HEADER: &str = "tailwater.origin";
 
 /// The converted records of one partition.

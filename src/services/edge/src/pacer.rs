@@ -10,7 +10,8 @@ use std::time::Duration;
 const BUDGET_BYTES_MIN: usize = 4 << 10;
 const BUDGET_BYTES_MAX: usize = 4 << 20;
 const BUDGET_BYTES_FIRST: usize = 16 << 10;
-/// The compression ratio that the budget may count on. It limits the burst when records stop compressing.
+/// The compression ratio that the budget may count on. It limits the burst when records stop
+/// compressing.
 const RATIO_MAX: u64 = 16;
 const TIMEOUT_MIN: Duration = Duration::from_secs(15);
 /// Kafka's default `transaction.max.timeout.ms`.

@@ -222,7 +222,8 @@ fn report_upstream_loss(checkpoint: &mut Checkpoint, topic: &str) {
     ));
 }
 
-/// Reads the checkpoint from the end of the positions topic. The window that is read doubles until it has a snapshot.
+/// Reads the checkpoint from the end of the positions topic. The window that is read doubles until
+/// it has a snapshot.
 async fn read_checkpoint(
     reader: &mut LogReader,
     topic: &Arc<str>,

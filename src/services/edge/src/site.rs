@@ -131,7 +131,8 @@ pub(crate) async fn describe(client: &mut Client<Tokio>, name: &str) -> Result<A
     Ok(topic)
 }
 
-/// The time of the next attempt. Delays are randomized, so that a fleet does not reconnect all at once.
+/// The time of the next attempt. Delays are randomized, so that a fleet does not reconnect all at
+/// once.
 pub(crate) struct RetrySchedule {
     backoff: Backoff,
     due: Option<Instant>,

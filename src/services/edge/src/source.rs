@@ -1,8 +1,9 @@
 //! Reads the local topics, and checks that they are still the logs that the positions refer to.
 //!
-//! An [`InputCursor`] compares a position with the log's offsets and judges each loss, as it does for
-//! jobs. A job stops after a rollback, but a site continues, so a site must also find out how much
-//! of the log is unchanged. [`LogReader::check`] does that with the fingerprints of a [`Position`].
+//! An [`InputCursor`] compares a position with the log's offsets and judges each loss, as it does
+//! for jobs. A job stops after a rollback, but a site continues, so a site must also find out how
+//! much of the log is unchanged. [`LogReader::check`] does that with the fingerprints of a
+//! [`Position`].
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -75,7 +76,8 @@ impl LogReader {
         self.0.client()
     }
 
-    /// Fetches once, and decodes records until they exceed `bytes` of memory. Returns `None` without progress.
+    /// Fetches once, and decodes records until they exceed `bytes` of memory. Returns `None`
+    /// without progress.
     pub(crate) async fn read(
         &mut self,
         topic: &Arc<str>,
@@ -120,8 +122,8 @@ impl LogReader {
             truncation => truncation,
         };
 
-        // The log may also have been truncated and have grown again. Leader epochs cannot show that,
-        // because copies of a disk go on to use the same epochs.
+        // The log may also have been truncated and have grown again. Leader epochs cannot show
+        // that, because copies of a disk go on to use the same epochs.
         let Comparison {
             verified_end,
             has_replaced_record,
@@ -132,7 +134,8 @@ impl LogReader {
             return Ok(Some(discontinuity(loss, verified_end)));
         }
 
-        // If the last forwarded records are gone, only a timestamp can show that others replace them.
+        // If the last forwarded records are gone, only a timestamp can show that others replace
+        // them.
         let has_diverged = has_replaced_record
             || (verified_end < position.offset
                 && self
@@ -189,7 +192,8 @@ impl LogReader {
         }
     }
 
-    /// Returns whether a record between `from` and the position is newer than all that were forwarded.
+    /// Returns whether a record between `from` and the position is newer than all that were
+    /// forwarded.
     async fn has_newer_record(
         &mut self,
         topic: &Arc<str>,

@@ -25,7 +25,8 @@ const DATA_CONFIGS: &[(&str, &str)] = &[
     ("retention.bytes", "-1"),
     ("segment.ms", "86400000"),
 ];
-/// These keep superseded records and transaction markers from filling the status and positions topics.
+/// These keep superseded records and transaction markers from filling the status and positions
+/// topics.
 const COMPACTION_CONFIGS: [(&str, &str); 3] = [
     ("delete.retention.ms", "600000"),
     ("min.compaction.lag.ms", "0"),
@@ -78,7 +79,8 @@ impl<R: Runtime> FleetAdmin<R> {
         }
     }
 
-    /// Creates a site's topics, user, ACLs and quotas. A site that was revoked keeps its file, labels and positions.
+    /// Creates a site's topics, user, ACLs and quotas. A site that was revoked keeps its file,
+    /// labels and positions.
     ///
     /// # Errors
     /// The site is enrolled already, the cluster's ACLs would not isolate it, or a request fails.
@@ -133,7 +135,8 @@ impl<R: Runtime> FleetAdmin<R> {
     /// Gives a site a new revision, and adapts its upstream topics and quotas to its file.
     ///
     /// # Errors
-    /// The site is not enrolled or has changed meanwhile, the labels are invalid, or a request fails.
+    /// The site is not enrolled or has changed meanwhile, the labels are invalid, or a request
+    /// fails.
     pub async fn configure(&mut self, site: &SiteName, update: &SiteUpdate) -> Result<()> {
         let (revision, mut config) = read_config(self.producer.client(), site).await?;
         if config.user.is_none() {
@@ -156,7 +159,8 @@ impl<R: Runtime> FleetAdmin<R> {
         }
     }
 
-    /// Deletes a site's credentials and ACLs, which also stops its open connections. Its topics stay.
+    /// Deletes a site's credentials and ACLs, which also stops its open connections. Its topics
+    /// stay.
     ///
     /// # Errors
     /// The site has never been enrolled, or a request fails.

@@ -17,7 +17,8 @@ const TOPIC_BYTES_MAX: usize = 249;
 
 /// New credentials for a site, which work after [`FleetAdmin::enroll`](crate::FleetAdmin::enroll).
 ///
-/// Each enrollment has its own user, so that the connections and delegation tokens of a revoked one never regain access.
+/// Each enrollment has its own user, so that the connections and delegation tokens of a revoked one
+/// never regain access.
 #[derive(Debug, Clone)]
 pub struct Enrollment {
     /// The site.
@@ -42,7 +43,8 @@ fn topic_acl(user: &str, operation: Operation, name: &str) -> Acl {
     }
 }
 
-/// Returns whether an ACL allows more than describing a topic or transactional ID of some site, or a way to gain that.
+/// Returns whether an ACL allows more than describing a topic or transactional ID of some site, or
+/// a way to gain that.
 pub(crate) fn exposes_sites(acl: &Acl) -> bool {
     let overlaps = |prefix: &str| {
         &*acl.name == "*"
@@ -69,7 +71,8 @@ pub(crate) fn exposes_sites(acl: &Acl) -> bool {
 }
 
 impl Enrollment {
-    /// Generates credentials. `readable` has the upstream topics that the site may download, each `NAME` or `PREFIX*`.
+    /// Generates credentials. `readable` has the upstream topics that the site may download, each
+    /// `NAME` or `PREFIX*`.
     ///
     /// # Errors
     /// `readable` is invalid, has more than 64 entries, or covers topics of sites.
@@ -114,8 +117,8 @@ impl Enrollment {
         })
     }
 
-    /// Returns the client properties file for `--edge-upstream`, with the password. It names `bootstrap`, or else the
-    /// brokers of `cluster`. `ca` is PEM text.
+    /// Returns the client properties file for `--edge-upstream`, with the password. It names
+    /// `bootstrap`, or else the brokers of `cluster`. `ca` is PEM text.
     pub fn properties(
         &self,
         cluster: &Cluster,

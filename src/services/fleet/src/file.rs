@@ -99,7 +99,8 @@ pub enum Delivery {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SchemaIds {
-    /// The IDs of the site's registry, if it has one, are replaced with those of the upstream registry.
+    /// The IDs of the site's registry, if it has one, are replaced with those of the upstream
+    /// registry.
     #[default]
     Translate,
     /// Records are not changed.

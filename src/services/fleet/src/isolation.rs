@@ -1,6 +1,8 @@
-//! Checks that the upstream cluster isolates and limits its sites, at enrollment and whenever they are described.
+//! Checks that the upstream cluster isolates and limits its sites, at enrollment and whenever they
+//! are described.
 //!
-//! The authorizer confines the sites' own users. These checks find what would let a site act as someone else, or lift a limit.
+//! The authorizer confines the sites' own users. These checks find what would let a site act as
+//! someone else, or lift a limit.
 
 use tailwater_client::{Client, Cluster, QuotaEntity, Runtime};
 

@@ -1,7 +1,7 @@
 //! A fleet of edge sites, as its upstream cluster stores it. See `docs/decisions/edge.md`.
 //!
-//! The fleet has no server. The command line, the HTTP API and the console call this crate with their user's client,
-//! and the edge service uses its names and records.
+//! The fleet has no server. The command line, the HTTP API and the console call this crate with
+//! their user's client, and the edge service uses its names and records.
 //!
 //! ```
 //! use tailwater_fleet::{SiteFile, SiteName};

@@ -1,4 +1,5 @@
-//! The limits on a site's use of the upstream cluster. The brokers enforce them, by throttling and by rejecting records.
+//! The limits on a site's use of the upstream cluster. The brokers enforce them, by throttling and
+//! by rejecting records.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
@@ -57,7 +58,8 @@ impl SiteQuota {
         ]
     }
 
-    /// Returns `max.partition.bytes` for each topic that the site can write, given the [`partition_counts`].
+    /// Returns `max.partition.bytes` for each topic that the site can write, given the
+    /// [`partition_counts`].
     pub(crate) fn partition_limits(
         &self,
         site: &SiteName,

@@ -59,7 +59,8 @@ impl SiteName {
         format!("{DATA_PREFIX}{self}.{local}")
     }
 
-    /// Returns the topic with the site's [`SiteConfig`](crate::SiteConfig), which the site can only read.
+    /// Returns the topic with the site's [`SiteConfig`](crate::SiteConfig), which the site can only
+    /// read.
     pub fn config_topic(&self) -> String {
         format!("{CONTROL_PREFIX}{self}.config")
     }

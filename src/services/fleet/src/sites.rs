@@ -12,7 +12,8 @@ use crate::file::INTERVAL_MAX;
 use crate::isolation::{Finding, UpstreamCheck};
 use crate::{FleetError, Labels, Result, SiteName, format_labels, read_config};
 
-/// A site is offline after this many heartbeat intervals without a status, plus the allowance for latency and clocks.
+/// A site is offline after this many heartbeat intervals without a status, plus the allowance for
+/// latency and clocks.
 const MISSED_HEARTBEATS: u128 = 3;
 const ALLOWANCE_MS: u128 = 5000;
 
@@ -120,7 +121,8 @@ pub struct Site {
     pub last_seen_ms: Option<i64>,
     /// The site's last report.
     pub status: Option<SiteStatus>,
-    /// The reason why the site's records cannot be read, or why its isolation or limits may not hold.
+    /// The reason why the site's records cannot be read, or why its isolation or limits may not
+    /// hold.
     pub error: Option<String>,
 }
 
@@ -198,7 +200,8 @@ impl Site {
     }
 }
 
-/// Reads and parses the last record of a topic with one partition. Returns `None` if the topic is missing or empty.
+/// Reads and parses the last record of a topic with one partition. Returns `None` if the topic is
+/// missing or empty.
 pub(crate) async fn read_last<R: Runtime, T: DeserializeOwned>(
     client: &mut Client<R>,
     topic: &str,
@@ -293,7 +296,8 @@ async fn read_site<R: Runtime>(
     Ok(site)
 }
 
-/// Returns the sites that the user may describe and that match `selector`, by name. It includes those whose labels cannot be read.
+/// Returns the sites that the user may describe and that match `selector`, by name. It includes
+/// those whose labels cannot be read.
 ///
 /// # Errors
 /// The cluster is unreachable.

@@ -33,7 +33,8 @@ impl<'a> LocalTopic<'a> {
         count.and_then(|count| count.try_into().ok()).unwrap_or(1)
     }
 
-    /// Returns the topic's value of a key, or else the brokers' values of the key that provides its default.
+    /// Returns the topic's value of a key, or else the brokers' values of the key that provides its
+    /// default.
     fn values(&self, key: &str, broker_key: &str) -> Vec<String> {
         let text = |value: &Value| match value {
             Value::Null => None,

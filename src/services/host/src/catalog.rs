@@ -39,7 +39,8 @@ impl Catalog {
         }
     }
 
-    /// Returns the services that the key `services` names. If it is not set, `has_default` selects all.
+    /// Returns the services that the key `services` names. If it is not set, `has_default` selects
+    /// all.
     pub(crate) fn enabled(
         &self,
         settings: &Settings,

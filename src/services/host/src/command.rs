@@ -33,7 +33,8 @@ pub fn definition(catalog: Catalog) -> Command {
         .arg(hidden("worker"))
 }
 
-/// Runs the services until they are stopped. `load` merges the flags with the environment, which may have a broker's keys.
+/// Runs the services until they are stopped. `load` merges the flags with the environment, which
+/// may have a broker's keys.
 ///
 /// # Errors
 /// A setting is invalid or a service failed. The error is a message for the user.

@@ -75,7 +75,8 @@ pub struct AdminApi {
     pub token: Option<String>,
 }
 
-/// The Kafka listener to which the services connect. There are no credentials: those come from each service's users.
+/// The Kafka listener to which the services connect. There are no credentials: those come from each
+/// service's users.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct KafkaEndpoint {
     /// Each `HOST:PORT`.

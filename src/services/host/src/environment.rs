@@ -1,7 +1,7 @@
 //! The environment of a broker's services process.
 //!
-//! The broker's settings can take a secret from any variable, so the child gets only the variables that are known to be
-//! meant for it.
+//! The broker's settings can take a secret from any variable, so the child gets only the variables
+//! that are known to be meant for it.
 
 use crate::config::EnabledService;
 

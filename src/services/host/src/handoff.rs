@@ -1,7 +1,9 @@
-//! What the broker sends to its services process, over the Unix socket that is the child's standard input.
+//! What the broker sends to its services process, over the Unix socket that is the child's standard
+//! input.
 //!
-//! First comes one byte that carries the services' listening sockets (`SCM_RIGHTS`), then one line of JSON. Nothing
-//! else is ever sent in either direction, so each side reads the end of the stream as the end of the other.
+//! First comes one byte that carries the services' listening sockets (`SCM_RIGHTS`), then one line
+//! of JSON. Nothing else is ever sent in either direction, so each side reads the end of the stream
+//! as the end of the other.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, BufReader, IoSlice, IoSliceMut, Write as _};

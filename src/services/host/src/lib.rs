@@ -1,11 +1,14 @@
-//! Runs services: Kafka clients, such as the schema registry, that are part of the `tailwater` binary but have a process
-//! of their own (docs/decisions/services.md). This crate depends neither on the broker nor on any one [`Service`].
+//! Runs services: Kafka clients, such as the schema registry, that are part of the `tailwater`
+//! binary but have a process of their own (docs/decisions/services.md). This crate depends neither
+//! on the broker nor on any one [`Service`].
 //!
-//! `serve --services` validates the settings (`settings`) and binds the services' ports (`plan`), and then keeps a child
-//! process running (`supervisor`), to which it hands the settings and the ports (`handoff`). `tailwater services` is that child, and also runs
-//! alone (`command`). In both cases `process` runs the services.
+//! `serve --services` validates the settings (`settings`) and binds the services' ports (`plan`),
+//! and then keeps a child process running (`supervisor`), to which it hands the settings and the
+//! ports (`handoff`). `tailwater services` is that child, and also runs alone (`command`). In both
+//! cases `process` runs the services.
 //!
-//! To add a service, implement the trait in a crate in `src/services/`, and add a line to `src/main.rs`.
+//! To add a service, implement the trait in a crate in `src/services/`, and add a line to
+//! `src/main.rs`.
 //!
 //! ```
 //! use tailwater_service_host::{BoxFuture, RunContext, Service};

@@ -41,9 +41,9 @@ pub struct BrokerListener<'a> {
 
 /// Returns the listener through which the services reach the broker.
 ///
-/// Services act as their callers, so they cannot use a listener that requires a client certificate. A listener
-/// without authentication is never chosen by default if another one has any, because the services would bypass it. Among
-/// SASL listeners, one with TLS is preferred.
+/// Services act as their callers, so they cannot use a listener that requires a client certificate.
+/// A listener without authentication is never chosen by default if another one has any, because the
+/// services would bypass it. Among SASL listeners, one with TLS is preferred.
 pub(crate) fn choose_listener<'a>(
     settings: &Settings,
     listeners: &'a [BrokerListener<'a>],
@@ -101,8 +101,9 @@ fn is_mutual(listener: &BrokerListener<'_>) -> bool {
         .is_some_and(|tls| tls.client_auth == ClientAuth::Required)
 }
 
-/// Returns the first truststore that accepts the listener's certificate for its advertised host. Users' passwords travel
-/// over these connections, possibly to other nodes, so verification is never skipped.
+/// Returns the first truststore that accepts the listener's certificate for its advertised host.
+/// Users' passwords travel over these connections, possibly to other nodes, so verification is
+/// never skipped.
 pub(crate) fn broker_trust(
     settings: &Settings,
     broker: &ParentBroker<'_>,

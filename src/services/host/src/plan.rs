@@ -37,7 +37,8 @@ pub struct ServicesPlan {
 }
 
 impl ServicesPlan {
-    /// Prepares the services of a broker, if any are enabled. In a playground all are enabled by default.
+    /// Prepares the services of a broker, if any are enabled. In a playground all are enabled by
+    /// default.
     ///
     /// # Errors
     /// A setting is invalid or a port cannot be bound. The error is a message for the user.
@@ -166,7 +167,8 @@ impl ServicesPlan {
             plan.handoff.audit_log = audit_log(settings)?;
         }
 
-        // No service gets the environment's cloud credentials if those also give access to tiered storage.
+        // No service gets the environment's cloud credentials if those also give access to tiered
+        // storage.
         let has_cloud = !settings.is_set("remote-storage")
             && added.iter().any(|service| service.uses_cloud_credentials());
         plan.variables = inherited_variables(&plan.handoff.services, has_cloud);
@@ -222,7 +224,8 @@ impl ServicesPlan {
         Ok(true)
     }
 
-    /// Returns the URL at which the other services call `name`: the configured one, or else the one in this process.
+    /// Returns the URL at which the other services call `name`: the configured one, or else the one
+    /// in this process.
     fn peer<T>(
         &self,
         name: &str,
@@ -318,7 +321,8 @@ impl ServicesPlan {
         self.supervise(bootstrap, admin_apis, shard_cpus)
     }
 
-    /// Starts the services of a playground cluster, given each node's client address, admin address and CPU.
+    /// Starts the services of a playground cluster, given each node's client address, admin address
+    /// and CPU.
     pub fn start_for_nodes(
         self,
         nodes: &[(SocketAddr, SocketAddr, usize)],

@@ -26,12 +26,14 @@ use crate::handoff::{Handoff, wait_until_closed};
 use crate::settings::{key_prefix, open_audit_log};
 use crate::{BoxFuture, Catalog, RunContext, Service};
 
-/// The time that the services get to finish their requests. The process then exits, even if its runtime is blocked.
+/// The time that the services get to finish their requests. The process then exits, even if its
+/// runtime is blocked.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 const WORKER_THREADS_MAX: usize = 4;
 
-/// How far the child's `oom_score_adj` is above the broker's, or above 0 if that is negative, and the kernel's limit.
+/// How far the child's `oom_score_adj` is above the broker's, or above 0 if that is negative, and
+/// the kernel's limit.
 const OOM_SCORE_INCREASE: i32 = 500;
 const OOM_SCORE_MAX: i32 = 1_000;
 
@@ -165,7 +167,8 @@ pub(crate) fn run(
     run_all(services)
 }
 
-/// Allows as many connections as the hard limit does. If this fails, connections beyond the soft limit have to wait.
+/// Allows as many connections as the hard limit does. If this fails, connections beyond the soft
+/// limit have to wait.
 fn raise_open_files_limit() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;

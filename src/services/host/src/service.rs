@@ -19,26 +19,30 @@ pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// A service that `--services` can enable.
 ///
-/// It is validated in the broker's process, so that a mistake fails the startup, and runs in the services process.
+/// It is validated in the broker's process, so that a mistake fails the startup, and runs in the
+/// services process.
 pub trait Service: Sync {
     /// Returns the name in `--services`: one word, with which most of the service's keys begin.
     fn name(&self) -> &'static str;
 
-    /// Returns the service's configuration keys. The host applies these, of which only the first is required:
+    /// Returns the service's configuration keys. The host applies these, of which only the first is
+    /// required:
     ///
     /// - `NAME`: the address of the listener, with a default.
     /// - `NAME-origins`: the origins for CORS.
     /// - `NAME-client-config`: the file with the service's own Kafka credentials.
-    /// - `NAME-tls-cert`, `NAME-tls-key`, `NAME-allow-insecure` and `NAME-hosts`, all or none: they replace the keys that
-    ///   begin with `services-`.
+    /// - `NAME-tls-cert`, `NAME-tls-key`, `NAME-allow-insecure` and `NAME-hosts`, all or none: they
+    ///   replace the keys that begin with `services-`.
     fn keys(&self) -> &'static [Key];
 
-    /// Returns the listeners besides the one at `NAME`. The same rules for remote access apply to them.
+    /// Returns the listeners besides the one at `NAME`. The same rules for remote access apply to
+    /// them.
     fn extra_listeners(&self) -> &'static [ExtraListener] {
         &[]
     }
 
-    /// Returns the schemes of a gateway's URL, without and with TLS. The console shows a gateway's clients.
+    /// Returns the schemes of a gateway's URL, without and with TLS. The console shows a gateway's
+    /// clients.
     fn gateway_scheme(&self) -> Option<(&'static str, &'static str)> {
         None
     }
@@ -58,12 +62,14 @@ pub trait Service: Sync {
         false
     }
 
-    /// Returns whether the service uses the cloud credentials in the environment, which are otherwise removed.
+    /// Returns whether the service uses the cloud credentials in the environment, which are
+    /// otherwise removed.
     fn uses_cloud_credentials(&self) -> bool {
         false
     }
 
-    /// Validates the keys that the host does not apply. Returns [`RunContext::settings`], or `None` to skip the service.
+    /// Validates the keys that the host does not apply. Returns [`RunContext::settings`], or `None`
+    /// to skip the service.
     ///
     /// # Errors
     /// A setting is invalid. The error is a message for the user.
@@ -71,7 +77,8 @@ pub trait Service: Sync {
         Ok(Some(Value::Null))
     }
 
-    /// Serves until [`RunContext::shutdown`] completes. An error ends the process, which the broker then restarts.
+    /// Serves until [`RunContext::shutdown`] completes. An error ends the process, which the broker
+    /// then restarts.
     fn run(&self, context: RunContext) -> BoxFuture<io::Result<()>>;
 
     /// Runs as the process that the service started with `tailwater services --worker NAME[/ROLE]`.

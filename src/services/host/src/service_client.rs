@@ -36,7 +36,8 @@ pub(crate) struct ServiceClient {
     pub(crate) sasl_mechanisms: Vec<String>,
 }
 
-/// Resolves the command line's client settings for the services, whose users bring their own credentials.
+/// Resolves the command line's client settings for the services, whose users bring their own
+/// credentials.
 pub(crate) fn service_client(target: &Target) -> anyhow::Result<ServiceClient> {
     let (bootstrap, given) = target.resolved()?;
 

@@ -18,8 +18,8 @@ use crate::{Service, ValidationContext};
 /// Maximum connections that wait to be accepted. The kernel lowers it to `net.core.somaxconn`.
 const LISTEN_BACKLOG: i32 = 4096;
 
-/// The longest wait for a port that is in use, and the interval between attempts. The services process of a killed broker
-/// keeps its ports while it finishes its requests.
+/// The longest wait for a port that is in use, and the interval between attempts. The services
+/// process of a killed broker keeps its ports while it finishes its requests.
 const BIND_RETRY_MAX: Duration = Duration::from_secs(3);
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -28,7 +28,8 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) struct KafkaSecurity {
     /// Empty if the listener does not use SASL.
     pub(crate) sasl_mechanisms: Vec<String>,
-    /// Whether the traffic can be read on the network: the listener has no TLS and is not on loopback.
+    /// Whether the traffic can be read on the network: the listener has no TLS and is not on
+    /// loopback.
     pub(crate) is_exposed: bool,
 }
 
@@ -129,7 +130,8 @@ pub(crate) fn endpoint(
     })
 }
 
-/// Binds a service's port. In a playground, a default port that is in use is replaced by a free one.
+/// Binds a service's port. In a playground, a default port that is in use is replaced by a free
+/// one.
 pub(crate) fn bind(
     name: &str,
     settings: &Settings,
@@ -236,7 +238,8 @@ pub(crate) fn checked_url<T>(
     Ok(service)
 }
 
-/// Returns the URL of a service in this process, with a host name and a truststore that accept its certificate.
+/// Returns the URL of a service in this process, with a host name and a truststore that accept its
+/// certificate.
 pub(crate) fn local_url(
     settings: &Settings,
     service: &EnabledService,

@@ -20,15 +20,16 @@ use tailwater_shards_api::{lower_thread_priority, usable_cpus};
 
 use crate::handoff::{Handoff, wait_until_closed};
 
-/// The delay before a restart doubles from the minimum to the maximum. It starts over when a process has run for longer
-/// than the maximum.
+/// The delay before a restart doubles from the minimum to the maximum. It starts over when a
+/// process has run for longer than the maximum.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// The time that the child gets to read its configuration.
 const HANDOFF_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time that the child gets to exit before it is killed, and the interval at which that is checked.
+/// The time that the child gets to exit before it is killed, and the interval at which that is
+/// checked.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -189,8 +190,8 @@ fn reap(child: &mut Child) -> io::Result<ExitStatus> {
     child.wait()
 }
 
-/// Lowers this thread's priority and moves it off the shards' CPUs. Its children inherit both from their first
-/// instruction.
+/// Lowers this thread's priority and moves it off the shards' CPUs. Its children inherit both from
+/// their first instruction.
 fn lower_priority(shard_cpus: &[usize]) {
     if let Err(error) = lower_thread_priority() {
         tracing::warn!(%error, "cannot lower the priority of the services process");

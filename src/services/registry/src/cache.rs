@@ -15,9 +15,11 @@ use crate::worker::{SchemaText, Task, TaskRunner};
 const GENERATION_BYTES_MAX: usize = 16 << 20;
 const ENTRY_BYTES: usize = 4 << 10;
 
-/// Canonical and normalized texts by the digest of a schema and its dependencies, so that an entry is never stale.
+/// Canonical and normalized texts by the digest of a schema and its dependencies, so that an entry
+/// is never stale.
 ///
-/// When the current generation is full, it replaces the previous one. A hit moves an entry to the current generation.
+/// When the current generation is full, it replaces the previous one. A hit moves an entry to the
+/// current generation.
 #[derive(Debug, Default)]
 pub(crate) struct TextCache(Mutex<Generations>);
 
@@ -29,7 +31,8 @@ struct Generations {
 }
 
 impl TextCache {
-    /// Returns the normalized or else the canonical text. This can take long, so call it on a blocking thread.
+    /// Returns the normalized or else the canonical text. This can take long, so call it on a
+    /// blocking thread.
     pub(crate) fn text(
         &self,
         run: TaskRunner<'_>,

@@ -400,8 +400,8 @@ fn delete_version(
         return Err(ApiError::VersionNotSoftDeleted(name, number));
     }
 
-    // A permanent deletion is also blocked by soft-deleted referrers. They can still be fetched by id, and then need
-    // their references.
+    // A permanent deletion is also blocked by soft-deleted referrers. They can still be fetched by
+    // id, and then need their references.
     if state
         .referrers(subject, number, is_permanent)
         .next()
@@ -411,7 +411,8 @@ fn delete_version(
     }
 
     if is_permanent {
-        // Record the highest id, so that it is not assigned again once its record is compacted away.
+        // Record the highest id, so that it is not assigned again once its record is compacted
+        // away.
         let changes = vec![
             Change::MaxId(state.max_id()),
             Change::Schema(name, number, None),
@@ -466,7 +467,8 @@ fn delete_subject(state: &State, subject: &str, is_permanent: bool) -> Result<Pl
 
     let mut changes = Vec::new();
     if is_permanent {
-        // Record the highest id, then write tombstones for the versions and for the soft deletion's own record.
+        // Record the highest id, then write tombstones for the versions and for the soft deletion's
+        // own record.
         changes.push(Change::MaxId(state.max_id()));
         for &number in &numbers {
             changes.push(Change::Schema(name(), number, None));

@@ -24,8 +24,8 @@ use crate::subject::{GLOBAL, unqualified};
 /// this record with one of those.
 const MAX_ID_KEY: &str = r#"{"keytype":"NOOP", "magic":0}"#;
 
-/// The decoded key and value of a record. A value of `None` is a tombstone, and the subject of a configuration, mode
-/// or `ClearSubject` may be [`GLOBAL`].
+/// The decoded key and value of a record. A value of `None` is a tombstone, and the subject of a
+/// configuration, mode or `ClearSubject` may be [`GLOBAL`].
 #[derive(Debug, Clone)]
 pub(crate) enum Change {
     /// Sets the version of a subject with this number.

@@ -46,8 +46,9 @@ pub(crate) struct State {
     referrers: BTreeSet<(VersionKey, VersionKey)>,
     configs: BTreeMap<String, ScopeConfig>,
     modes: BTreeMap<String, Mode>,
-    /// Pairs of a key as this registry encodes it and a different encoding that is in the topic. A deletion needs a
-    /// tombstone for each, or the old record would reappear once compaction has dropped the tombstone.
+    /// Pairs of a key as this registry encodes it and a different encoding that is in the topic. A
+    /// deletion needs a tombstone for each, or the old record would reappear once compaction has
+    /// dropped the tombstone.
     key_aliases: BTreeSet<(Vec<u8>, Vec<u8>)>,
     max_id: i32,
     /// The number of changes applied so far.
@@ -89,7 +90,8 @@ fn set_scoped<T: serde::Serialize>(
 }
 
 impl State {
-    /// Forgets the topic's contents. Ids and revisions continue, because clients and pending writes remember them.
+    /// Forgets the topic's contents. Ids and revisions continue, because clients and pending writes
+    /// remember them.
     pub(crate) fn reset(&mut self) {
         *self = Self {
             max_id: self.max_id,
@@ -252,7 +254,8 @@ impl State {
         }
     }
 
-    /// Returns the subjects that start with `prefix` and sort after `after`, including soft-deleted ones.
+    /// Returns the subjects that start with `prefix` and sort after `after`, including soft-deleted
+    /// ones.
     pub(crate) fn subjects<'a>(
         &'a self,
         prefix: &'a str,

@@ -69,7 +69,8 @@ pub(crate) enum Task {
     Compare(CompatibilityLevel, SchemaText),
 }
 
-/// A function that runs a task. It fails with [`ApiError::InvalidSchema`] if the schemas are at fault.
+/// A function that runs a task. It fails with [`ApiError::InvalidSchema`] if the schemas are at
+/// fault.
 pub(crate) type TaskRunner<'a> = &'a dyn Fn(SchemaText, Task) -> Result<Vec<String>, ApiError>;
 
 impl Task {

@@ -21,7 +21,8 @@ use tailwater_client::{Client, ErrorCode, Fetched, OffsetQuery, Record, Tokio, T
 
 use crate::{Offsets, SourceError, TopicSnapshot};
 
-/// The time without a refresh in which a log may have been truncated, grown again, and lost the new records too.
+/// The time without a refresh in which a log may have been truncated, grown again, and lost the new
+/// records too.
 const ABSENCE: Duration = Duration::from_secs(4);
 /// Maximum fetches at one offset. A broker returns nothing while it waits for tiered storage.
 const LOOKUPS_MAX: usize = 10;
@@ -33,7 +34,8 @@ const NO_RECORD: i64 = -1;
 /// The fingerprint of each partition in which a reader has advanced.
 pub type Fingerprints = BTreeMap<i32, Fingerprint>;
 
-/// A summary of what was read from a partition. It is stored as six numbers, in the order of its fields.
+/// A summary of what was read from a partition. It is stored as six numbers, in the order of its
+/// fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "[i64; 6]", into = "[i64; 6]")]
 pub struct Fingerprint {
@@ -56,7 +58,8 @@ pub struct Fingerprint {
 /// The outcome of comparing a [`Fingerprint`] with its log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Comparison {
-    /// The log has the last record, or the reader's position is out of range, which its next fetch reports.
+    /// The log has the last record, or the reader's position is out of range, which its next fetch
+    /// reports.
     Consistent,
     /// The last record is gone, and no other record contradicts the fingerprint.
     Inconclusive,
@@ -74,7 +77,8 @@ pub struct MissingRecord {
     pub was_observed: bool,
 }
 
-/// What the fetches of a partition have shown, up to the reader's position or beyond. See [`Fingerprint`].
+/// What the fetches of a partition have shown, up to the reader's position or beyond. See
+/// [`Fingerprint`].
 #[derive(Clone, Copy)]
 pub(crate) struct FetchSummary {
     start: i64,
@@ -202,7 +206,8 @@ impl Fingerprint {
         self.end
     }
 
-    /// Returns the offset of the last record, or the first offset that was read if none had a committed record.
+    /// Returns the offset of the last record, or the first offset that was read if none had a
+    /// committed record.
     #[must_use]
     pub fn last_or_start(self) -> i64 {
         match self.last_offset {
@@ -277,8 +282,8 @@ impl Fingerprint {
         let log_start = log.offset(OffsetQuery::Earliest).await?;
         let available = log_start..log.offset(OffsetQuery::Latest).await?;
         if self == Self::at_log_start(self.end) && available.start < self.end {
-            // The log has offsets before what the reader took for its start. Their records are new or were
-            // unreadable, or this replica has deleted less.
+            // The log has offsets before what the reader took for its start. Their records are new
+            // or were unreadable, or this replica has deleted less.
             return Ok(Comparison::Inconclusive);
         }
 
@@ -404,8 +409,8 @@ impl Lookup<'_> {
     }
 }
 
-/// Returns whether each of the `offsets` is known to have a record, an aborted record or a transaction marker, so that
-/// compaction has removed nothing. Downloads their batches.
+/// Returns whether each of the `offsets` is known to have a record, an aborted record or a
+/// transaction marker, so that compaction has removed nothing. Downloads their batches.
 ///
 /// # Errors
 /// Fails if the partition cannot be read.
@@ -461,14 +466,16 @@ async fn is_covered(
     Ok(true)
 }
 
-/// A reader's fingerprints, which it compares with the log after each new leader epoch, reconnection and [`ABSENCE`].
+/// A reader's fingerprints, which it compares with the log after each new leader epoch,
+/// reconnection and [`ABSENCE`].
 pub(crate) struct DivergenceWatch {
     /// The fingerprints of all that has been fetched, which can be more than the caller has
     /// processed.
     last: Fingerprints,
     /// The partitions that have been compared on the current connections, with their leader epochs.
     compared: BTreeSet<(i32, Option<i32>)>,
-    /// [`Client::connections_opened`] at the last check. A broker cannot be restored without closing its connections.
+    /// [`Client::connections_opened`] at the last check. A broker cannot be restored without
+    /// closing its connections.
     connections_opened: u64,
     /// When [`Self::refresh`] last finished.
     refreshed: Instant,
@@ -527,7 +534,8 @@ impl DivergenceWatch {
         self.last.remove(&partition);
     }
 
-    /// Notes the last records that retention has deleted. After an [`ABSENCE`], compares all partitions instead.
+    /// Notes the last records that retention has deleted. After an [`ABSENCE`], compares all
+    /// partitions instead.
     pub(crate) async fn refresh(
         &mut self,
         client: &mut Client<Tokio>,

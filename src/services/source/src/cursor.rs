@@ -329,8 +329,8 @@ impl InputCursor {
                 .get(&partition)
                 .is_some_and(|limit| position < *limit),
             Loss::Diverged { position } => accepted_end.is_some_and(|end| position <= *end),
-            // The tombstones after the accepted offsets are intact until the horizon passes the time
-            // of the acceptance.
+            // The tombstones after the accepted offsets are intact until the horizon passes the
+            // time of the acceptance.
             Loss::LaggedPastTombstones {
                 position,
                 horizon_ms,

@@ -20,11 +20,13 @@ pub struct DecodedValue<'a> {
     pub bytes: Cow<'a, [u8]>,
 }
 
-/// A converter of Avro, Protobuf and JSON Schema records to JSON. It blocks while it requests a schema.
+/// A converter of Avro, Protobuf and JSON Schema records to JSON. It blocks while it requests a
+/// schema.
 #[derive(Debug, Clone)]
 pub struct ValueDecoder {
     registry: Option<RegistryClient>,
-    /// The last schema used, which saves a lookup in the client's shared cache for nearly every record.
+    /// The last schema used, which saves a lookup in the client's shared cache for nearly every
+    /// record.
     last: Option<RegisteredSchema>,
 }
 
@@ -41,7 +43,8 @@ impl ValueDecoder {
     /// Decodes the value. Returns `None` for a tombstone.
     ///
     /// # Errors
-    /// [`SourceError::Undecodable`] if the record is at fault, and otherwise [`SourceError::Registry`].
+    /// [`SourceError::Undecodable`] if the record is at fault, and otherwise
+    /// [`SourceError::Registry`].
     pub fn value<'a>(
         &mut self,
         record: &'a Record,
@@ -89,7 +92,8 @@ impl ValueDecoder {
         };
 
         let classify = |error| match error {
-            // Any producer can write the ID of a schema that does not exist, or that the reader may not see.
+            // Any producer can write the ID of a schema that does not exist, or that the reader may
+            // not see.
             RegistryError::Rejected {
                 error_code: FORBIDDEN | SCHEMA_NOT_FOUND,
                 ..
@@ -118,7 +122,8 @@ impl ValueDecoder {
     }
 }
 
-/// Returns a registry client with the caller's credentials. Requests of the same login share its cache.
+/// Returns a registry client with the caller's credentials. Requests of the same login share its
+/// cache.
 #[must_use]
 pub fn caller_registry(
     registry: Option<&RegistryClient>,

@@ -1,8 +1,9 @@
 //! Reads committed records from topics and decodes their values, for queries and jobs.
 //!
-//! A [`TopicReader`] returns every committed record of the assigned ranges or fails: it never skips deleted records, and
-//! never mixes two topics that had the same name. A reader that stores its position and continues later also has an
-//! [`InputCursor`], which decides what to do when the log has lost or replaced records.
+//! A [`TopicReader`] returns every committed record of the assigned ranges or fails: it never skips
+//! deleted records, and never mixes two topics that had the same name. A reader that stores its
+//! position and continues later also has an [`InputCursor`], which decides what to do when the log
+//! has lost or replaced records.
 //!
 //! ```no_run
 //! use tailwater_source::{SourceError, TopicReader, TopicSnapshot};

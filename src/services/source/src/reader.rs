@@ -28,7 +28,8 @@ const FETCH_WAIT: Duration = Duration::from_millis(200);
 const SAMPLE_RECORDS: i64 = 100;
 const SAMPLE_PARTITIONS: usize = 8;
 const SAMPLE_BYTES_MAX: usize = 8 << 20;
-/// Time after which a sample is no longer extended, which matters if nearly all records are aborted.
+/// Time after which a sample is no longer extended, which matters if nearly all records are
+/// aborted.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Consecutive committed records of one partition.
@@ -71,7 +72,8 @@ pub struct TopicReader {
 }
 
 impl TopicReader {
-    /// Creates a reader without assigned partitions. `client` must not be configured to read uncommitted records.
+    /// Creates a reader without assigned partitions. `client` must not be configured to read
+    /// uncommitted records.
     #[must_use]
     pub fn new(client: Client<Tokio>, topic: &TopicSnapshot) -> Self {
         let mut consumer = Consumer::new(client);
@@ -127,8 +129,8 @@ impl TopicReader {
         Ok(accepted_divergence)
     }
 
-    /// Takes a new fingerprint if the cursor has reached its position in a partition without reading
-    /// the records before it, so that a truncation of those records is noticed too.
+    /// Takes a new fingerprint if the cursor has reached its position in a partition without
+    /// reading the records before it, so that a truncation of those records is noticed too.
     pub async fn start_fingerprint(
         &mut self,
         cursor: &mut InputCursor,
@@ -154,8 +156,8 @@ impl TopicReader {
         cursor.fingerprints.insert(partition, fingerprint);
     }
 
-    /// Returns, by partition, the last records that have been found missing since the previous call.
-    /// The same record can be found repeatedly.
+    /// Returns, by partition, the last records that have been found missing since the previous
+    /// call. The same record can be found repeatedly.
     ///
     /// This needs [`TopicReader::continue_after`], and a [`TopicReader::refresh`] about every two
     /// seconds.
@@ -166,9 +168,9 @@ impl TopicReader {
         }
     }
 
-    /// Moves the cursor to `next_offset` in a partition. `records` must be all the records that this
-    /// reader has returned in between. After [`TopicReader::continue_after`], they are added to the
-    /// cursor's fingerprint.
+    /// Moves the cursor to `next_offset` in a partition. `records` must be all the records that
+    /// this reader has returned in between. After [`TopicReader::continue_after`], they are added
+    /// to the cursor's fingerprint.
     pub fn advance(
         &self,
         cursor: &mut InputCursor,
@@ -188,7 +190,8 @@ impl TopicReader {
         self.consumer.client()
     }
 
-    /// Sets the offsets to read in a partition. An empty range unassigns it, and one up to `i64::MAX` follows the log.
+    /// Sets the offsets to read in a partition. An empty range unassigns it, and one up to
+    /// `i64::MAX` follows the log.
     pub fn assign(&mut self, partition: i32, offsets: Range<i64>) {
         self.ready.retain(|chunk| chunk.partition != partition);
         self.ends.insert(partition, offsets.end);
@@ -231,7 +234,8 @@ impl TopicReader {
     /// Requests the topic's current offsets.
     ///
     /// # Errors
-    /// Fails if the topic has been deleted or replaced, has [diverged](TopicReader::continue_after), or is unavailable.
+    /// Fails if the topic has been deleted or replaced, has
+    /// [diverged](TopicReader::continue_after), or is unavailable.
     pub async fn refresh(&mut self) -> Result<TopicSnapshot, SourceError> {
         let current = TopicSnapshot::load(self.consumer.client(), &self.topic.name).await?;
         if current.id != self.topic.id {
@@ -243,7 +247,8 @@ impl TopicReader {
         Ok(current)
     }
 
-    /// Returns some of the oldest and then some of the newest records, to infer columns from. No partition may be assigned.
+    /// Returns some of the oldest and then some of the newest records, to infer columns from. No
+    /// partition may be assigned.
     ///
     /// # Errors
     /// Fails like [`TopicReader::next`], but not because of retention.
@@ -324,7 +329,8 @@ impl TopicReader {
             Err(error) => return Err(self.explain(error).await),
         };
 
-        // The fetch was by name. If the ID is the same after it, the records are from the expected topic.
+        // The fetch was by name. If the ID is the same after it, the records are from the expected
+        // topic.
         let topic = describe(self.consumer.client(), &self.topic.name).await?;
         if topic.id != self.topic.id {
             return Err(SourceError::Recreated(Arc::clone(&self.topic.name)));

@@ -33,7 +33,8 @@ struct CopiedSchema {
     version: i32,
 }
 
-/// A translator of one registry's IDs to another's, which registers the schemas there. It blocks during requests.
+/// A translator of one registry's IDs to another's, which registers the schemas there. It blocks
+/// during requests.
 #[derive(Debug)]
 pub struct SchemaTranslator {
     source: RegistryClient,
@@ -56,10 +57,12 @@ fn id_header(record: &Record, is_key: bool) -> Option<usize> {
 
 /// Returns the ID of the schema with which a record's key or value was written. Blocks.
 ///
-/// Other bytes can look like an ID, so the registry must have it, and a key with such a prefix must match the schema.
+/// Other bytes can look like an ID, so the registry must have it, and a key with such a prefix must
+/// match the schema.
 ///
 /// # Errors
-/// [`SourceError::Undecodable`] if the schema is invalid or may not be read, and otherwise [`SourceError::Registry`].
+/// [`SourceError::Undecodable`] if the schema is invalid or may not be read, and otherwise
+/// [`SourceError::Registry`].
 pub fn registered_schema_id(
     registry: &RegistryClient,
     record: &Record,
@@ -116,10 +119,12 @@ impl SchemaTranslator {
         self
     }
 
-    /// Returns the record with the IDs that its schemas have in the target's subjects `TOPIC-key` and `TOPIC-value`.
+    /// Returns the record with the IDs that its schemas have in the target's subjects `TOPIC-key`
+    /// and `TOPIC-value`.
     ///
     /// # Errors
-    /// Fails like [`registered_schema_id`]. A schema that the target finds incompatible is also [`SourceError::Undecodable`].
+    /// Fails like [`registered_schema_id`]. A schema that the target finds incompatible is also
+    /// [`SourceError::Undecodable`].
     pub fn translate(&mut self, topic: &str, mut record: Record) -> Result<Record, SourceError> {
         for is_key in [true, false] {
             let Some(id) = registered_schema_id(&self.source, &record, is_key)? else {
@@ -150,7 +155,8 @@ impl SchemaTranslator {
         Ok(record)
     }
 
-    /// Returns the ID that the source's schema `id` has in the target's `subject`, copying the schema if necessary.
+    /// Returns the ID that the source's schema `id` has in the target's `subject`, copying the
+    /// schema if necessary.
     fn target_id(&mut self, subject: String, id: i32) -> Result<i32, RegistryError> {
         let key = (subject, id);
         if let Some(known) = self.ids.get(&key) {

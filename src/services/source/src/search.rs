@@ -18,7 +18,8 @@ pub struct ScoredRecord {
 
 /// A search over the indexes of topics.
 pub trait TopicSearch: Send + Sync {
-    /// Returns the matching records that `caller` may read, best first. The error is a message for the caller.
+    /// Returns the matching records that `caller` may read, best first. The error is a message for
+    /// the caller.
     fn search(
         &self,
         caller: Caller,

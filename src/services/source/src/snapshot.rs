@@ -27,11 +27,13 @@ impl TopicSnapshot {
     /// Requests the topic's current metadata and offsets.
     ///
     /// # Errors
-    /// Fails if the topic does not exist, the user may not describe it, or a partition is unavailable.
+    /// Fails if the topic does not exist, the user may not describe it, or a partition is
+    /// unavailable.
     pub async fn load(client: &mut Client<Tokio>, name: &str) -> Result<Self, SourceError> {
         let topic = describe(client, name).await?;
 
-        // Request the offsets of every partition. `Client::bounds` would leave out those without a leader.
+        // Request the offsets of every partition. `Client::bounds` would leave out those without a
+        // leader.
         let query = |at| {
             let partitions = topic.partitions.iter();
             Vec::from_iter(

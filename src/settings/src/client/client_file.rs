@@ -20,7 +20,8 @@ pub(super) struct ClientFile {
     pub(super) ignored_security_keys: Vec<String>,
 }
 
-/// Reads the file and drops the entries that `is_supported` rejects, since one file often serves many programs.
+/// Reads the file and drops the entries that `is_supported` rejects, since one file often serves
+/// many programs.
 ///
 /// # Errors
 /// The file cannot be read or parsed, or a config provider placeholder cannot be resolved.
@@ -37,8 +38,8 @@ pub(super) fn read(
 fn parse(bytes: &[u8], is_supported: fn(&str, &str) -> bool) -> Result<ClientFile, String> {
     let entries = properties::parse(&properties::decode(bytes))?;
 
-    // `sasl.jaas.config` is used only by Java clients, which decode the file as Latin-1. Decode that key the same way,
-    // so that we send the same password.
+    // `sasl.jaas.config` is used only by Java clients, which decode the file as Latin-1. Decode
+    // that key the same way, so that we send the same password.
     let as_java = properties::parse(&properties::decode_latin1(bytes))?;
     let all = entries
         .iter()
@@ -60,8 +61,8 @@ fn parse(bytes: &[u8], is_supported: fn(&str, &str) -> bool) -> Result<ClientFil
                 .resolve(value)
                 .map_err(|reason| format!("{key}: {reason}"))?;
             let value = match &**key {
-                // Java clients trim every value, but `sasl.password` is a librdkafka key, and librdkafka keeps trailing
-                // spaces.
+                // Java clients trim every value, but `sasl.password` is a librdkafka key, and
+                // librdkafka keeps trailing spaces.
                 "sasl.password" => value,
                 _ => value.trim().to_owned(),
             };

@@ -1,5 +1,5 @@
-//! Client security settings, under both their Java and librdkafka names. Secrets can be given by reference
-//! (`file:PATH`, `env:NAME`, `command:WORDS`) and are read only when needed.
+//! Client security settings, under both their Java and librdkafka names. Secrets can be given by
+//! reference (`file:PATH`, `env:NAME`, `command:WORDS`) and are read only when needed.
 
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
@@ -31,7 +31,8 @@ pub fn is_reference(value: &str) -> bool {
     prefixes.iter().any(|prefix| value.starts_with(prefix))
 }
 
-/// Warns that the command-line option `argument` contains a literal secret instead of a reference such as `file:PATH`.
+/// Warns that the command-line option `argument` contains a literal secret instead of a reference
+/// such as `file:PATH`.
 pub fn warn_of_command_line_secret(argument: &str) {
     notice!(
         "warning: {argument}: a secret on the command line is visible to all local users; use file:PATH, \
@@ -57,7 +58,8 @@ pub fn secret(value: &str) -> anyhow::Result<Secret> {
         let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
         text.lines().next().unwrap_or_default().to_owned()
     } else if let Some(name) = value.strip_prefix("env:") {
-        // Discard the error of `std::env::var`: it would quote a value that is not UTF-8, revealing the secret.
+        // Discard the error of `std::env::var`: it would quote a value that is not UTF-8, revealing
+        // the secret.
         let value = std::env::var(name).ok();
         value.with_context(|| format!("the variable {name} is not set, or is not UTF-8"))?
     } else if let Some(words) = value.strip_prefix("command:") {
@@ -94,7 +96,8 @@ fn run_secret_command(words: &str) -> anyhow::Result<String> {
 pub struct Credentials(BTreeMap<String, String>);
 
 impl Credentials {
-    /// Stores a security setting. Returns `false` if `key` is not one; the caller handles unknown keys.
+    /// Stores a security setting. Returns `false` if `key` is not one; the caller handles unknown
+    /// keys.
     pub fn take(&mut self, key: &str, value: &str) -> bool {
         let name = match key {
             // Store librdkafka's keys under the names of their Java equivalents.
@@ -124,7 +127,8 @@ impl Credentials {
             | "ssl.cipher.suites"
             | "ssl.crl.location"
             | "enable.ssl.certificate.verification" => key,
-            // Ignored: the store type is detected from the file, and only Java needs the handler class.
+            // Ignored: the store type is detected from the file, and only Java needs the handler
+            // class.
             "ssl.truststore.type" | "ssl.keystore.type" | "sasl.login.callback.handler.class" => {
                 return true;
             }
@@ -176,8 +180,8 @@ impl Credentials {
             .filter(|text| !text.is_empty())
     }
 
-    /// Returns a key store or trust store: the PEM text in the setting `inline`, or the file that the
-    /// setting `location` names. Only a file can have a `password`.
+    /// Returns a key store or trust store: the PEM text in the setting `inline`, or the file that
+    /// the setting `location` names. Only a file can have a `password`.
     fn keystore(
         &self,
         inline: &str,
@@ -234,7 +238,8 @@ impl Credentials {
             (chain, key) => chain.map(|chain| (chain.clone(), key.unwrap_or(chain))),
         };
 
-        // Java clients disable host name verification with an empty value, and librdkafka with `none`.
+        // Java clients disable host name verification with an empty value, and librdkafka with
+        // `none`.
         let algorithm = self
             .text("ssl.endpoint.identification.algorithm")
             .map(str::trim);

@@ -1,4 +1,5 @@
-//! The settings with which a command or a service connects to a cluster: flags, properties files and profiles.
+//! The settings with which a command or a service connects to a cluster: flags, properties files
+//! and profiles.
 
 mod client_file;
 pub mod credentials;

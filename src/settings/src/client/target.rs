@@ -1,4 +1,5 @@
-//! Resolves the bootstrap servers and client settings from flags, files, the environment and profiles.
+//! Resolves the bootstrap servers and client settings from flags, files, the environment and
+//! profiles.
 
 use std::path::{Path, PathBuf};
 use std::sync::Once;
@@ -21,7 +22,8 @@ pub type BlockingClient = Client<Thread>;
 /// The options that select a cluster and configure the client.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Target {
-    /// Bootstrap servers [default: from -F, --profile, $TAILWATER_BOOTSTRAP, the active profile, or localhost:9092]
+    /// Bootstrap servers [default: from -F, --profile, $TAILWATER_BOOTSTRAP, the active profile, or
+    /// localhost:9092]
     #[arg(short = 'b', long, visible_aliases = ["bootstrap-server", "brokers"], alias = "broker-list", global = true, value_name = "HOST:PORT,...")]
     bootstrap: Option<String>,
     /// Client properties file, as used by Kafka's tools
@@ -34,7 +36,8 @@ pub struct Target {
         value_name = "FILE"
     )]
     file: Option<PathBuf>,
-    /// Kafka client property, e.g. client.id, security.protocol, sasl.username, sasl.password=file:PATH
+    /// Kafka client property, e.g. client.id, security.protocol, sasl.username,
+    /// sasl.password=file:PATH
     #[arg(short = 'X', long = "command-property", aliases = ["consumer-property", "producer-property"], global = true, value_name = "KEY=VALUE")]
     setting: Vec<String>,
     /// Connection profile to use
@@ -61,7 +64,8 @@ impl Target {
         }
     }
 
-    /// Returns whether a flag selects the cluster, rather than the environment or the active profile.
+    /// Returns whether a flag selects the cluster, rather than the environment or the active
+    /// profile.
     pub fn is_explicit(&self) -> bool {
         self.bootstrap.is_some()
             || self.profile.is_some()
@@ -81,8 +85,8 @@ impl Target {
         let mut profile = profiles::chosen(self.profile.as_deref())?;
         let is_named = self.profile.is_some();
 
-        // Let flags or the environment replace the profile's servers. The environment does not override
-        // an explicit `--profile`.
+        // Let flags or the environment replace the profile's servers. The environment does not
+        // override an explicit `--profile`.
         let variable = if is_named {
             None
         } else {
@@ -184,7 +188,8 @@ fn is_servers_key(key: &str) -> bool {
     matches!(key, "bootstrap.servers" | "metadata.broker.list")
 }
 
-/// Returns the value of a `-X` setting that names the bootstrap servers, in Kafka's or rpk's spelling.
+/// Returns the value of a `-X` setting that names the bootstrap servers, in Kafka's or rpk's
+/// spelling.
 fn servers_of(setting: &str) -> Option<&str> {
     let (key, value) = setting.split_once('=')?;
     matches!(key, "bootstrap.servers" | "brokers").then_some(value)
@@ -224,11 +229,12 @@ pub fn client_config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Con
     Ok(config)
 }
 
-/// Builds a client configuration for `bootstrap` from a properties file alone, without profiles or the environment.
+/// Builds a client configuration for `bootstrap` from a properties file alone, without profiles or
+/// the environment.
 ///
 /// # Errors
-/// Fails like [`client_config`], if the file has a security setting that is not supported, or if it names other servers,
-/// which must not get its credentials.
+/// Fails like [`client_config`], if the file has a security setting that is not supported, or if it
+/// names other servers, which must not get its credentials.
 pub fn client_config_from_secret(path: &Path, bootstrap: &str) -> anyhow::Result<Config> {
     let file = client_file::read(path, is_supported)?;
     // The key is not shown, because in a line without a separator it includes the value.

@@ -12,11 +12,13 @@ use super::{COUNTERS_TARGET, STATE_TARGET};
 /// The logger whose level applies to all targets that have none of their own, named as in Kafka.
 const ROOT: &str = "root";
 
-/// The Raft library's log target, which is off unless `log-level` names it. It would log every failed heartbeat, 20
-/// times a second for each stopped broker. Its fatal errors are reported by the broker.
+/// The Raft library's log target, which is off unless `log-level` names it. It would log every
+/// failed heartbeat, 20 times a second for each stopped broker. Its fatal errors are reported by
+/// the broker.
 const RAFT_TARGET: &str = "openraft";
 
-/// The loggers, besides the targets in `log-level`. `kafka-configs` changes only those that the broker lists.
+/// The loggers, besides the targets in `log-level`. `kafka-configs` changes only those that the
+/// broker lists.
 const LOGGERS: [&str; 14] = [
     ROOT,
     COUNTERS_TARGET,
@@ -88,7 +90,8 @@ impl Levels {
             .collect()
     }
 
-    /// Sets the level of one of the [listed](Self::list) loggers until the process ends. `None` undoes that.
+    /// Sets the level of one of the [listed](Self::list) loggers until the process ends. `None`
+    /// undoes that.
     pub fn set(&self, logger: &str, level: Option<LevelFilter>) {
         let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);

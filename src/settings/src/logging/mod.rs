@@ -28,15 +28,16 @@ use summary::Summarizer;
 
 use crate::{Settings, Warning, words};
 
-/// The log target of the event that lists the broker's counters. It is the only multi-line event, and contains no
-/// untrusted text.
+/// The log target of the event that lists the broker's counters. It is the only multi-line event,
+/// and contains no untrusted text.
 pub const COUNTERS_TARGET: &str = "tailwater::counters";
 
-/// The log target of changes to topics, partitions, groups and transactions, as in `tailwater_coordinator::state_log`.
+/// The log target of changes to topics, partitions, groups and transactions, as in
+/// `tailwater_coordinator::state_log`.
 pub const STATE_TARGET: &str = "tailwater::state";
 
-/// The log filter if `log-level` is not set. It includes state changes, a cluster's elections and fencings, and the
-/// console's sign-ins and changes.
+/// The log filter if `log-level` is not set. It includes state changes, a cluster's elections and
+/// fencings, and the console's sign-ins and changes.
 const LOG_DEFAULT: &str = "warn,tailwater::counters=info,tailwater::state=info,tailwater_cluster=info,tailwater_console=info";
 
 /// The handles to the log of this process.
@@ -85,7 +86,8 @@ impl LogConfig {
     }
 }
 
-/// Parses `log-level`. The parser of [`Targets`] would take a mistyped level for a logger, and turn all others off.
+/// Parses `log-level`. The parser of [`Targets`] would take a mistyped level for a logger, and turn
+/// all others off.
 fn parse_filter(text: &str) -> Result<Targets, String> {
     let level = |text: &str| {
         text.parse::<LevelFilter>().map_err(|_| {
@@ -167,7 +169,8 @@ fn escaped_text(
     layer.fmt_fields(fields.delimited(" ")).boxed()
 }
 
-/// The layer that filters events and passes them to their outputs. It disables spans, which only libraries use.
+/// The layer that filters events and passes them to their outputs. It disables spans, which only
+/// libraries use.
 struct EventRouter {
     levels: Arc<Levels>,
     summarizer: Arc<Summarizer>,
@@ -205,8 +208,8 @@ impl Layer<Registry> for EventRouter {
     }
 }
 
-/// Sets the process's subscriber. Unlike `SubscriberInitExt::init`, it never forwards the records of the `log` crate, with
-/// which a peer could make the TLS library flood the log.
+/// Sets the process's subscriber. Unlike `SubscriberInitExt::init`, it never forwards the records
+/// of the `log` crate, with which a peer could make the TLS library flood the log.
 fn install(subscriber: impl tracing::Subscriber + Send + Sync) -> Result<(), String> {
     tracing::subscriber::set_global_default(subscriber).map_err(|error| error.to_string())
 }

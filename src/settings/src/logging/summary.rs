@@ -17,7 +17,8 @@ const WINDOW: Duration = Duration::from_secs(5);
 /// The most events of one kind that are logged in a window. Further ones are counted.
 const EVENTS_MAX: u64 = 50;
 
-/// The message and the `reason` field of an event. Both are fixed phrases, which limits the number of kinds.
+/// The message and the `reason` field of an event. Both are fixed phrases, which limits the number
+/// of kinds.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct EventKind {
     message: String,
@@ -46,7 +47,8 @@ struct Window {
     is_summary_due: bool,
 }
 
-/// A rate limiter that logs how many events it has omitted. It has a thread only while it omits some.
+/// A rate limiter that logs how many events it has omitted. It has a thread only while it omits
+/// some.
 #[derive(Default)]
 pub(super) struct Summarizer(Mutex<Window>);
 

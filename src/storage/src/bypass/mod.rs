@@ -1,15 +1,16 @@
 //! The WAL bypass, which writes large appends only once. See docs/decisions/wal-bypass.md.
 //!
-//! A large append waits in its log's [`queue`]. The log's [`writer`] task writes it to the segment file and fsyncs that.
-//! Only then does it hand the WAL a small [external entry](crate::wal::external), which commits the records like any
-//! other entry. Recovery ignores segment data without such an entry.
+//! A large append waits in its log's [`queue`]. The log's [`writer`] task writes it to the segment
+//! file and fsyncs that. Only then does it hand the WAL a small
+//! [external entry](crate::wal::external), which commits the records like any other entry. Recovery
+//! ignores segment data without such an entry.
 //!
 //! Invariants:
 //!
-//! - An external entry is queued for the WAL only after its records, and everything before them in their segment file,
-//!   are durable.
-//! - A log's entries reach the WAL in append order: while its queue is open, small appends and marks go through it too.
-//!   Other logs' entries can overtake them.
+//! - An external entry is queued for the WAL only after its records, and everything before them in
+//!   their segment file, are durable.
+//! - A log's entries reach the WAL in append order: while its queue is open, small appends and
+//!   marks go through it too. Other logs' entries can overtake them.
 //! - A checkpoint is written only after the queued appends that it describes have reached the WAL.
 //! - The writer never waits for the WAL, which may itself be waiting for a checkpoint.
 
@@ -32,7 +33,8 @@ use crate::storage::StorageShard;
 use crate::wal::WalLimits;
 use crate::wal::external::{BATCH_DESCRIPTION_BYTES, EXTERNAL_BATCHES_MAX};
 
-/// Maximum number of logs that a shard writes at once. Further logs wait, and their queues grow meanwhile.
+/// Maximum number of logs that a shard writes at once. Further logs wait, and their queues grow
+/// meanwhile.
 const WRITES_MAX: u64 = 16;
 
 /// Maximum size of the appends that share one write and fsync, unless a single batch is larger.
@@ -44,8 +46,9 @@ pub(crate) struct Bypass {
     pub(crate) bytes_min: usize,
     /// While bandwidth is scarce, consecutive appends of this total size also bypass the WAL.
     pub(crate) run_bytes_min: usize,
-    /// The most that one batch counts against the limit on pending bytes, so that a single huge batch does not block the
-    /// shard's other appends. A batch up to this size can go through the WAL if its segment cannot grow.
+    /// The most that one batch counts against the limit on pending bytes, so that a single huge
+    /// batch does not block the shard's other appends. A batch up to this size can go through the
+    /// WAL if its segment cannot grow.
     charge_max: usize,
     round_limits: RoundLimits,
     /// The queues that have a writer task, by the order in which they were opened.
@@ -56,7 +59,8 @@ pub(crate) struct Bypass {
     writes: Semaphore,
     /// Whether shutdown has discarded appends. The logs in memory then stay ahead of the disk.
     has_abandoned: Cell<bool>,
-    /// Memory of the external entries that are not durable yet, which the tail cache may be unable to evict.
+    /// Memory of the external entries that are not durable yet, which the tail cache may be unable
+    /// to evict.
     pub(crate) uncommitted_bytes: Cell<usize>,
 }
 
@@ -75,7 +79,8 @@ impl Bypass {
         // batch.
         let descriptions = wal.wal_batch_bytes_max / 4 / BATCH_DESCRIPTION_BYTES;
 
-        // An external entry needs a whole block in the segment, and a batch that is too large for the WAL must bypass it.
+        // An external entry needs a whole block in the segment, and a batch that is too large for
+        // the WAL must bypass it.
         let bytes_min = config
             .bypass_bytes_min
             .clamp(BLOCK_BYTES + 1, wal.body_bytes_max);
@@ -103,8 +108,8 @@ impl Bypass {
     /// Waits until the appends queued so far have left their queues.
     ///
     /// # Errors
-    /// Fails if the shard shuts down, or with an [out of space](StorageError::is_no_space) error if an append is waiting
-    /// for disk space. The caller may be the task that has to free it.
+    /// Fails if the shard shuts down, or with an [out of space](StorageError::is_no_space) error if
+    /// an append is waiting for disk space. The caller may be the task that has to free it.
     pub(crate) async fn drain(&self) -> Result<Drained, StorageError> {
         // Note each queue's current end, so that later appends do not prolong the wait.
         let queues: Vec<_> = {

@@ -76,9 +76,11 @@ pub(crate) struct Released {
     pub(crate) memory_bytes: usize,
 }
 
-/// The changes to a log that have not reached the WAL, and its external entries that are not durable.
+/// The changes to a log that have not reached the WAL, and its external entries that are not
+/// durable.
 ///
-/// The shard's limit on pending bytes bounds both: at the limit, `Storage::wait_for_capacity` waits.
+/// The shard's limit on pending bytes bounds both: at the limit, `Storage::wait_for_capacity`
+/// waits.
 #[derive(Default)]
 pub(crate) struct BypassQueue {
     items: RefCell<VecDeque<Queued>>,
@@ -88,7 +90,8 @@ pub(crate) struct BypassQueue {
     handed_over: Cell<u64>,
     /// The WAL batch of the last item that was handed over.
     last_wal_seq: Cell<WalSeq>,
-    /// Set once items were discarded: the offset at which the log ends on disk. The queue then stays open and empty.
+    /// Set once items were discarded: the offset at which the log ends on disk. The queue then
+    /// stays open and empty.
     discarded_from: Cell<Option<i64>>,
     /// The file that the first item cannot be written to for lack of disk space.
     blocked_on: RefCell<Option<PathBuf>>,
@@ -153,8 +156,8 @@ impl BypassQueue {
         self.discarded_from.get().or(queued)
     }
 
-    /// Returns the number of items that must be handed over for the records below `end_offset` to be in the WAL, or
-    /// `None` if they already are.
+    /// Returns the number of items that must be handed over for the records below `end_offset` to
+    /// be in the WAL, or `None` if they already are.
     pub(crate) fn count_for(&self, end_offset: i64) -> Option<u64> {
         if self.first_offset()? >= end_offset {
             return None;
@@ -175,7 +178,8 @@ impl BypassQueue {
         self.discarded_from.get().is_some() || self.items.borrow().iter().any(is_log_start)
     }
 
-    /// Returns the leading batches that can share a write. There are none if the first item is a mark.
+    /// Returns the leading batches that can share a write. There are none if the first item is a
+    /// mark.
     pub(super) fn next_round(&self, limits: RoundLimits) -> Vec<QueuedBatch> {
         let items = self.items.borrow();
         let mut round = Vec::<QueuedBatch>::new();
@@ -229,8 +233,8 @@ impl BypassQueue {
         }
     }
 
-    /// Waits until `count` items have been handed over or the queue was discarded. Like a [`WalWait`], it wakes its task
-    /// every [`WalWait::WAKE_INTERVAL`].
+    /// Waits until `count` items have been handed over or the queue was discarded. Like a
+    /// [`WalWait`], it wakes its task every [`WalWait::WAKE_INTERVAL`].
     pub(crate) async fn wait(&self, count: u64) -> HandOver {
         loop {
             let changed = self.changed.notified();
@@ -276,8 +280,8 @@ impl BypassQueue {
         })
     }
 
-    /// Returns the position from which the file of the segment at `base` holds records whose entry is not durable. The
-    /// file may end inside them, so readers must stop there.
+    /// Returns the position from which the file of the segment at `base` holds records whose entry
+    /// is not durable. The file may end inside them, so readers must stop there.
     pub(crate) fn uncommitted_position(&self, base: i64) -> Option<u64> {
         let uncommitted = self.uncommitted.borrow();
         let mut spans = uncommitted.iter().map(|entry| entry.span);

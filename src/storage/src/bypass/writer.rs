@@ -101,8 +101,9 @@ fn span_of(round: &[QueuedBatch]) -> LogSpan {
     merged.expect("a round has a batch")
 }
 
-/// Copies the batches into an aligned buffer, after `prefix`, and patches their base offsets and leader epochs. This is
-/// their only copy between the request frame and the disk. Returns the buffer, and the batches within it.
+/// Copies the batches into an aligned buffer, after `prefix`, and patches their base offsets and
+/// leader epochs. This is their only copy between the request frame and the disk. Returns the
+/// buffer, and the batches within it.
 async fn assemble(prefix: &[Bytes], round: &[QueuedBatch]) -> (SharedBuf, Bytes) {
     let begin: usize = prefix.iter().map(Bytes::len).sum();
     let end = begin + bytes_of(round);
@@ -133,8 +134,8 @@ impl Writer<'_> {
         self.log.is_available() && !self.shared.wal.is_stopping()
     }
 
-    /// Waits briefly for the next round to reach the size of a large batch. Each round costs a journal commit and a WAL
-    /// entry, and the device has a queue anyway.
+    /// Waits briefly for the next round to reach the size of a large batch. Each round costs a
+    /// journal commit and a WAL entry, and the device has a queue anyway.
     async fn linger(&self) {
         let bypass = &self.shared.bypass;
         for _ in 0..LINGER_STEPS {
@@ -147,8 +148,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Writes the next round to the segment at `base`, fsyncs it, and hands its external entry to the WAL. Leaves the
-    /// queue unchanged if the writer cannot continue.
+    /// Writes the next round to the segment at `base`, fsyncs it, and hands its external entry to
+    /// the WAL. Leaves the queue unchanged if the writer cannot continue.
     async fn write_round(&self, base: i64) -> Result<(), StorageError> {
         let Self { shared, log, queue } = *self;
         let _permit = shared.bypass.writes.acquire(1).await;
@@ -204,8 +205,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Writes the segment's bytes `from..upto`, which earlier appends left in the WAL. Returns `false` if the writer
-    /// cannot continue.
+    /// Writes the segment's bytes `from..upto`, which earlier appends left in the WAL. Returns
+    /// `false` if the writer cannot continue.
     async fn write_backlog(
         &self,
         segment: &OpenSegment,
@@ -277,8 +278,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Sends the round through the WAL, whose files are already allocated, or else waits before the next attempt.
-    /// Returns `false` if the shard shuts down meanwhile.
+    /// Sends the round through the WAL, whose files are already allocated, or else waits before the
+    /// next attempt. Returns `false` if the shard shuts down meanwhile.
     async fn handle_no_space(&self, round: &[QueuedBatch], error: &StorageError) -> bool {
         let Self { shared, log, queue } = *self;
         if !shared.is_full() {
@@ -323,8 +324,8 @@ impl Writer<'_> {
     }
 }
 
-/// Returns the argument for `Wal::push` that fsyncs an entry at once. A wait that began while the entry was queued here
-/// could not request that itself.
+/// Returns the argument for `Wal::push` that fsyncs an entry at once. A wait that began while the
+/// entry was queued here could not request that itself.
 fn fsync_now(is_cached: bool) -> Option<Duration> {
     is_cached.then_some(Duration::ZERO)
 }

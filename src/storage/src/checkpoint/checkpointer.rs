@@ -34,10 +34,11 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 pub(crate) struct Checkpointer {
     /// Logs changed since the last checkpoint, without duplicates.
     pub(crate) changed: RefCell<Vec<TopicPartition>>,
-    /// Logs dropped since the last checkpoint, each with the timeline for its [tombstone](LogCheckpoint::dropped).
+    /// Logs dropped since the last checkpoint, each with the timeline for its
+    /// [tombstone](LogCheckpoint::dropped).
     pub(crate) dropped: RefCell<Vec<(TopicPartition, Timeline)>>,
-    /// Logs dropped before the last checkpoint whose record batches may still be in the WAL. Every full checkpoint lists
-    /// these logs until that part of the WAL is freed.
+    /// Logs dropped before the last checkpoint whose record batches may still be in the WAL. Every
+    /// full checkpoint lists these logs until that part of the WAL is freed.
     tombstones: RefCell<BTreeMap<TopicPartition, Tombstone>>,
     /// The number of checkpoints that have begun to collect their contents.
     begun: Cell<u64>,
@@ -86,14 +87,15 @@ impl Checkpointer {
         }
     }
 
-    /// Stops listing a partition as dropped, because it has a new log whose entries take the tombstone's place.
+    /// Stops listing a partition as dropped, because it has a new log whose entries take the
+    /// tombstone's place.
     pub(crate) fn remove_tombstone(&self, tp: TopicPartition) {
         self.tombstones.borrow_mut().remove(&tp);
     }
 }
 
-/// Returns whether the metadata entries below `end` are already in a snapshot, can be put in one, or are no longer
-/// needed because the directory was converted.
+/// Returns whether the metadata entries below `end` are already in a snapshot, can be put in one,
+/// or are no longer needed because the directory was converted.
 pub(crate) fn covers_metadata(shared: &StorageShard, end: u64) -> bool {
     let metadata = shared.checkpoints.metadata.borrow();
     end == 0
@@ -120,8 +122,8 @@ pub(crate) async fn checkpoint(
     checkpoint_locked(shared, replay_lsn, retire).await
 }
 
-/// Waits until a checkpoint that includes all changes so far is durable. Concurrent callers share one. Retries while the
-/// WAL or the disk is full, until the shard shuts down.
+/// Waits until a checkpoint that includes all changes so far is durable. Concurrent callers share
+/// one. Retries while the WAL or the disk is full, until the shard shuts down.
 pub(crate) async fn checkpoint_with_retry(shared: &Rc<StorageShard>) -> Result<(), StorageError> {
     let checkpoints = &shared.checkpoints;
 
@@ -154,7 +156,8 @@ async fn checkpoint_locked(
     retire: bool,
 ) -> Result<bool, StorageError> {
     let taken = shared.checkpoints.writer.borrow_mut().take();
-    // The writer is missing only if shutdown cancelled a checkpoint midway. The WAL still has all the data.
+    // The writer is missing only if shutdown cancelled a checkpoint midway. The WAL still has all
+    // the data.
     let Some(mut writer) = taken else {
         return Err(StorageError::ShuttingDown);
     };
@@ -243,7 +246,8 @@ struct Contents {
     metadata_upto: Option<u64>,
 }
 
-/// Takes the changes since the last checkpoint, and waits until all appends that they describe have reached the WAL.
+/// Takes the changes since the last checkpoint, and waits until all appends that they describe have
+/// reached the WAL.
 async fn collect_contents(shared: &StorageShard, full: bool) -> Result<Contents, StorageError> {
     loop {
         shared.checkpoints.begun.update(|begun| begun + 1);
@@ -268,7 +272,8 @@ async fn collect_contents(shared: &StorageShard, full: bool) -> Result<Contents,
                 metadata_upto,
             });
         }
-        // An entry may describe appends that were discarded. Its log is dropped or offline now, so start again.
+        // An entry may describe appends that were discarded. Its log is dropped or offline now, so
+        // start again.
         restore_changed(shared, &changed, dropped);
         drained?;
     }
@@ -302,8 +307,9 @@ fn log_entries(
     entries
 }
 
-/// Adds the `dropped` logs to the deleted logs that checkpoints list, and removes those that recovery can no longer find
-/// in a WAL or an older checkpoint. `frees_wal` tells whether the checkpoint advances the replay LSN.
+/// Adds the `dropped` logs to the deleted logs that checkpoints list, and removes those that
+/// recovery can no longer find in a WAL or an older checkpoint. `frees_wal` tells whether the
+/// checkpoint advances the replay LSN.
 fn update_tombstones(
     shared: &StorageShard,
     dropped: Vec<(TopicPartition, Timeline)>,
@@ -311,7 +317,10 @@ fn update_tombstones(
     wal_end: u64,
     frees_wal: bool,
 ) {
-    // A standalone broker's recovery discards the leftovers of a deleted topic by itself. A cluster node's recovery would restore them, so its tombstones must also outlast relocations in flight and other shards' use of previous generations. Its tombstones therefore get their LSN only when a WAL file is next freed, because no relocation is in flight then.
+    // A standalone broker's recovery discards the leftovers of a deleted topic by itself. A cluster
+    // node's recovery would restore them, so its tombstones must also outlast relocations in flight
+    // and other shards' use of previous generations. Its tombstones therefore get their LSN only
+    // when a WAL file is next freed, because no relocation is in flight then.
     let lsn;
     let has_previous;
     if shared.is_cluster_node() {
@@ -335,8 +344,8 @@ fn update_tombstones(
     });
 }
 
-/// Restores the changed and dropped sets after a checkpoint was skipped or failed, so that the next one includes these
-/// logs.
+/// Restores the changed and dropped sets after a checkpoint was skipped or failed, so that the next
+/// one includes these logs.
 fn restore_changed(
     shared: &StorageShard,
     changed: &[TopicPartition],

@@ -21,8 +21,8 @@ const SEAL_BYTES: usize = 18;
 /// Lower bound on the encoded size of a [`LogCheckpoint`]: its topic ID and partition index.
 const LOG_ENTRY_BYTES_MIN: usize = 20;
 
-/// The final end LSN of one shard's WAL from a previous generation (broker run). Recovery never replays data beyond
-/// this LSN.
+/// The final end LSN of one shard's WAL from a previous generation (broker run). Recovery never
+/// replays data beyond this LSN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Seal {
     pub(crate) generation: Generation,
@@ -41,7 +41,8 @@ pub(crate) struct CheckpointRecord {
     pub(crate) retired_below: Generation,
     /// Shard 0 only: the end LSNs of the previous generations' WALs that are still needed.
     pub(crate) seals: Vec<Seal>,
-    /// Shard 0 only: the number of metadata entries that the metadata snapshot covers, and the snapshot.
+    /// Shard 0 only: the number of metadata entries that the metadata snapshot covers, and the
+    /// snapshot.
     pub(crate) metadata: Option<(u64, Bytes)>,
     pub(crate) partitions: Vec<LogCheckpoint>,
 }
@@ -49,8 +50,8 @@ pub(crate) struct CheckpointRecord {
 /// Header of a checkpoint record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CheckpointHeader {
-    /// The checkpoint file's counter, which increases each time a file is started afresh, when the record was written.
-    /// Stale records from an earlier use of the file have a different counter.
+    /// The checkpoint file's counter, which increases each time a file is started afresh, when the
+    /// record was written. Stale records from an earlier use of the file have a different counter.
     pub(crate) counter: u64,
     /// The record's index in its file, starting at 0.
     pub(crate) seq: u64,

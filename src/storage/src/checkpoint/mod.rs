@@ -1,10 +1,11 @@
-//! Checkpoints: the state that recovery needs in addition to the WAL. Each shard alternates between two checkpoint
-//! files.
+//! Checkpoints: the state that recovery needs in addition to the WAL. Each shard alternates between
+//! two checkpoint files.
 //!
-//! A file consists of a header block followed by checkpoint records. A record takes effect only if it is complete and
-//! its checksum matches. The first record of a file is a full checkpoint that lists every partition; later records are
-//! incremental and list only changed partitions. When a file grows to twice the size of its full checkpoint, the other
-//! file is rewritten. The old file stays authoritative until the first record of the new one is durable.
+//! A file consists of a header block followed by checkpoint records. A record takes effect only if
+//! it is complete and its checksum matches. The first record of a file is a full checkpoint that
+//! lists every partition; later records are incremental and list only changed partitions. When a
+//! file grows to twice the size of its full checkpoint, the other file is rewritten. The old file
+//! stays authoritative until the first record of the new one is durable.
 
 pub(crate) mod checkpointer;
 pub(crate) mod format;

@@ -36,9 +36,9 @@ pub(crate) struct CheckpointFile {
     pub(crate) shard: u16,
 }
 
-/// A checkpoint that failed validation, because of either a torn write or later corruption. Recovery uses the WAL to
-/// tell whether the checkpoint was ever durable: if so, a WAL batch may reference it, or WAL files that it freed may be
-/// missing.
+/// A checkpoint that failed validation, because of either a torn write or later corruption.
+/// Recovery uses the WAL to tell whether the checkpoint was ever durable: if so, a WAL batch may
+/// reference it, or WAL files that it freed may be missing.
 #[derive(Debug)]
 pub(crate) struct InvalidCheckpoint {
     pub(crate) generation: Generation,
@@ -53,8 +53,8 @@ impl CheckpointFile {
         number(self.counter, self.checkpoint_records.len() as u64)
     }
 
-    /// Drops the entries of partitions in `named`, which a later checkpoint supersedes, and adds this file's partitions
-    /// to `named`.
+    /// Drops the entries of partitions in `named`, which a later checkpoint supersedes, and adds
+    /// this file's partitions to `named`.
     fn drop_superseded(&mut self, named: &mut BTreeSet<TopicPartition>) {
         for checkpoint_record in self.checkpoint_records.iter_mut().rev() {
             let records = &mut checkpoint_record.partitions;
@@ -105,8 +105,8 @@ pub(crate) async fn list(
 
 /// Reads the current checkpoint file of each generation and shard, oldest generation first.
 ///
-/// Keeps only the newest entry of each partition, to bound memory: every short-lived run of the broker leaves a full
-/// checkpoint behind.
+/// Keeps only the newest entry of each partition, to bound memory: every short-lived run of the
+/// broker leaves a full checkpoint behind.
 pub(crate) async fn read_all(
     data_dir: &Path,
     cluster_id: Uuid,
@@ -130,9 +130,9 @@ pub(crate) async fn read_all(
             }
         }
 
-        // A torn write can explain one invalid file: either the very first checkpoint, or one file while the other is
-        // valid. It cannot explain two, because the second file is created only after the first is durable. Two invalid
-        // files therefore mean corruption.
+        // A torn write can explain one invalid file: either the very first checkpoint, or one file
+        // while the other is valid. It cannot explain two, because the second file is created only
+        // after the first is durable. Two invalid files therefore mean corruption.
         if let (None, [(path, position), _]) = (&best, invalid.as_slice()) {
             return Err(StorageError::corrupt(
                 path,
@@ -167,8 +167,8 @@ pub(crate) async fn read_all(
     Ok((slots, invalid_checkpoints))
 }
 
-/// Reads one checkpoint file. The inner error is the position of the first invalid data if the file has no complete
-/// first record.
+/// Reads one checkpoint file. The inner error is the position of the first invalid data if the file
+/// has no complete first record.
 pub(crate) async fn read_slot(
     path: &Path,
     cluster_id: Uuid,

@@ -24,7 +24,8 @@ pub(crate) fn file_name(generation: Generation, shard: u16, slot: char) -> Strin
     format!("{:010}-{shard:05}.{slot}", generation.0)
 }
 
-/// Returns the checkpoint number, which increases with every checkpoint of one generation and shard.
+/// Returns the checkpoint number, which increases with every checkpoint of one generation and
+/// shard.
 pub(crate) fn number(counter: u64, checkpoint_records: u64) -> u64 {
     counter << 32 | checkpoint_records
 }
@@ -76,13 +77,14 @@ impl CheckpointWriter {
         self.counter == 0 || self.end > (2 * self.full_bytes).max(REWRITE_BYTES_MIN)
     }
 
-    /// Returns the number of the latest checkpoint, made of the file counter and the file's record count.
+    /// Returns the number of the latest checkpoint, made of the file counter and the file's record
+    /// count.
     pub(crate) fn number(&self) -> u64 {
         number(self.counter, self.seq + 1)
     }
 
-    /// Writes a checkpoint durably. With `full`, the checkpoint must list every partition, and it becomes the first
-    /// record in the other of the shard's two checkpoint files.
+    /// Writes a checkpoint durably. With `full`, the checkpoint must list every partition, and it
+    /// becomes the first record in the other of the shard's two checkpoint files.
     pub(crate) async fn write(
         &mut self,
         checkpoint_record: &CheckpointRecord,

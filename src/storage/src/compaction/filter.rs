@@ -1,16 +1,17 @@
 //! Decides which records compaction retains. The rules follow Kafka's `Cleaner` and `RecordFilter`:
 //!
 //! - A record is removed if the offset map has a later record with the same key.
-//! - A tombstone that is the latest record of its key is removed after its batch's delete horizon (KIP-534). The first
-//!   compaction that sees the tombstone sets the horizon to now plus `delete.retention.ms`.
+//! - A tombstone that is the latest record of its key is removed after its batch's delete horizon
+//!   (KIP-534). The first compaction that sees the tombstone sets the horizon to now plus
+//!   `delete.retention.ms`.
 //! - A batch with no remaining records keeps its header if it is its producer's last batch.
 //! - Records beyond the offset range of the map are retained.
 //! - All records of an aborted transaction are removed.
 //! - A transaction marker expires like a tombstone once none of the transaction's records remain.
 //!
-//! Unlike in Kafka, a record without a key is retained, because nothing can supersede it. A batch whose records cannot
-//! be decoded is also retained unchanged. Its keys are unknown to the cleaner but may be readable by consumers, so no
-//! later tombstone is removed.
+//! Unlike in Kafka, a record without a key is retained, because nothing can supersede it. A batch
+//! whose records cannot be decoded is also retained unchanged. Its keys are unknown to the cleaner
+//! but may be readable by consumers, so no later tombstone is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,8 +50,8 @@ pub(super) struct Filter {
     pub(super) delete_retention_ms: i64,
     /// Whether tombstones and markers are kept even after their delete horizon.
     pub(super) keeps_expired: bool,
-    /// Last offset of each known producer's last batch. With `None`, every batch that has a producer ID is treated as a
-    /// last batch.
+    /// Last offset of each known producer's last batch. With `None`, every batch that has a
+    /// producer ID is treated as a last batch.
     pub(super) last_batches: Option<BTreeMap<i64, i64>>,
     /// First and last offsets of the aborted transactions, by producer ID.
     aborted: BTreeMap<i64, Vec<(i64, i64)>>,
@@ -63,8 +64,8 @@ pub(super) struct Filter {
     pub(super) out: Vec<u8>,
     /// For each record of the current batch, whether it is retained.
     is_retained: Vec<bool>,
-    /// Whether an undecodable batch was retained. Later tombstones must then be kept, because they may delete a key in
-    /// that batch.
+    /// Whether an undecodable batch was retained. Later tombstones must then be kept, because they
+    /// may delete a key in that batch.
     saw_unreadable_batch: bool,
 }
 
@@ -128,7 +129,8 @@ impl Filter {
             .is_some_and(|(_, last)| header.base_offset <= *last)
     }
 
-    /// Adds the batch's keys at or above offset `from` to the map. Returns the first offset that did not fit, if any.
+    /// Adds the batch's keys at or above offset `from` to the map. Returns the first offset that
+    /// did not fit, if any.
     pub(super) async fn note(
         &mut self,
         header: &BatchHeader,
@@ -159,7 +161,8 @@ impl Filter {
         Ok(None)
     }
 
-    /// Returns whether every record decodes and has a valid offset delta. Only then may the batch's keys enter the map.
+    /// Returns whether every record decodes and has a valid offset delta. Only then may the batch's
+    /// keys enter the map.
     async fn is_readable(
         &mut self,
         header: &BatchHeader,
@@ -187,8 +190,8 @@ impl Filter {
         }
     }
 
-    /// Decides what to do with a batch and builds its replacement. Must be called in offset order, starting at the
-    /// log's first batch.
+    /// Decides what to do with a batch and builds its replacement. Must be called in offset order,
+    /// starting at the log's first batch.
     pub(super) async fn apply(
         &mut self,
         header: &BatchHeader,
@@ -246,8 +249,8 @@ impl Filter {
         BatchRetention::Emptied(header, bytes)
     }
 
-    /// Decides what to do with a transaction marker. Consumers need the marker while records of the transaction remain,
-    /// and for some time afterwards if they have just read those records.
+    /// Decides what to do with a transaction marker. Consumers need the marker while records of the
+    /// transaction remain, and for some time afterwards if they have just read those records.
     async fn apply_to_marker(
         &mut self,
         header: &BatchHeader,
@@ -284,7 +287,8 @@ impl Filter {
         Ok(rewritten.map_or(BatchRetention::Keep, BatchRetention::Rewritten))
     }
 
-    /// Returns whether the tombstones or the marker of a batch with a delete horizon may be removed.
+    /// Returns whether the tombstones or the marker of a batch with a delete horizon may be
+    /// removed.
     fn is_expired(&self, header: &BatchHeader) -> bool {
         self.now_ms >= header.base_timestamp && !self.keeps_expired
     }
@@ -304,7 +308,8 @@ impl Filter {
         }
     }
 
-    /// Decides which records of the batch to retain. Returns `None` if the records cannot be decoded.
+    /// Decides which records of the batch to retain. Returns `None` if the records cannot be
+    /// decoded.
     async fn decide(
         &mut self,
         header: &BatchHeader,

@@ -1,10 +1,10 @@
 //! Log compaction: with `cleanup.policy=compact`, removes all but the latest record of each key.
 //!
-//! Each shard has one cleaner task, which compacts one log at a time in the maintenance I/O class. It reads closed,
-//! fully flushed segments, writes new files under new names, and swaps them in with one synchronous call
-//! ([`Log::replace`]). The old files are deleted only after a checkpoint has made the swap durable and their last
-//! reader has finished. The offset map holds as many key hashes as fit in the cleaner's memory budget, and the cleaner
-//! makes as many passes as it needs.
+//! Each shard has one cleaner task, which compacts one log at a time in the maintenance I/O class.
+//! It reads closed, fully flushed segments, writes new files under new names, and swaps them in
+//! with one synchronous call ([`Log::replace`]). The old files are deleted only after a checkpoint
+//! has made the swap durable and their last reader has finished. The offset map holds as many key
+//! hashes as fit in the cleaner's memory budget, and the cleaner makes as many passes as it needs.
 //!
 //! Invariants:
 //!
@@ -13,8 +13,9 @@
 //! - A new file is durable before the log references it.
 //! - A checkpoint without the old file is durable before that file is deleted.
 //!
-//! The process may therefore crash at any point: every file in the last checkpoint exists and is complete, and any
-//! other file is an orphan that the first sweep after startup removes. See docs/decisions/compaction.md.
+//! The process may therefore crash at any point: every file in the last checkpoint exists and is
+//! complete, and any other file is an orphan that the first sweep after startup removes. See
+//! docs/decisions/compaction.md.
 
 mod filter;
 mod new_segment;
@@ -45,7 +46,8 @@ use crate::storage::StorageShard;
 const STEP_BYTES: usize = 16 << 10;
 /// Number of logs examined between yields.
 const LOGS_PER_YIELD: usize = 64;
-/// Poll interval while the cleaner waits for blocked appends to proceed or for a reader to release a file.
+/// Poll interval while the cleaner waits for blocked appends to proceed or for a reader to release
+/// a file.
 const WAIT: Duration = Duration::from_millis(10);
 
 /// Per-shard log cleaner state.
@@ -85,8 +87,8 @@ pub(crate) enum CleanerError {
 }
 
 impl CleanerError {
-    /// Converts a segment flush error. I/O errors other than a full disk cannot be retried safely and terminate the
-    /// process.
+    /// Converts a segment flush error. I/O errors other than a full disk cannot be retried safely
+    /// and terminate the process.
     pub(crate) fn from_flush_error(error: StorageError) -> Self {
         match CleanerError::from(error) {
             CleanerError::Failed(error) => fatal(&format!("segment flush failed: {error}")),
@@ -138,8 +140,8 @@ impl From<ReadError> for CleanerError {
 struct YieldBudget<'a> {
     shared: &'a StorageShard,
     log: &'a Log,
-    /// The log's timeline (truncation count) when the compaction pass began. A truncation changes the timeline and
-    /// invalidates the pass.
+    /// The log's timeline (truncation count) when the compaction pass began. A truncation changes
+    /// the timeline and invalidates the pass.
     timeline: Timeline,
     /// Bytes processed since the last yield.
     spent: usize,
@@ -157,8 +159,8 @@ impl YieldBudget<'_> {
         Ok(())
     }
 
-    /// Pauses compaction while appends are blocked on WAL space, so that it does not compete with them for the disk.
-    /// Called between batches.
+    /// Pauses compaction while appends are blocked on WAL space, so that it does not compete with
+    /// them for the disk. Called between batches.
     async fn pause_if_wal_starved(&mut self) -> Result<(), CleanerError> {
         self.check()?;
         while self.shared.wal.is_starved() && pause(self.shared, WAIT).await {}
@@ -232,8 +234,8 @@ fn log_outcome(log: &Log, cleaned: Result<(), CleanerError>) {
     }
 }
 
-/// Removes orphan files from logs that have not been swept yet. A crash during compaction may have left orphans,
-/// regardless of the log's current configuration.
+/// Removes orphan files from logs that have not been swept yet. A crash during compaction may have
+/// left orphans, regardless of the log's current configuration.
 async fn sweep_all(shared: &Rc<StorageShard>) {
     let logs: Vec<Log> = shared.logs.borrow().values().cloned().collect();
     for chunk in logs.chunks(LOGS_PER_YIELD) {
@@ -277,8 +279,8 @@ async fn clean(
     pass::clean(shared, log, old).await
 }
 
-/// Flushes the log's closed segments, because only fully flushed segments can be compacted. Errors are handled as
-/// segment flush errors.
+/// Flushes the log's closed segments, because only fully flushed segments can be compacted. Errors
+/// are handled as segment flush errors.
 async fn write_closed(shared: &Rc<StorageShard>, log: &Log) -> Result<(), CleanerError> {
     let _all_flushes = shared.lock_all_flushes().await;
     if log.is_dropped() || !log.has_unflushed_closed_segment() {
@@ -288,8 +290,8 @@ async fn write_closed(shared: &Rc<StorageShard>, log: &Log) -> Result<(), Cleane
     written.map(drop).map_err(CleanerError::from_flush_error)
 }
 
-/// Removes a log's orphan files, once per process. Must be awaited before creating a file that the log does not
-/// reference yet.
+/// Removes a log's orphan files, once per process. Must be awaited before creating a file that the
+/// log does not reference yet.
 pub(crate) async fn sweep_once(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
     let _sweeping = shared.cleaner.sweeping.acquire(1).await;
     if log.take_unswept() {
@@ -298,8 +300,9 @@ pub(crate) async fn sweep_once(shared: &StorageShard, log: &Log) -> Result<(), C
     Ok(())
 }
 
-/// Removes files that belong to no segment: incomplete or obsolete files left by an earlier process. Removes nothing if
-/// a segment's own file is missing, because its records may be in one of those files.
+/// Removes files that belong to no segment: incomplete or obsolete files left by an earlier
+/// process. Removes nothing if a segment's own file is missing, because its records may be in one
+/// of those files.
 async fn sweep(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
     let directory = log.topic_partition().directory(&shared.config.data_dir);
     let with_file = log.names_with_file();
@@ -325,7 +328,11 @@ async fn sweep(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
             continue;
         };
 
-        // The cleaner cannot delete a file that a concurrent flush is creating, because a segment is added to the log's list before its file is created. But a file without a segment must stay in two cases. Recovery needs the segments that a replica's truncation removed, until that truncation is durable. And a new segment of the same name could be created during the removal.
+        // The cleaner cannot delete a file that a concurrent flush is creating, because a segment
+        // is added to the log's list before its file is created. But a file without a segment must
+        // stay in two cases. Recovery needs the segments that a replica's truncation removed, until
+        // that truncation is durable. And a new segment of the same name could be created during
+        // the removal.
         let may_be_needed = log.is_dropped() || (log.is_truncating() && log.is_replicated());
         if !log.has_segment(name) && !may_be_needed && !log.may_create(name) {
             drop(dir::remove_file(&directory.join(&entry.name)).await);
@@ -334,8 +341,8 @@ async fn sweep(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
     Ok(())
 }
 
-/// Takes a checkpoint that no longer references the replaced files, then deletes them. If that is not possible now, a
-/// later call or the sweep after the next startup deletes them.
+/// Takes a checkpoint that no longer references the replaced files, then deletes them. If that is
+/// not possible now, a later call or the sweep after the next startup deletes them.
 async fn retire_obsolete(shared: &Rc<StorageShard>, old: &mut ObsoleteSegments) {
     if old.files.is_empty() || shared.stopping.get() {
         return;
@@ -348,7 +355,8 @@ async fn retire_obsolete(shared: &Rc<StorageShard>, old: &mut ObsoleteSegments) 
         .await
         {
             Ok(true) => {}
-            // Appends are waiting for a WAL file, or the disk has no space for the checkpoint. Retry later.
+            // Appends are waiting for a WAL file, or the disk has no space for the checkpoint.
+            // Retry later.
             Ok(false) | Err(StorageError::ShuttingDown) => return,
             Err(error) if error.is_no_space() => return,
             Err(error) => fatal(&format!("checkpoint after compaction failed: {error}")),
@@ -358,7 +366,8 @@ async fn retire_obsolete(shared: &Rc<StorageShard>, old: &mut ObsoleteSegments) 
     remove_obsolete(shared, std::mem::take(old).files).await;
 }
 
-/// Deletes files that the last durable checkpoint does not reference, each after its last reader has finished.
+/// Deletes files that the last durable checkpoint does not reference, each after its last reader
+/// has finished.
 pub(crate) async fn remove_obsolete(shared: &StorageShard, files: Vec<(Log, ObsoleteSegment)>) {
     for (log, obsolete) in files {
         // Each reader holds a clone of the lease.

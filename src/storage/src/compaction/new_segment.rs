@@ -1,5 +1,5 @@
-//! Writes the output segment of a compaction. The file gets a new name and is made durable before the log references
-//! it, so a crash before that leaves only an orphan.
+//! Writes the output segment of a compaction. The file gets a new name and is made durable before
+//! the log references it, so a crash before that leaves only an orphan.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -168,7 +168,8 @@ impl<'a> NewSegment<'a> {
             .await
             .map_err(StorageError::io("cannot write", &path))?;
 
-        // Make the index's directory entry durable too. Unlike an ordinary index, this one cannot be rebuilt.
+        // Make the index's directory entry durable too. Unlike an ordinary index, this one cannot
+        // be rebuilt.
         let parent = path.parent().expect("file is in a partition directory");
         dir::sync(parent)
             .await
@@ -181,8 +182,8 @@ impl<'a> NewSegment<'a> {
             version: self.name.version,
             lease: Lease::default(),
             len: self.len,
-            // The segment's maximum timestamp is an upper bound. Timestamps of empty batches are used only if no other
-            // batch has a timestamp.
+            // The segment's maximum timestamp is an upper bound. Timestamps of empty batches are
+            // used only if no other batch has a timestamp.
             max_timestamp: match self.max_timestamp {
                 -1 => self.empty_max_timestamp,
                 max_timestamp => max_timestamp,
@@ -192,7 +193,8 @@ impl<'a> NewSegment<'a> {
                 .map(|source| source.created_ms)
                 .min()
                 .unwrap_or_default(),
-            // Keep the latest modification time of the input segments, because compaction is not an append.
+            // Keep the latest modification time of the input segments, because compaction is not an
+            // append.
             modified_ms: sources
                 .iter()
                 .map(|source| source.modified_ms)

@@ -1,5 +1,5 @@
-//! Fixed-size hash table from key to latest offset, like Kafka's `SkimpyOffsetMap`. Keys are identified by a 128-bit
-//! keyed hash, so clients cannot craft collisions.
+//! Fixed-size hash table from key to latest offset, like Kafka's `SkimpyOffsetMap`. Keys are
+//! identified by a 128-bit keyed hash, so clients cannot craft collisions.
 //!
 //! The map rejects new keys once three quarters of its slots are used.
 
@@ -65,8 +65,8 @@ impl OffsetMap {
         }
     }
 
-    /// Records `offset` as the key's latest offset. Offsets must be inserted in ascending order. Returns `false` if the
-    /// map is full and the key is new.
+    /// Records `offset` as the key's latest offset. Offsets must be inserted in ascending order.
+    /// Returns `false` if the map is full and the key is new.
     pub(crate) fn put(&mut self, key: &[u8], offset: i64) -> bool {
         let hash = self.hash(key);
         let at = self.find(hash);

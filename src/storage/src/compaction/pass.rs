@@ -24,7 +24,8 @@ use crate::log::{CleanSource, Log};
 use crate::segment::SegmentName;
 use crate::storage::StorageShard;
 
-/// Once the replaced segment files reach this total size, they are deleted before compaction continues.
+/// Once the replaced segment files reach this total size, they are deleted before compaction
+/// continues.
 const OLD_BYTES_MAX: u64 = 64 << 20;
 /// Maximum total size of the segments merged into one, regardless of `segment.bytes`.
 const GROUP_BYTES_MAX: u64 = i32::MAX as u64;
@@ -33,10 +34,12 @@ const GROUP_BYTES_MAX: u64 = i32::MAX as u64;
 const RECORD_BYTES_MIN: usize = 4 << 20;
 /// Upper bound of the size limit for one decompressed record, however large the memory budget.
 const RECORD_BYTES_MAX: usize = 64 << 20;
-/// Lower bound of the zstd window limit, as a power of two: 8 MiB, which most compressors stay below.
+/// Lower bound of the zstd window limit, as a power of two: 8 MiB, which most compressors stay
+/// below.
 const WINDOW_LOG_MIN: u32 = 23;
 
-/// Memory borrowed from the read cache during compaction, for the offset map and one decompressed record.
+/// Memory borrowed from the read cache during compaction, for the offset map and one decompressed
+/// record.
 struct MemoryLoan<'a> {
     shared: &'a StorageShard,
     bytes: usize,
@@ -105,7 +108,8 @@ pub(super) async fn clean(
             timeline: log.timeline(),
             spent: 0,
         };
-        // The offset range is an upper bound on the number of keys, even if compaction has left gaps.
+        // The offset range is an upper bound on the number of keys, even if compaction has left
+        // gaps.
         let keys_max = u64::try_from(upto - first_dirty).expect("upto is above first_dirty");
         let secret = [random_u64(), random_u64()];
         let map = OffsetMap::new(loan.map_bytes(), keys_max, secret);
@@ -295,7 +299,8 @@ async fn fill(
     Ok(())
 }
 
-/// Returns the yield budget cost of copying and checksumming a batch, which is far cheaper than decoding its records.
+/// Returns the yield budget cost of copying and checksumming a batch, which is far cheaper than
+/// decoding its records.
 fn batch_cost(header: &tailwater_record::BatchHeader) -> usize {
     header.total_bytes() / 16
 }

@@ -9,9 +9,9 @@ use crate::log::{CleanSource, Log};
 use crate::segment::{Segment, SegmentName};
 use crate::storage::StorageShard;
 
-/// Creates a durable segment from the batches entirely below `offset`, in the timeline (truncation count) that the log
-/// will have after the truncation. Returns the segment and its end offset. The segment is `None` if all of those
-/// batches are below the log start offset.
+/// Creates a durable segment from the batches entirely below `offset`, in the timeline (truncation
+/// count) that the log will have after the truncation. Returns the segment and its end offset. The
+/// segment is `None` if all of those batches are below the log start offset.
 pub(crate) async fn copy_below(
     shared: &Rc<StorageShard>,
     log: &Log,

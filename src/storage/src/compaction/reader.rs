@@ -1,5 +1,5 @@
-//! Reads a segment's batches sequentially, bypassing the read cache. Batches are validated as in cold reads, so that
-//! corrupt data is never copied into a new file.
+//! Reads a segment's batches sequentially, bypassing the read cache. Batches are validated as in
+//! cold reads, so that corrupt data is never copied into a new file.
 
 use std::path::PathBuf;
 
@@ -183,8 +183,8 @@ impl<'a> SegmentReader<'a> {
     }
 }
 
-/// Loads the index of a previously compacted segment. Without its chunk checksums, a corrupt base offset that falls
-/// into an offset gap would be copied and given a valid checksum.
+/// Loads the index of a previously compacted segment. Without its chunk checksums, a corrupt base
+/// offset that falls into an offset gap would be copied and given a valid checksum.
 async fn load_chunk_checksums(
     shared: &StorageShard,
     log: &Log,
@@ -204,8 +204,8 @@ async fn load_chunk_checksums(
     })
 }
 
-/// Replaces the error with `Stopped` if retention or deletion has removed the segment, since that is neither corruption
-/// nor a disk failure.
+/// Replaces the error with `Stopped` if retention or deletion has removed the segment, since that
+/// is neither corruption nor a disk failure.
 fn unless_removed(log: &Log, source: &CleanSource, cleaner_error: CleanerError) -> CleanerError {
     if log.is_dropped() || !log.has_segment(source.name) {
         return CleanerError::Stopped;

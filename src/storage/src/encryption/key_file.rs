@@ -1,5 +1,5 @@
-//! A topic's key file: two blocks, each of which starts with a copy of the wrapped key, so that one bad sector does not
-//! make a whole topic unreadable. The file is replaced atomically.
+//! A topic's key file: two blocks, each of which starts with a copy of the wrapped key, so that one
+//! bad sector does not make a whole topic unreadable. The file is replaced atomically.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -113,7 +113,8 @@ impl KeyFile {
         file.close().await;
 
         dir::rename(&new, &self.path()).await?;
-        // Erase the error's kind, so that a failed fsync is not retried like a write to a full disk.
+        // Erase the error's kind, so that a failed fsync is not retried like a write to a full
+        // disk.
         dir::sync(&self.directory).await.map_err(io::Error::other)
     }
 

@@ -37,7 +37,8 @@ use crate::error::StorageError;
 use crate::ids::TopicPartition;
 use crate::log::RecoveredLog;
 
-/// Interval at which a writer checks whether another task, perhaps on another shard, is done with a key file.
+/// Interval at which a writer checks whether another task, perhaps on another shard, is done with a
+/// key file.
 const BUSY_RETRY: Duration = Duration::from_millis(1);
 
 /// A handle to the keys of a data directory.
@@ -55,7 +56,8 @@ struct Shared {
 
 struct Topics {
     keys: BTreeMap<Uuid, DataKey>,
-    /// The topics whose key file a task is working on, and whether a partition directory was removed meanwhile.
+    /// The topics whose key file a task is working on, and whether a partition directory was
+    /// removed meanwhile.
     busy: BTreeMap<Uuid, bool>,
 }
 
@@ -93,7 +95,8 @@ impl Keyring {
         keys.downcast_ref().cloned()
     }
 
-    /// Fails if a topic has segments but no key. A new key would make them look corrupt, and could not be undone.
+    /// Fails if a topic has segments but no key. A new key would make them look corrupt, and could
+    /// not be undone.
     pub(crate) async fn require_topic_keys(
         &self,
         logs: &[(TopicPartition, RecoveredLog)],
@@ -111,7 +114,8 @@ impl Keyring {
         Ok(())
     }
 
-    /// Forgets the keys of the topic directories among `removed`, which are about to be deleted as a whole.
+    /// Forgets the keys of the topic directories among `removed`, which are about to be deleted as
+    /// a whole.
     pub(crate) fn forget(&self, removed: &[PathBuf]) {
         for topic in removed.iter().filter_map(|path| self.topic_of(path)) {
             self.topics().keys.remove(&topic);
@@ -158,7 +162,8 @@ impl Keyring {
             sleep(BUSY_RETRY).await;
         }
 
-        // Create the key in a task of its own. The caller may be cancelled, but the topic must stay busy until the last operation on its key file is complete.
+        // Create the key in a task of its own. The caller may be cancelled, but the topic must stay
+        // busy until the last operation on its key file is complete.
         let creation = Rc::new(KeyCreation {
             result: Cell::new(None),
             finished: Notify::new(),
@@ -191,7 +196,9 @@ impl Keyring {
 
     /// Removes a topic's key and directory if the topic has no partition directory left.
     async fn remove_key_if_unused(&self, topic: Uuid) {
-        // Request a check. If the topic is busy already, there is nothing more to do: either another task is in the loop below and will see the request, or a key is being created because a partition needs it.
+        // Request a check. If the topic is busy already, there is nothing more to do: either
+        // another task is in the loop below and will see the request, or a key is being created
+        // because a partition needs it.
         let was_busy = self.topics().busy.insert(topic, true).is_some();
         if was_busy {
             return;
@@ -215,8 +222,9 @@ impl Keyring {
 }
 
 impl FileKeys for Keyring {
-    /// Derives the cipher from the path within the data or WAL directory, so that both can be moved. `NAME.new` has the
-    /// cipher of `NAME`; a file that is renamed in any other way becomes unreadable.
+    /// Derives the cipher from the path within the data or WAL directory, so that both can be
+    /// moved. `NAME.new` has the cipher of `NAME`; a file that is renamed in any other way becomes
+    /// unreadable.
     fn cipher<'a>(
         &'a self,
         path: &'a Path,

@@ -1,8 +1,9 @@
 //! The keys of an encrypted data directory (`docs/decisions/encryption.md`).
 //!
-//! The *directory key* is in the root file, and covers the files that topics share, such as the WAL. A *topic key* is in
-//! `<topic ID>/key`, and covers that topic's directory. The master key wraps both. `tailwater_shards::File` does the
-//! encryption, with the ciphers that the [`Keyring`] derives.
+//! The *directory key* is in the root file, and covers the files that topics share, such as the
+//! WAL. A *topic key* is in `<topic ID>/key`, and covers that topic's directory. The master key
+//! wraps both. `tailwater_shards::File` does the encryption, with the ciphers that the [`Keyring`]
+//! derives.
 
 mod key_file;
 mod keyring;

@@ -33,7 +33,8 @@ pub(crate) struct StoredKeys<'a> {
 }
 
 impl<'a> StoredKeys<'a> {
-    /// Unwraps every key, and modifies nothing. Returns `None`, without I/O, if the directory is not encrypted.
+    /// Unwraps every key, and modifies nothing. Returns `None`, without I/O, if the directory is
+    /// not encrypted.
     pub(crate) async fn load(
         config: &'a StorageConfig,
         root: &DataDirMeta,
@@ -79,8 +80,8 @@ impl<'a> StoredKeys<'a> {
             .filter_map(|key| key.damaged_copy.clone())
     }
 
-    /// Rewrites the keys that are damaged or wrapped by a previous master key, and returns their number. The caller must
-    /// store `root`.
+    /// Rewrites the keys that are damaged or wrapped by a previous master key, and returns their
+    /// number. The caller must store `root`.
     pub(crate) async fn rewrap(&self, root: &mut DataDirMeta) -> Result<usize, StorageError> {
         let mut rewritten = stream::iter(&self.topics)
             .map(|(topic, key)| self.rewrap_topic(*topic, key))
@@ -109,7 +110,8 @@ impl<'a> StoredKeys<'a> {
             return Ok(true);
         }
         if self.master.has_previous() {
-            // A killed rotation may have renamed the file without an fsync, and the previous key is about to be discarded.
+            // A killed rotation may have renamed the file without an fsync, and the previous key is
+            // about to be discarded.
             let synced = dir::sync(&file.directory).await;
             synced.map_err(StorageError::unsynced(&file.directory))?;
         }

@@ -21,8 +21,9 @@ use crate::wal::write_queue::{BatchStamp, LogSpan, Mark};
 impl Log {
     /// Appends a validated record batch, assigning its offsets and WAL order.
     ///
-    /// `batch` is retained until it is copied for its write, to the WAL or, if it is large, directly to its segment. Its
-    /// base offset and leader epoch are patched in that copy. `now_ms` is the append time in Unix milliseconds.
+    /// `batch` is retained until it is copied for its write, to the WAL or, if it is large,
+    /// directly to its segment. Its base offset and leader epoch are patched in that copy. `now_ms`
+    /// is the append time in Unix milliseconds.
     ///
     /// # Errors
     /// Fails if the disk is full, the log is dropped or offline, or the batch is larger than 1 GiB.
@@ -43,12 +44,12 @@ impl Log {
         self.append_stamped(batch, header, stamp, sync, now_ms)
     }
 
-    /// Appends a batch from another log unchanged. It may start above the log end offset, leaving a gap. Wait for it as
-    /// for any append, with [`Log::wait_written`] or [`Log::wait_durable`].
+    /// Appends a batch from another log unchanged. It may start above the log end offset, leaving a
+    /// gap. Wait for it as for any append, with [`Log::wait_written`] or [`Log::wait_durable`].
     ///
     /// # Errors
-    /// Fails like [`Log::append`], and with [`StorageError::OutOfOrderAppend`] if the batch starts below the log end offset or
-    /// its epoch is older than the last one.
+    /// Fails like [`Log::append`], and with [`StorageError::OutOfOrderAppend`] if the batch starts
+    /// below the log end offset or its epoch is older than the last one.
     ///
     /// # Panics
     /// Panics in the same cases as [`Log::append`].
@@ -82,11 +83,12 @@ impl Log {
         segments.set_stable_end(base, stable_end);
     }
 
-    /// Starts a leader epoch at the log end offset. Once the returned wait has completed, recovery restores the
-    /// epoch's start offset even if the epoch has no records.
+    /// Starts a leader epoch at the log end offset. Once the returned wait has completed, recovery
+    /// restores the epoch's start offset even if the epoch has no records.
     ///
     /// # Errors
-    /// Fails if the epoch is older than the last one, or if the log is dropped, offline or being truncated.
+    /// Fails if the epoch is older than the last one, or if the log is dropped, offline or being
+    /// truncated.
     pub fn begin_epoch(&self, epoch: i32) -> Result<WalWait, StorageError> {
         let shared = self.shared()?;
         let offset = self.inner.offsets.end();
@@ -106,7 +108,8 @@ impl Log {
         Ok(wait)
     }
 
-    /// Records that the remote leader has reached this epoch. The epoch's first batch will determine its start offset.
+    /// Records that the remote leader has reached this epoch. The epoch's first batch will
+    /// determine its start offset.
     pub fn observe_epoch(&self, epoch: i32) {
         self.inner.epochs.observe(epoch);
     }

@@ -39,8 +39,9 @@ pub(crate) struct UnflushedSegment {
 }
 
 impl Log {
-    /// Announces that batches of `bytes` in total are about to be appended in quick succession, as from a follower's
-    /// fetch. If that is a large amount, they bypass the WAL together even if each one is small.
+    /// Announces that batches of `bytes` in total are about to be appended in quick succession, as
+    /// from a follower's fetch. If that is a large amount, they bypass the WAL together even if
+    /// each one is small.
     pub fn expect_appends(&self, bytes: usize) {
         if let Ok(shared) = self.shared()
             && bytes >= shared.bypass.bytes_min
@@ -50,8 +51,8 @@ impl Log {
         }
     }
 
-    /// Returns whether appends of this log have not reached the WAL yet, so that later appends to other logs of the shard
-    /// can become durable before them.
+    /// Returns whether appends of this log have not reached the WAL yet, so that later appends to
+    /// other logs of the shard can become durable before them.
     #[must_use]
     #[inline]
     pub fn is_bypassing_wal(&self) -> bool {
@@ -66,7 +67,8 @@ impl Log {
     /// Returns the log's bypass queue, after creating it and starting its writer if necessary.
     fn open_bypass(&self, shared: &Rc<StorageShard>) -> &BypassQueue {
         let queue = self.inner.bypass.get_or_init(|| {
-            // A crash between creating a segment file and committing its first records leaves an orphan.
+            // A crash between creating a segment file and committing its first records leaves an
+            // orphan.
             self.inner.cleaner.expect_orphans();
             shared.ensure_cleaner_started();
             Rc::default()
@@ -75,8 +77,8 @@ impl Log {
         queue
     }
 
-    /// Returns whether a small batch should bypass the WAL together with its neighbours: bandwidth is scarce, and the
-    /// log's producers keep enough in flight to fill a round.
+    /// Returns whether a small batch should bypass the WAL together with its neighbours: bandwidth
+    /// is scarce, and the log's producers keep enough in flight to fill a round.
     #[inline]
     pub(super) fn is_part_of_run(&self, shared: &StorageShard, batch: &QueuedBatch) -> bool {
         let in_flight = || self.inner.flush.pending_bytes() + batch.body.len();
@@ -102,8 +104,8 @@ impl Log {
         }
     }
 
-    /// Queues a mark for the WAL, behind the records below `offset`. Returns its WAL batch, unless it has to wait in the
-    /// bypass queue.
+    /// Queues a mark for the WAL, behind the records below `offset`. Returns its WAL batch, unless
+    /// it has to wait in the bypass queue.
     pub(super) fn queue_mark(
         &self,
         shared: &StorageShard,
@@ -160,7 +162,8 @@ impl Log {
         wal_seq
     }
 
-    /// Returns a wait for the first `count` items of the bypass queue to reach the WAL, and then to be written or durable.
+    /// Returns a wait for the first `count` items of the bypass queue to reach the WAL, and then to
+    /// be written or durable.
     pub(super) fn wait_behind_bypass(
         &self,
         shared: &StorageShard,
@@ -191,8 +194,8 @@ impl Log {
         }
     }
 
-    /// Waits until the bypass queue's current items have reached the WAL. If the log accepts no more appends, the bypass
-    /// then writes to none of its files again.
+    /// Waits until the bypass queue's current items have reached the WAL. If the log accepts no
+    /// more appends, the bypass then writes to none of its files again.
     ///
     /// # Errors
     /// Fails if the items were discarded instead.
@@ -203,7 +206,8 @@ impl Log {
         }
     }
 
-    /// Returns the name and the durable length of the segment at `base`, which has queued or unflushed appends.
+    /// Returns the name and the durable length of the segment at `base`, which has queued or
+    /// unflushed appends.
     pub(crate) fn unflushed_segment(&self, base: i64) -> UnflushedSegment {
         let segments = self.inner.segments.borrow();
         let found = segments.by_base(base);
@@ -221,7 +225,8 @@ impl Log {
         self.mark_changed();
     }
 
-    /// Reads the body of an external extent's entry from the WAL. Returns `None` if the extent has moved meanwhile.
+    /// Reads the body of an external extent's entry from the WAL. Returns `None` if the extent has
+    /// moved meanwhile.
     pub(crate) async fn read_external_body(
         &self,
         extent: &WalExtent,
@@ -244,8 +249,8 @@ impl Log {
         decoded.ok_or_else(|| self.corrupt_extent(extent, "external WAL entry is corrupt"))
     }
 
-    /// Reads an external extent from `position` to its end, which must all be in its last block. Returns `None` if the
-    /// extent has moved meanwhile.
+    /// Reads an external extent from `position` to its end, which must all be in its last block.
+    /// Returns `None` if the extent has moved meanwhile.
     pub(crate) async fn read_last_block(
         &self,
         extent: &WalExtent,
@@ -273,8 +278,8 @@ impl Log {
         Ok(Some(body.slice_ref(bytes)))
     }
 
-    /// Reads and validates an external extent: its whole blocks from the segment file, and the rest from the WAL. Returns
-    /// `None` if the extent has moved meanwhile.
+    /// Reads and validates an external extent: its whole blocks from the segment file, and the rest
+    /// from the WAL. Returns `None` if the extent has moved meanwhile.
     pub(super) async fn read_external(
         &self,
         shared: &StorageShard,
@@ -334,8 +339,8 @@ impl Log {
 }
 
 impl LogInner {
-    /// Returns whether the log's newest records bypassed the WAL while an earlier segment is still incomplete. Such a log
-    /// has too little in the WAL to be flushed for its size.
+    /// Returns whether the log's newest records bypassed the WAL while an earlier segment is still
+    /// incomplete. Such a log has too little in the WAL to be flushed for its size.
     pub(super) fn has_bypassed_closed_segment(&self) -> bool {
         let tail = self.tail.borrow();
         let last = tail

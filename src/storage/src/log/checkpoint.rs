@@ -21,13 +21,13 @@ pub(crate) struct SegmentMetadata {
     pub(crate) base: i64,
     /// Durable bytes in the segment file. Equals `len` for a complete segment.
     pub(crate) durable_len: u64,
-    /// Bytes appended to the segment so far. For an open segment, the WAL may hold further batches that were appended
-    /// after the checkpoint.
+    /// Bytes appended to the segment so far. For an open segment, the WAL may hold further batches
+    /// that were appended after the checkpoint.
     pub(crate) len: u64,
     pub(crate) max_timestamp: i64,
     pub(crate) created_ms: i64,
-    /// Time of the last append, stored only if no record has a timestamp. Always `None` in checkpoints from early
-    /// versions.
+    /// Time of the last append, stored only if no record has a timestamp. Always `None` in
+    /// checkpoints from early versions.
     pub(crate) modified_ms: Option<i64>,
     pub(crate) closed: bool,
     /// Number of times the segment was compacted.
@@ -54,8 +54,8 @@ impl SegmentMetadata {
         })
     }
 
-    /// Uses `now_ms` as the append time of a segment that has neither record timestamps nor a stored append time.
-    /// Retention may then delete the segment late, but never early.
+    /// Uses `now_ms` as the append time of a segment that has neither record timestamps nor a
+    /// stored append time. Retention may then delete the segment late, but never early.
     pub(crate) fn set_default_append_time(&mut self, now_ms: i64) {
         if self.max_timestamp < 0 {
             self.modified_ms = self.modified_ms.or(Some(now_ms));
@@ -107,11 +107,12 @@ impl SegmentMetadata {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LogCheckpoint {
     pub(crate) tp: TopicPartition,
-    /// Whether the log was deleted. If so, the entry is a tombstone, and only `timeline` has a meaning.
+    /// Whether the log was deleted. If so, the entry is a tombstone, and only `timeline` has a
+    /// meaning.
     pub(crate) dropped: bool,
     pub(crate) log_start: i64,
-    /// All data below this offset is in segment files. WAL replay starts with the extent (run of record batches) that
-    /// contains this offset.
+    /// All data below this offset is in segment files. WAL replay starts with the extent (run of
+    /// record batches) that contains this offset.
     pub(crate) tail_offset: i64,
     /// The log end offset. All data below it was durable before the checkpoint was written.
     pub(crate) end: i64,
@@ -131,7 +132,8 @@ pub(crate) struct LogCheckpoint {
     /// End of the last offset gap created by a follower append.
     pub(crate) gaps_upto: i64,
     pub(crate) timeline: Timeline,
-    /// Earlier timelines whose WAL entries still belong to the log, each with the offset at which it was truncated.
+    /// Earlier timelines whose WAL entries still belong to the log, each with the offset at which
+    /// it was truncated.
     pub(crate) earlier_timelines: Vec<(Timeline, i64)>,
     pub(crate) remote: Option<RemoteCheckpoint>,
 }
@@ -140,12 +142,14 @@ pub(crate) struct LogCheckpoint {
 const DROPPED: u8 = 1;
 /// Flag: the log was compacted, so the entry includes `cleaned_upto` and each segment's version.
 const CLEANED: u8 = 2;
-/// Flag: some segment has no record timestamps, so each segment's last append time follows (-1 if not stored).
+/// Flag: some segment has no record timestamps, so each segment's last append time follows (-1 if
+/// not stored).
 const NO_TIMESTAMPS: u8 = 4;
-/// Flag: the entry includes the aborted transactions, and each producer batch's role in its transaction.
+/// Flag: the entry includes the aborted transactions, and each producer batch's role in its
+/// transaction.
 const TRANSACTIONS: u8 = 8;
-/// Flag: the log is or was a follower, so the entry ends with extra fields: the timelines (truncation counts), the end
-/// of the last offset gap, and each segment's stable offset.
+/// Flag: the log is or was a follower, so the entry ends with extra fields: the timelines
+/// (truncation counts), the end of the last offset gap, and each segment's stable offset.
 const FOLLOWER: u8 = 16;
 /// Flag: the high watermark follows the follower's fields.
 const HIGH_WATERMARK: u8 = 32;
@@ -163,8 +167,8 @@ const ABORTED_TRANSACTION_BYTES: usize = 24;
 const ABORTED_FILE_BYTES: usize = 16;
 
 impl LogCheckpoint {
-    /// Creates a tombstone. WAL entries from `timeline` on belong to a new log of the partition. With
-    /// [`Timeline::FIRST`], the partition never returns.
+    /// Creates a tombstone. WAL entries from `timeline` on belong to a new log of the partition.
+    /// With [`Timeline::FIRST`], the partition never returns.
     pub(crate) fn dropped(tp: TopicPartition, timeline: Timeline) -> Self {
         Self {
             tp,
@@ -412,9 +416,9 @@ impl LogCheckpoint {
         Ok(record)
     }
 
-    /// Makes a corrupt log's entry self-consistent. After corruption, the end offset may be below the start offset or
-    /// below later segments. The entry only preserves the reason why the log is offline, but an inconsistent entry
-    /// would make the whole checkpoint fail to decode.
+    /// Makes a corrupt log's entry self-consistent. After corruption, the end offset may be below
+    /// the start offset or below later segments. The entry only preserves the reason why the log is
+    /// offline, but an inconsistent entry would make the whole checkpoint fail to decode.
     pub(super) fn normalized(mut self) -> Self {
         // Raise the end offset until it covers all other offsets.
         self.log_start = self.log_start.max(0);
@@ -440,8 +444,8 @@ impl LogCheckpoint {
         self
     }
 
-    /// Returns whether the entry describes a possible log state. An impossible entry cannot have been written by the
-    /// broker, even if its checksum matches.
+    /// Returns whether the entry describes a possible log state. An impossible entry cannot have
+    /// been written by the broker, even if its checksum matches.
     fn is_consistent(&self) -> bool {
         let is_in_log = |offset: i64| (0..=self.end).contains(&offset);
         let has_valid_offsets = is_in_log(self.log_start)

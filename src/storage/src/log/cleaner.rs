@@ -1,7 +1,8 @@
-//! The cleaner's state for one log, and the selection of segments for compaction. This module does no I/O.
+//! The cleaner's state for one log, and the selection of segments for compaction. This module does
+//! no I/O.
 //!
-//! Only closed, fully flushed segments other than the last are eligible, so compaction never touches the active segment
-//! or data that depends on the WAL.
+//! Only closed, fully flushed segments other than the last are eligible, so compaction never
+//! touches the active segment or data that depends on the WAL.
 
 use std::cell::Cell;
 
@@ -47,15 +48,15 @@ impl CleanSource {
     }
 }
 
-/// The progress of compaction and retention in one log. Checkpoints persist `cleaned_upto` and `has_gaps`; the other
-/// fields last for one broker run.
+/// The progress of compaction and retention in one log. Checkpoints persist `cleaned_upto` and
+/// `has_gaps`; the other fields last for one broker run.
 ///
 /// Invariant: compaction has only processed durable records.
 pub(super) struct CleanerState {
     cleaned_upto: Cell<i64>,
     has_gaps: Cell<bool>,
-    /// Whether compaction or the WAL bypass is known to have been used, in this broker run or an earlier one. If so, it may
-    /// have left orphan files.
+    /// Whether compaction or the WAL bypass is known to have been used, in this broker run or an
+    /// earlier one. If so, it may have left orphan files.
     may_have_orphans: Cell<bool>,
     /// Whether the sweep for orphan files has run.
     swept: Cell<bool>,
@@ -63,7 +64,8 @@ pub(super) struct CleanerState {
     uncleanable: Cell<bool>,
     /// The number of guards that keep compaction passes from starting.
     pub(super) pauses: Cell<u32>,
-    /// Base offset of the last segment for which a warning was logged that a future timestamp blocks retention.
+    /// Base offset of the last segment for which a warning was logged that a future timestamp
+    /// blocks retention.
     future_warning_segment: Cell<i64>,
 }
 
@@ -85,7 +87,8 @@ impl CleanerState {
         self.cleaned_upto.get()
     }
 
-    /// Returns whether compaction has removed records. Only then may offsets be missing at the end of a segment.
+    /// Returns whether compaction has removed records. Only then may offsets be missing at the end
+    /// of a segment.
     pub(super) fn has_gaps(&self) -> bool {
         self.has_gaps.get()
     }
@@ -99,7 +102,8 @@ impl CleanerState {
         self.cleaned_upto().max(offsets.start())
     }
 
-    /// Returns the offset below which compaction, including an interrupted one, may have removed records.
+    /// Returns the offset below which compaction, including an interrupted one, may have removed
+    /// records.
     pub(super) fn cleaned_end(&self, segments: &SegmentList, log_end: i64) -> i64 {
         let cleaned = segments
             .with_ends(log_end)
@@ -127,20 +131,23 @@ impl CleanerState {
         self.uncleanable.set(true);
     }
 
-    /// Records that the configuration `previous` was replaced, so that a sweep still runs if it enabled compaction.
+    /// Records that the configuration `previous` was replaced, so that a sweep still runs if it
+    /// enabled compaction.
     pub(super) fn config_replaced(&self, previous: &LogConfig) {
         let compacted = self.has_gaps() || previous.compact.is_some();
         self.may_have_orphans.update(|before| before || compacted);
     }
 
-    /// Returns whether a compaction, truncation or large append may have left orphan files that no sweep has removed yet.
+    /// Returns whether a compaction, truncation or large append may have left orphan files that no
+    /// sweep has removed yet.
     pub(super) fn needs_sweep(&self, config: &LogConfig, timeline: Timeline) -> bool {
         (config.compact.is_some() || self.may_have_orphans.get() || timeline > Timeline::FIRST)
             && !self.swept.get()
             && !self.is_uncleanable()
     }
 
-    /// Requests a sweep, because an earlier process may have left a segment file whose records were never committed.
+    /// Requests a sweep, because an earlier process may have left a segment file whose records were
+    /// never committed.
     pub(super) fn expect_orphans(&self) {
         self.may_have_orphans.set(true);
     }
@@ -150,14 +157,14 @@ impl CleanerState {
         !self.swept.replace(true)
     }
 
-    /// Records a warning that a future timestamp blocks retention of the segment at `base`. Returns `false` if the
-    /// previous warning was for the same segment.
+    /// Records a warning that a future timestamp blocks retention of the segment at `base`. Returns
+    /// `false` if the previous warning was for the same segment.
     pub(super) fn take_future_warning(&self, base: i64) -> bool {
         self.future_warning_segment.replace(base) != base
     }
 
-    /// Computes the dirty ratio of the segments below `cleanable_end` like Kafka's `LogCleanerManager`. Returns `None`
-    /// if there is nothing to compact.
+    /// Computes the dirty ratio of the segments below `cleanable_end` like Kafka's
+    /// `LogCleanerManager`. Returns `None` if there is nothing to compact.
     pub(super) fn dirty_stats(
         &self,
         segments: &SegmentList,
@@ -195,7 +202,8 @@ impl CleanerState {
         })
     }
 
-    /// Returns the segments below `cleanable_end` that may be compacted now, starting with the log's first segment.
+    /// Returns the segments below `cleanable_end` that may be compacted now, starting with the
+    /// log's first segment.
     pub(super) fn sources(
         &self,
         segments: &SegmentList,

@@ -83,8 +83,8 @@ struct SegmentWindow<'a> {
     timeline: Timeline,
     /// The segment's index, once loaded. For a compacted segment it provides the chunk checksums.
     index: Option<Rc<MemIndex>>,
-    /// Consecutive chunks, from chunk `first_held` on. They are held so that the bytes that are returned are the ones
-    /// that were validated, whatever the cache evicts meanwhile.
+    /// Consecutive chunks, from chunk `first_held` on. They are held so that the bytes that are
+    /// returned are the ones that were validated, whatever the cache evicts meanwhile.
     held: VecDeque<Bytes>,
     first_held: u64,
     /// Whether a chunk was not in the cache.
@@ -236,7 +236,8 @@ impl<'a> SegmentWindow<'a> {
         }
     }
 
-    /// Returns the held chunks that contain the file positions `range`, each with its part of the range.
+    /// Returns the held chunks that contain the file positions `range`, each with its part of the
+    /// range.
     fn parts(&self, range: Range<u64>) -> impl Iterator<Item = (&Bytes, Range<usize>)> {
         (range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES)).map(move |n| {
             let chunk = &self.held[(n - self.first_held) as usize];
@@ -245,8 +246,8 @@ impl<'a> SegmentWindow<'a> {
         })
     }
 
-    /// Reads and validates the batch header at `cursor`. The batch must end within the limit and start at the cursor's
-    /// offset, or above it where offset gaps are possible.
+    /// Reads and validates the batch header at `cursor`. The batch must end within the limit and
+    /// start at the cursor's offset, or above it where offset gaps are possible.
     async fn header(&mut self, cursor: Cursor) -> Result<BatchHeader, ReadError> {
         let Cursor {
             position, offset, ..
@@ -277,8 +278,9 @@ impl<'a> SegmentWindow<'a> {
             return Err(self.corrupted(position, "record batch has an unexpected base offset"));
         }
 
-        // The CRC does not cover the leader epoch, so compare it with the log's epoch history. Look the epoch up by the
-        // batch's last offset, because the log start offset may be inside the batch.
+        // The CRC does not cover the leader epoch, so compare it with the log's epoch history. Look
+        // the epoch up by the batch's last offset, because the log start offset may be inside the
+        // batch.
         let epoch = self.log.epoch_at(header.last_offset());
         if epoch.is_some_and(|epoch| epoch != header.partition_leader_epoch) {
             return Err(self.corrupted(
@@ -384,7 +386,8 @@ impl<'a> SegmentWindow<'a> {
         Ok(cursor)
     }
 
-    /// Loads the chunk checksums if the segment has any. This or [`Self::find`] must precede reading a chunk.
+    /// Loads the chunk checksums if the segment has any. This or [`Self::find`] must precede
+    /// reading a chunk.
     async fn load_checksums(&mut self) -> Result<(), ReadError> {
         if self.source.name.version > 0 {
             self.find(|_| None).await?;
@@ -484,7 +487,8 @@ pub(super) async fn locate(log: &Log, source: &SegmentSource, offset: i64) -> Op
     window.seek(offset).await.ok()
 }
 
-/// Loads chunks into the read cache concurrently. Ignores errors: the read that needs a chunk will hit them again.
+/// Loads chunks into the read cache concurrently. Ignores errors: the read that needs a chunk will
+/// hit them again.
 pub(super) async fn load_chunks(
     log: &Log,
     source: &SegmentSource,
@@ -617,7 +621,8 @@ pub(super) async fn truncation_point(
     Ok(point_at(cursor))
 }
 
-/// Returns the offset of a batch in the segment such that all earlier batches are older than `timestamp`.
+/// Returns the offset of a batch in the segment such that all earlier batches are older than
+/// `timestamp`.
 pub(super) async fn offset_before_timestamp(
     log: &Log,
     base: i64,
@@ -638,7 +643,8 @@ pub(super) async fn offset_before_timestamp(
     };
 
     if source.complete_len.is_none() {
-        // The segment is not complete yet. Use its in-memory index if that covers the start of the segment.
+        // The segment is not complete yet. Use its in-memory index if that covers the start of the
+        // segment.
         let segments = log.inner.segments.borrow();
         let Some(index) = segments
             .by_base(base)

@@ -4,8 +4,8 @@ use std::cell::{Cell, RefCell};
 
 /// A log's current leader epoch and its epoch history.
 ///
-/// Invariant: the current epoch is not older than any epoch in the history. It is newer if a follower knows of an epoch
-/// for which it has no records yet.
+/// Invariant: the current epoch is not older than any epoch in the history. It is newer if a
+/// follower knows of an epoch for which it has no records yet.
 pub(super) struct LeaderEpochs {
     current: Cell<i32>,
     history: RefCell<Epochs>,
@@ -40,7 +40,8 @@ impl LeaderEpochs {
         self.history.borrow().at(offset)
     }
 
-    /// Works like [`Epochs::end_of`], but also covers the epochs between the history and the current epoch.
+    /// Works like [`Epochs::end_of`], but also covers the epochs between the history and the
+    /// current epoch.
     pub(super) fn end_of(&self, epoch: i32, end: i64) -> Option<(i32, i64)> {
         let history = self.history.borrow();
         if let Some(found) = history.end_of(epoch, end) {
@@ -52,7 +53,8 @@ impl LeaderEpochs {
         None
     }
 
-    /// Makes `epoch` the current epoch, starting at offset `start`. It must not be older than [`Self::latest`].
+    /// Makes `epoch` the current epoch, starting at offset `start`. It must not be older than
+    /// [`Self::latest`].
     pub(super) fn begin(&self, epoch: i32, start: i64) {
         self.current.set(epoch);
         self.history.borrow_mut().begin(epoch, start);
@@ -166,8 +168,9 @@ impl Epochs {
             .map(|(epoch, _)| *epoch)
     }
 
-    /// Implements OffsetForLeaderEpoch: returns the largest epoch not above `epoch` and the start offset of the next
-    /// epoch, or `end` for the latest epoch. Returns `None` if `epoch` is newer than all known epochs.
+    /// Implements OffsetForLeaderEpoch: returns the largest epoch not above `epoch` and the start
+    /// offset of the next epoch, or `end` for the latest epoch. Returns `None` if `epoch` is newer
+    /// than all known epochs.
     pub(crate) fn end_of(&self, epoch: i32, end: i64) -> Option<(i32, i64)> {
         if epoch < 0 {
             return None;
@@ -187,8 +190,8 @@ impl Epochs {
         }
     }
 
-    /// Removes the epochs that end at or before `log_start`, and moves the start of the epoch that contains it up to
-    /// `log_start`.
+    /// Removes the epochs that end at or before `log_start`, and moves the start of the epoch that
+    /// contains it up to `log_start`.
     pub(crate) fn trim_start(&mut self, log_start: i64) {
         let after = self
             .entries

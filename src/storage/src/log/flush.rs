@@ -1,4 +1,5 @@
-//! Tracks a log's data from the append to the WAL fsync, and from there to the segment flush. This module does no I/O.
+//! Tracks a log's data from the append to the WAL fsync, and from there to the segment flush. This
+//! module does no I/O.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -15,7 +16,8 @@ pub(crate) struct FlushRange {
     pub(crate) name: SegmentName,
     pub(crate) from: u64,
     pub(crate) upto: u64,
-    /// Whether `upto` is the end of a closed segment, so that the file is truncated to its exact length.
+    /// Whether `upto` is the end of a closed segment, so that the file is truncated to its exact
+    /// length.
     pub(crate) completes: bool,
     /// Base offset of the next segment. Meaningful only if `completes` is set.
     pub(crate) end: i64,
@@ -36,9 +38,12 @@ struct PendingAppends {
     bytes: usize,
 }
 
-/// A log's backlog: the appends that wait for a WAL fsync, and the durable bytes that wait for a segment flush.
+/// A log's backlog: the appends that wait for a WAL fsync, and the durable bytes that wait for a
+/// segment flush.
 ///
-/// Invariant: the pending appends cover exactly the offsets from the durable offset to the start of the bypass queue, or to the log end offset if that queue is empty. Both their end offsets and their WAL sequence numbers are strictly increasing.
+/// Invariant: the pending appends cover exactly the offsets from the durable offset to the start of
+/// the bypass queue, or to the log end offset if that queue is empty. Both their end offsets and
+/// their WAL sequence numbers are strictly increasing.
 pub(super) struct FlushState {
     /// The appends that are not yet durable, one item per WAL batch.
     pending: RefCell<VecDeque<PendingAppends>>,
@@ -78,8 +83,8 @@ impl FlushState {
         pending.get(index).map(|appends| appends.wal_seq)
     }
 
-    /// Counts a write-cached append of `len` bytes. Returns how long it may wait for an fsync: `flush.ms`, or zero once
-    /// `flush.bytes` is reached.
+    /// Counts a write-cached append of `len` bytes. Returns how long it may wait for an fsync:
+    /// `flush.ms`, or zero once `flush.bytes` is reached.
     #[inline]
     pub(super) fn add_cached(&self, len: u64, config: &LogConfig) -> Duration {
         let unsynced = self.cached_bytes.get() + len;
@@ -117,7 +122,8 @@ impl FlushState {
         }
     }
 
-    /// Records that the WAL is durable up to the batch `wal_seq`, which made `bytes` of the log's data durable.
+    /// Records that the WAL is durable up to the batch `wal_seq`, which made `bytes` of the log's
+    /// data durable.
     #[inline]
     pub(super) fn mark_durable(&self, wal_seq: WalSeq, bytes: u64) {
         self.cached_bytes.set(0);
@@ -139,7 +145,8 @@ impl FlushState {
             .update(|before| before.saturating_sub(bytes));
     }
 
-    /// Asserts the invariant, given the log's durable offset and the end of its appends that have reached the WAL.
+    /// Asserts the invariant, given the log's durable offset and the end of its appends that have
+    /// reached the WAL.
     pub(super) fn check_invariants(&self, durable: i64, in_wal: i64) {
         let pending = self.pending.borrow();
         assert!(

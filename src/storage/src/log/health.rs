@@ -12,7 +12,8 @@ use crate::error::{Corrupt, ReadError, StorageError};
 /// | truncating | allowed | rejected | when the truncation completes or fails |
 /// | offline | rejected | rejected | never; checkpoints persist it |
 ///
-/// The conditions are independent, so every combination is valid. The first one in the table determines the error.
+/// The conditions are independent, so every combination is valid. The first one in the table
+/// determines the error.
 pub(super) struct Health {
     dropped: Cell<bool>,
     truncating: Cell<bool>,

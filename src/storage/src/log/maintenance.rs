@@ -1,8 +1,9 @@
-//! The operations that background tasks perform on a log: segment flush, relocation, retention, compaction and
-//! checkpoints.
+//! The operations that background tasks perform on a log: segment flush, relocation, retention,
+//! compaction and checkpoints.
 //!
-//! This module deletes no files. [`Log::trim`] returns only segments below the durable local log start offset, which may be
-//! deleted at once. The files returned by [`Log::replace`] may be deleted once a checkpoint without them is durable.
+//! This module deletes no files. [`Log::trim`] returns only segments below the durable local log
+//! start offset, which may be deleted at once. The files returned by [`Log::replace`] may be
+//! deleted once a checkpoint without them is durable.
 
 use std::collections::BTreeMap;
 
@@ -43,8 +44,8 @@ impl Log {
             || self.inner.has_bypassed_closed_segment()
     }
 
-    /// Returns the next range to flush from the oldest incompletely flushed segment, if there is at least one whole
-    /// block or the segment is closed.
+    /// Returns the next range to flush from the oldest incompletely flushed segment, if there is at
+    /// least one whole block or the segment is closed.
     pub(crate) fn next_flush(&self) -> Option<FlushRange> {
         let inner = &self.inner;
         if !inner.health.is_available() {
@@ -62,8 +63,8 @@ impl Log {
         let upto = if completes {
             durable_bytes
         } else if self.is_replicated() {
-            // Leave at least one byte for the flush that completes the segment, because that flush must replace any index
-            // file from before a truncation.
+            // Leave at least one byte for the flush that completes the segment, because that flush
+            // must replace any index file from before a truncation.
             (durable_bytes - 1) / BLOCK * BLOCK
         } else {
             durable_bytes - durable_bytes % BLOCK
@@ -84,9 +85,9 @@ impl Log {
         })
     }
 
-    /// Returns whether segments must not be completed yet, because their aborted transactions are unknown until the
-    /// recovered producer state has been replayed. A cluster node does not wait: it may not open the log for a long time,
-    /// and the WAL files must be freed meanwhile.
+    /// Returns whether segments must not be completed yet, because their aborted transactions are
+    /// unknown until the recovered producer state has been replayed. A cluster node does not wait:
+    /// it may not open the log for a long time, and the WAL files must be freed meanwhile.
     fn awaits_replay(&self) -> bool {
         self.inner.observer.needs_replay() && !self.is_replicated()
     }
@@ -139,8 +140,8 @@ impl Log {
         self.inner.tail.borrow().has_unflushed_in(is_old)
     }
 
-    /// Returns the durable, unflushed extents in WAL files that match `is_old`, grouped for relocation in pieces of
-    /// about `bytes_max`.
+    /// Returns the durable, unflushed extents in WAL files that match `is_old`, grouped for
+    /// relocation in pieces of about `bytes_max`.
     pub(crate) fn extents_only_in(
         &self,
         is_old: impl Fn(&WalFile) -> bool,
@@ -150,8 +151,8 @@ impl Log {
         tail.relocation_groups(is_old, self.inner.offsets.durable(), bytes_max)
     }
 
-    /// Returns whether the oldest unflushed data belongs to a closed segment, which can be flushed completely instead
-    /// of relocated.
+    /// Returns whether the oldest unflushed data belongs to a closed segment, which can be flushed
+    /// completely instead of relocated.
     pub(crate) fn has_unflushed_closed_segment(&self) -> bool {
         let first = self.inner.tail.borrow().first_unflushed_segment();
         let segments = self.inner.segments.borrow();
@@ -168,7 +169,8 @@ impl Log {
     }
 }
 
-/// Retention. The new log start offset first becomes durable in the WAL; only then are segments removed.
+/// Retention. The new log start offset first becomes durable in the WAL; only then are segments
+/// removed.
 impl Log {
     /// See [`retention::retained_from`].
     pub(crate) fn retained_from(&self, now_ms: i64) -> i64 {
@@ -199,8 +201,8 @@ impl Log {
         self.inner.observer.get()?.high_watermark()
     }
 
-    /// Returns the first segment's newest timestamp if that timestamp is in the future and is the only reason why
-    /// `retention.ms` does not delete the segment. Reports each segment only once.
+    /// Returns the first segment's newest timestamp if that timestamp is in the future and is the
+    /// only reason why `retention.ms` does not delete the segment. Reports each segment only once.
     pub(crate) fn future_timestamp_blocking_retention(&self, now_ms: i64) -> Option<i64> {
         let inner = &self.inner;
         let segments = inner.segments.borrow();
@@ -213,8 +215,8 @@ impl Log {
         None
     }
 
-    /// Removes the segments that are entirely below the durable local log start offset and have no writes in flight. Returns
-    /// their names so that the caller can delete the files.
+    /// Removes the segments that are entirely below the durable local log start offset and have no
+    /// writes in flight. Returns their names so that the caller can delete the files.
     pub(crate) fn trim(&self) -> Vec<SegmentName> {
         let inner = &self.inner;
         let offsets = &inner.offsets;
@@ -272,7 +274,8 @@ impl Log {
         self.inner.cleaner.first_dirty(&self.inner.offsets)
     }
 
-    /// Returns the offset below which compaction, including an interrupted one, may have removed records.
+    /// Returns the offset below which compaction, including an interrupted one, may have removed
+    /// records.
     pub fn cleaned_end(&self) -> i64 {
         let inner = &self.inner;
         inner
@@ -314,8 +317,8 @@ impl Log {
         self.inner.cleaner.mark_uncleanable();
     }
 
-    /// Returns whether the log still needs a sweep for orphan files left by a compaction or truncation. This also
-    /// applies if compaction has since been disabled.
+    /// Returns whether the log still needs a sweep for orphan files left by a compaction or
+    /// truncation. This also applies if compaction has since been disabled.
     pub(crate) fn wants_sweep(&self) -> bool {
         let inner = &self.inner;
         inner
@@ -371,8 +374,9 @@ impl Log {
             .sources(&segments, offsets, end, &compaction, now_ms)
     }
 
-    /// Replaces `sources` with `new`, their compacted version, whose file must be durable. With `None`, only removes
-    /// them. Returns the obsolete files, or `None` if the log changed concurrently and nothing was replaced.
+    /// Replaces `sources` with `new`, their compacted version, whose file must be durable. With
+    /// `None`, only removes them. Returns the obsolete files, or `None` if the log changed
+    /// concurrently and nothing was replaced.
     pub(crate) fn replace(
         &self,
         sources: &[CleanSource],
@@ -385,7 +389,8 @@ impl Log {
         let names = sources.iter().map(|source| source.name);
         let (replaced, obsolete) = inner.segments.borrow_mut().replace(names, new)?;
 
-        // Drop the cached batches of the replaced segments, because their byte positions differ in the new segment.
+        // Drop the cached batches of the replaced segments, because their byte positions differ in
+        // the new segment.
         let unflushed = inner.tail.borrow_mut().drop_below(replaced.end);
         if !mutant::is(Mutant::ActiveSegmentCleaned) {
             assert_eq!(unflushed, 0, "only fully flushed segments are compacted");
@@ -408,8 +413,8 @@ impl Log {
         self.inner.changed.set(false);
     }
 
-    /// Returns the log's current checkpoint entry. All appended data must be durable before the entry is written,
-    /// because the entry holds the producer state as of the log end offset.
+    /// Returns the log's current checkpoint entry. All appended data must be durable before the
+    /// entry is written, because the entry holds the producer state as of the log end offset.
     pub(crate) fn checkpoint_entry(&self) -> LogCheckpoint {
         let inner = &self.inner;
         if let Some(high_watermark) = self.high_watermark() {
@@ -422,7 +427,8 @@ impl Log {
 
         let segments = inner.segments.borrow();
         let offsets = &inner.offsets;
-        // The unflushed tail starts with the first unflushed extent. If every extent is flushed, it starts at the durable offset: data above that offset is not in a WAL batch yet.
+        // The unflushed tail starts with the first unflushed extent. If every extent is flushed, it
+        // starts at the durable offset: data above that offset is not in a WAL batch yet.
         let mut first_unflushed = inner
             .tail
             .borrow()

@@ -1,10 +1,11 @@
 //! The log of one partition: its segments, tail, leader epochs and offsets.
 //!
-//! A log tracks the order and location of its partition's batches. The high watermark does not limit reads; callers pass
-//! the upper bound of each. Appends and offset updates are synchronous, and reads await only when the data is no
-//! longer in memory.
+//! A log tracks the order and location of its partition's batches. The high watermark does not
+//! limit reads; callers pass the upper bound of each. Appends and offset updates are synchronous,
+//! and reads await only when the data is no longer in memory.
 //!
-//! The state is divided among types that each maintain their own invariants and do not know [`Log`]:
+//! The state is divided among types that each maintain their own invariants and do not know
+//! [`Log`]:
 //!
 //! | type | state |
 //! |---|---|
@@ -20,11 +21,12 @@
 //! | [`Health`] | whether the log is dropped, being truncated or offline |
 //! | [`ObserverSlot`] | the partition's callbacks, or the recovered producer state |
 //!
-//! [`Log`] coordinates them, in one module per activity: `append`, `bypass`, `listener` (WAL completions), `wait`,
-//! `read`, `read_ahead`, `scan`, `scrub`, `timestamps`, `truncate`, `shorten`, `remote` and `maintenance`.
+//! [`Log`] coordinates them, in one module per activity: `append`, `bypass`, `listener` (WAL
+//! completions), `wait`, `read`, `read_ahead`, `scan`, `scrub`, `timestamps`, `truncate`,
+//! `shorten`, `remote` and `maintenance`.
 //!
-//! Invariant: every byte from the start of the first segment to the log end offset is in the durable part of a segment
-//! file, in the tail, or queued for a WAL batch or the bypass.
+//! Invariant: every byte from the start of the first segment to the log end offset is in the
+//! durable part of a segment file, in the tail, or queued for a WAL batch or the bypass.
 
 mod append;
 mod bypass;
@@ -126,13 +128,14 @@ struct LogInner {
     entry_in_plan: Cell<usize>,
     /// Whether the log is in the list of logs changed since the last checkpoint.
     changed: Cell<bool>,
-    /// Whether the log has an observer and is replicated, so that followers may read records before they are written.
+    /// Whether the log has an observer and is replicated, so that followers may read records before
+    /// they are written.
     is_replica: Cell<bool>,
 }
 
 impl LogInner {
-    /// Returns the end of the records that can be read. For a replica, these include the WAL batches that are built but
-    /// not yet written, which stay in memory until they are.
+    /// Returns the end of the records that can be read. For a replica, these include the WAL
+    /// batches that are built but not yet written, which stay in memory until they are.
     #[inline]
     fn readable(&self) -> i64 {
         let written = self.offsets.written();
@@ -175,8 +178,8 @@ impl LogInner {
 }
 
 impl Log {
-    /// Creates a log from its recovered state, whose unflushed batches are in `old`, the WAL files of previous
-    /// broker runs. `config` applies until the log is opened.
+    /// Creates a log from its recovered state, whose unflushed batches are in `old`, the WAL files
+    /// of previous broker runs. `config` applies until the log is opened.
     pub(crate) fn new(
         tp: TopicPartition,
         shared: Weak<StorageShard>,
@@ -298,13 +301,15 @@ impl Log {
         self.inner.readable()
     }
 
-    /// Returns whether the log belongs to a cluster node, whose logs are routinely truncated after elections.
+    /// Returns whether the log belongs to a cluster node, whose logs are routinely truncated after
+    /// elections.
     #[must_use]
     pub fn is_replicated(&self) -> bool {
         self.shared().is_ok_and(|shared| shared.is_cluster_node())
     }
 
-    /// Returns the high watermark from the last checkpoint, clamped to the log's offsets. It may be stale.
+    /// Returns the high watermark from the last checkpoint, clamped to the log's offsets. It may be
+    /// stale.
     #[must_use]
     pub fn recovered_high_watermark(&self) -> i64 {
         self.inner
@@ -319,8 +324,8 @@ impl Log {
         self.inner.offsets.start()
     }
 
-    /// Returns the WAL sequence number of the append that contains `offset`, or `None` if the offset is already durable
-    /// or not yet appended.
+    /// Returns the WAL sequence number of the append that contains `offset`, or `None` if the
+    /// offset is already durable or not yet appended.
     fn wal_seq_of(&self, offset: i64) -> Option<WalSeq> {
         if offset < self.inner.offsets.durable() {
             return None;
@@ -328,8 +333,8 @@ impl Log {
         self.inner.flush.wal_seq_of(offset)
     }
 
-    /// Returns the WAL sequence number to wait for until the log start offset has durably advanced to `offset`, or
-    /// `None` if it already has.
+    /// Returns the WAL sequence number to wait for until the log start offset has durably advanced
+    /// to `offset`, or `None` if it already has.
     ///
     /// # Panics
     /// Panics if the log's [`Storage`](crate::Storage) has been dropped.
@@ -396,8 +401,8 @@ impl Log {
         self.inner.epochs.at(offset)
     }
 
-    /// Implements OffsetForLeaderEpoch: returns the largest epoch not above `epoch` and its end offset, which is `upto`
-    /// for the latest epoch. Returns `None` if the result is undefined.
+    /// Implements OffsetForLeaderEpoch: returns the largest epoch not above `epoch` and its end
+    /// offset, which is `upto` for the latest epoch. Returns `None` if the result is undefined.
     #[must_use]
     pub fn epoch_end(&self, epoch: i32, upto: i64) -> Option<(i32, i64)> {
         self.inner.epochs.end_of(epoch, upto)
@@ -434,11 +439,12 @@ impl Log {
     }
 
     /// Advances the log start offset. Reads see the change immediately, but the caller must await
-    /// [`Log::wait_log_start_durable`] before acknowledging it. An offset at or below the current log start offset has
-    /// no effect.
+    /// [`Log::wait_log_start_durable`] before acknowledging it. An offset at or below the current
+    /// log start offset has no effect.
     ///
     /// # Errors
-    /// Fails if `offset` is negative or above the log end offset, or if the log is dropped, offline or being truncated.
+    /// Fails if `offset` is negative or above the log end offset, or if the log is dropped, offline
+    /// or being truncated.
     pub fn advance_log_start(&self, offset: i64) -> Result<(), StorageError> {
         let shared = self.shared()?;
         let log_start = self.inner.offsets.start();
@@ -489,8 +495,8 @@ mod tests {
     use super::*;
     use crate::segment::Segment;
 
-    /// Limits the in-memory size of a log, because every partition pays that cost. Run `tailwater-perf parts memory`
-    /// before raising the limit.
+    /// Limits the in-memory size of a log, because every partition pays that cost. Run
+    /// `tailwater-perf parts memory` before raising the limit.
     #[test]
     fn minimal_log_fits_memory_limit() {
         let bytes = size_of::<LogInner>() + size_of::<Segment>() + size_of::<WalExtent>();

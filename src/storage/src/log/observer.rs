@@ -10,28 +10,31 @@ use super::RecoveredProducers;
 
 /// Receives a log's offset changes and supplies its producer state. No method may block.
 pub trait LogObserver {
-    /// Called when the written, durable or log start offset changes, or the log goes offline. For a replica, also
-    /// called when the [readable offset](super::Log::readable_offset) advances. The observer may append and read.
+    /// Called when the written, durable or log start offset changes, or the log goes offline. For a
+    /// replica, also called when the [readable offset](super::Log::readable_offset) advances. The
+    /// observer may append and read.
     fn moved(&self);
 
     /// Returns the serialized producer state as of the log end offset, for a checkpoint.
     fn producer_snapshot(&self) -> Bytes;
 
-    /// Returns the last offset of each known producer's last batch, by producer ID. Compaction retains these batches,
-    /// emptied if necessary. With `None`, it retains the batches of all producers.
+    /// Returns the last offset of each known producer's last batch, by producer ID. Compaction
+    /// retains these batches, emptied if necessary. With `None`, it retains the batches of all
+    /// producers.
     fn last_batches(&self) -> Option<BTreeMap<i64, i64>>;
 
     /// Returns the offset below which no transaction is open. Compaction stops at this offset.
     fn stable_end(&self) -> i64;
 
-    /// Returns the offset below which all records are committed, if that depends on other replicas. Retention and
-    /// compaction stop at this offset, and checkpoints store it.
+    /// Returns the offset below which all records are committed, if that depends on other replicas.
+    /// Retention and compaction stop at this offset, and checkpoints store it.
     fn high_watermark(&self) -> Option<i64> {
         None
     }
 
-    /// Returns whether every replica has all committed records. Otherwise compaction keeps expired tombstones and
-    /// transaction markers, because a replica that misses one would keep the records that it deletes or aborts.
+    /// Returns whether every replica has all committed records. Otherwise compaction keeps expired
+    /// tombstones and transaction markers, because a replica that misses one would keep the records
+    /// that it deletes or aborts.
     fn is_fully_replicated(&self) -> bool {
         true
     }
@@ -86,7 +89,8 @@ impl ObserverSlot {
         }
     }
 
-    /// Returns whether there are recovered producer batches that the log's owner has not replayed yet.
+    /// Returns whether there are recovered producer batches that the log's owner has not replayed
+    /// yet.
     pub(super) fn needs_replay(&self) -> bool {
         matches!(&*self.0.borrow(), Slot::Recovered(recovered) if !recovered.batches.is_empty())
     }

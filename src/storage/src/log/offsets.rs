@@ -116,7 +116,8 @@ impl LogOffsets {
         self.durable.set(end);
     }
 
-    /// Advances the log start offset. The change is not durable until [`Self::advance_durable_start`].
+    /// Advances the log start offset. The change is not durable until
+    /// [`Self::advance_durable_start`].
     pub(super) fn advance_start(&self, start: i64) {
         assert!(start >= self.start() && start <= self.end());
         self.start.set(start);
@@ -127,7 +128,8 @@ impl LogOffsets {
         self.durable_start.update(|before| before.max(start));
     }
 
-    /// Ends the log at `end` and starts the next timeline. No WAL entry of the log may be in flight.
+    /// Ends the log at `end` and starts the next timeline. No WAL entry of the log may be in
+    /// flight.
     pub(super) fn truncate_to(&self, end: i64) {
         self.end.set(end);
         self.written.set(end);
@@ -144,7 +146,8 @@ impl LogOffsets {
         self.truncate_to(offset);
     }
 
-    /// Lowers the log start offset of a log that has just been restarted, to include remote records.
+    /// Lowers the log start offset of a log that has just been restarted, to include remote
+    /// records.
     pub(super) fn extend_back_to(&self, start: i64) {
         assert!(start <= self.start() && self.start() == self.end());
         self.start.set(start);

@@ -37,8 +37,9 @@ pub(super) struct ReadLimits {
 }
 
 impl ReadLimits {
-    /// Returns whether a batch of `len` bytes that ends at offset `end` may be added to `read`, after `pending_bytes`
-    /// that are not in it yet. Records the size of a first batch that is too large.
+    /// Returns whether a batch of `len` bytes that ends at offset `end` may be added to `read`,
+    /// after `pending_bytes` that are not in it yet. Records the size of a first batch that is too
+    /// large.
     pub(super) fn admit(
         &self,
         read: &mut Read,
@@ -79,7 +80,8 @@ pub(super) enum ReadSource {
     Nowhere,
 }
 
-/// The durable part of a segment file, up to where the log's tail (batches read from memory or the WAL) begins.
+/// The durable part of a segment file, up to where the log's tail (batches read from memory or the
+/// WAL) begins.
 #[derive(Debug, Clone)]
 pub(super) struct SegmentSource {
     pub(super) name: SegmentName,
@@ -94,13 +96,13 @@ pub(super) struct SegmentSource {
 }
 
 impl Log {
-    /// Reads whole batches, starting with the one that contains `from` and ending below `upto`, up to `max_bytes`. The
-    /// first batch may exceed that, up to `first_batch_bytes_max` bytes. A still larger one is not loaded, and its size is
-    /// returned in [`Read::oversized_batch_bytes`].
+    /// Reads whole batches, starting with the one that contains `from` and ending below `upto`, up
+    /// to `max_bytes`. The first batch may exceed that, up to `first_batch_bytes_max` bytes. A
+    /// still larger one is not loaded, and its size is returned in [`Read::oversized_batch_bytes`].
     ///
     /// # Errors
-    /// Fails if `from` is out of range, the data is corrupt, the log is dropped or truncated during the read, or I/O
-    /// fails.
+    /// Fails if `from` is out of range, the data is corrupt, the log is dropped or truncated during
+    /// the read, or I/O fails.
     pub fn read(
         &self,
         from: i64,
@@ -117,7 +119,8 @@ impl Log {
         self.read_within(from, limits)
     }
 
-    /// Reads like [`Self::read`], at least one batch, without evicting consumers' data from the read cache.
+    /// Reads like [`Self::read`], at least one batch, without evicting consumers' data from the
+    /// read cache.
     ///
     /// # Errors
     /// Fails like [`Self::read`].
@@ -154,8 +157,8 @@ impl Log {
                 let before = at;
                 self.check_timeline(timeline)?;
                 if read.bytes == 0 {
-                    // The offset may have been deleted during the disk read. Report that as out of range, not as an
-                    // empty result.
+                    // The offset may have been deleted during the disk read. Report that as out of
+                    // range, not as an empty result.
                     self.check_range(from)?;
                 }
 
@@ -206,7 +209,8 @@ impl Log {
                         // Report concurrently deleted data as out of range, not as corrupt.
                         self.check_range(from)?;
                         self.request_check(CheckRequest::Records(at..at + 1));
-                        // Return the batches before the failure. The next read will report the error.
+                        // Return the batches before the failure. The next read will report the
+                        // error.
                         if read.bytes > 0 {
                             break;
                         }
@@ -272,7 +276,8 @@ impl Log {
         }
     }
 
-    /// Reads like [`Self::read`], and also returns the aborted transactions that overlap the returned batches.
+    /// Reads like [`Self::read`], and also returns the aborted transactions that overlap the
+    /// returned batches.
     ///
     /// # Errors
     /// Fails like [`Self::read`], or if a transaction index file is corrupt or unreadable.
@@ -291,15 +296,16 @@ impl Log {
                 .await?;
             let aborted = self.aborted(from, read.next).await?;
             self.check_timeline(timeline)?;
-            // Retry if records were deleted concurrently: their aborted transaction entries may have been deleted with
-            // them.
+            // Retry if records were deleted concurrently: their aborted transaction entries may
+            // have been deleted with them.
             if self.inner.txn_index.removals() == removals {
                 return Ok((read, aborted));
             }
         }
     }
 
-    /// Returns the aborted transactions that overlap `from..upto`, or `None` if an index file would have to be read.
+    /// Returns the aborted transactions that overlap `from..upto`, or `None` if an index file would
+    /// have to be read.
     pub fn try_aborted(&self, from: i64, upto: i64) -> Option<Vec<AbortedTransaction>> {
         if self.inner.txn_index.is_empty() {
             return Some(Vec::new());
@@ -384,7 +390,8 @@ impl Log {
         let segments = self.inner.segments.borrow();
         let (segment, next_base) = segments.floor(at);
 
-        // A read may skip missing offsets only in a compacted log. In any other log they indicate lost data.
+        // A read may skip missing offsets only in a compacted log. In any other log they indicate
+        // lost data.
         let next = if self.inner.cleaner.has_gaps() {
             next_base
         } else {
@@ -398,7 +405,8 @@ impl Log {
             };
         };
 
-        // Read the file only as far as it is durable. Stop where the tail takes over, and before records that bypassed the WAL and are not committed yet.
+        // Read the file only as far as it is durable. Stop where the tail takes over, and before
+        // records that bypassed the WAL and are not committed yet.
         let tail_position = match tail.front() {
             Some(extent) if extent.span.segment == segment.base => extent.span.position,
             _ => segment.len,
@@ -482,8 +490,9 @@ impl Log {
         ReadError::Corrupt(corruption)
     }
 
-    /// Reads an extent (a run of record batches) from its WAL file. Returns `None` if the extent was flushed or copied
-    /// elsewhere during the read, in which case the caller must look it up again.
+    /// Reads an extent (a run of record batches) from its WAL file. Returns `None` if the extent
+    /// was flushed or copied elsewhere during the read, in which case the caller must look it up
+    /// again.
     pub(crate) async fn read_extent(&self, extent: &WalExtent) -> Result<Option<Bytes>, ReadError> {
         let shared = self.shared().map_err(|_| ReadError::Dropped)?;
         let key = Key::WalExtent(self.inner.tp, extent.span.timeline, extent.span.base);
@@ -518,7 +527,8 @@ impl Log {
         Ok(Some(shared.cache.keep_bytes(key, bytes)))
     }
 
-    /// Reads the bytes at an extent's location, without validating them. Returns `None` if the extent has moved meanwhile.
+    /// Reads the bytes at an extent's location, without validating them. Returns `None` if the
+    /// extent has moved meanwhile.
     pub(super) async fn read_from_wal(
         &self,
         extent: &WalExtent,
@@ -527,8 +537,9 @@ impl Log {
         let len = usize_of(extent.wal_bytes());
         let result = file.read(IoClass::TailRead, *position, len).await;
 
-        // A WAL file is reused only after all its record batches have moved elsewhere. If this extent's location is
-        // unchanged, the file was not reused and the bytes just read are valid.
+        // A WAL file is reused only after all its record batches have moved elsewhere. If this
+        // extent's location is unchanged, the file was not reused and the bytes just read are
+        // valid.
         if self.has_moved(extent)? {
             return Ok(None);
         }
@@ -561,8 +572,9 @@ fn exceeds_bypass_round(extent: &WalExtent) -> bool {
     extent.is_external() && extent.len as usize > ROUND_BYTES_MAX
 }
 
-/// Returns whether `bytes` are the extent's batches, with valid CRCs and the expected leader epochs, which the CRC does
-/// not cover. Yields within a large batch, so the extent may have been truncated by the time that this returns.
+/// Returns whether `bytes` are the extent's batches, with valid CRCs and the expected leader
+/// epochs, which the CRC does not cover. Yields within a large batch, so the extent may have been
+/// truncated by the time that this returns.
 pub(super) async fn extent_is_valid(bytes: &Bytes, extent: &WalExtent, log: &Log) -> bool {
     let mut next_offset = extent.span.base;
     for batch in batches(bytes) {

@@ -1,11 +1,13 @@
 //! Read-ahead for cold reads. See docs/decisions/read-ahead.md.
 //!
-//! A *reader* is a sequence of reads of one log, each of which starts where the previous one ended. Its *window* is the
-//! chunks from its position on, across segment boundaries. They are loaded in the background and pinned in the read
-//! cache, so that other readers cannot evict them before they are used. The window doubles whenever the reader has to
-//! wait for the disk, up to an equal share of what the cache lets be pinned.
+//! A *reader* is a sequence of reads of one log, each of which starts where the previous one ended.
+//! Its *window* is the chunks from its position on, across segment boundaries. They are loaded in
+//! the background and pinned in the read cache, so that other readers cannot evict them before they
+//! are used. The window doubles whenever the reader has to wait for the disk, up to an equal share
+//! of what the cache lets be pinned.
 //!
-//! Invariant: nothing here validates batches or reports errors. The read that needs the data does both.
+//! Invariant: nothing here validates batches or reports errors. The read that needs the data does
+//! both.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -98,7 +100,8 @@ fn key_of(log: &Log, offset: i64) -> ReaderKey {
     (log.topic_partition(), log.timeline(), offset)
 }
 
-/// Returns the reader that continues at `key` or whose last read started there, with its cursor for that offset.
+/// Returns the reader that continues at `key` or whose last read started there, with its cursor for
+/// that offset.
 fn find(readers: &BTreeMap<ReaderKey, Reader>, key: ReaderKey) -> Option<(ReaderKey, Cursor)> {
     let (tp, timeline, offset) = key;
     let (found, reader) = readers.range(key..=(tp, timeline, i64::MAX)).next()?;
@@ -124,8 +127,8 @@ impl Reader {
         }
     }
 
-    /// Pins the chunks of `runs` in order, as far as the cache allows, and starts to load those that are new. Shortens
-    /// `runs` to the pinned chunks.
+    /// Pins the chunks of `runs` in order, as far as the cache allows, and starts to load those
+    /// that are new. Shortens `runs` to the pinned chunks.
     fn pin(&mut self, log: &Log, cache: &ReadCache, runs: &mut Vec<ChunkRun>) {
         let tp = log.topic_partition();
         for run in runs.iter_mut() {
@@ -166,14 +169,15 @@ impl Reader {
 }
 
 impl ReadAhead {
-    /// Returns the position of `offset` in `source` if a reader knows it, which saves a scan from the nearest index
-    /// entry.
+    /// Returns the position of `offset` in `source` if a reader knows it, which saves a scan from
+    /// the nearest index entry.
     pub(super) fn cursor(&self, log: &Log, source: &SegmentSource, offset: i64) -> Option<Cursor> {
         let (_, cursor) = find(&self.readers.borrow(), key_of(log, offset))?;
         if cursor.segment == source.name {
             return (cursor.position <= source.limit).then_some(cursor);
         }
-        // The reader stopped in another segment, so its position helps only at the start of this one.
+        // The reader stopped in another segment, so its position helps only at the start of this
+        // one.
         if offset == source.name.base {
             return Some(Cursor::start_of(source.name));
         }
@@ -192,7 +196,8 @@ impl ReadAhead {
             None => return,
         };
 
-        // Grow the window of a reader that has proved to be sequential. It doubles after a wait, and covers at least one read, which may touch two partial chunks.
+        // Grow the window of a reader that has proved to be sequential. It doubles after a wait,
+        // and covers at least one read, which may touch two partial chunks.
         if !read.offsets.is_empty() {
             let previous = reader.previous.replace((read.offsets.start, read.first));
             let has_waited = std::mem::take(&mut reader.has_waited) || read.has_waited;
@@ -235,8 +240,8 @@ impl ReadAhead {
         readers.insert(key, reader);
     }
 
-    /// Pins and starts to load `runs` for the read from `offset`, which is at `cursor`. Returns the part of `runs` for
-    /// which the cache has room.
+    /// Pins and starts to load `runs` for the read from `offset`, which is at `cursor`. Returns the
+    /// part of `runs` for which the cache has room.
     fn prefetch(
         &self,
         log: &Log,
@@ -271,8 +276,8 @@ impl ReadAhead {
     }
 }
 
-/// Returns up to `chunks_max` chunks that hold the `bytes` bytes from `position` in `source` on, continuing in later
-/// segments. Also returns how many of the bytes these segments have.
+/// Returns up to `chunks_max` chunks that hold the `bytes` bytes from `position` in `source` on,
+/// continuing in later segments. Also returns how many of the bytes these segments have.
 fn chunks_from(
     log: &Log,
     mut source: SegmentSource,
@@ -325,7 +330,8 @@ fn are_cached(log: &Log, cache: &ReadCache, runs: &[ChunkRun]) -> bool {
 }
 
 impl Cursor {
-    /// Returns how far a read of `bytes_max` bytes looks from here: at least one batch, and the header that follows.
+    /// Returns how far a read of `bytes_max` bytes looks from here: at least one batch, and the
+    /// header that follows.
     fn read_bytes(&self, bytes_max: usize) -> usize {
         bytes_max.max(self.batch_bytes).saturating_add(HEADER_BYTES)
     }
@@ -351,8 +357,9 @@ impl Log {
         !are_cached(self, &shared.cache, &runs)
     }
 
-    /// Starts to load what a read of `max_bytes` from `from` needs from segment files into the read cache, as far as the
-    /// cache has room to keep it until that read. Waits only to find the offset's position. Errors are left to the read.
+    /// Starts to load what a read of `max_bytes` from `from` needs from segment files into the read
+    /// cache, as far as the cache has room to keep it until that read. Waits only to find the
+    /// offset's position. Errors are left to the read.
     pub async fn prefetch(&self, from: i64, max_bytes: usize) -> Prefetch {
         self.try_prefetch(from, max_bytes).await.unwrap_or_default()
     }

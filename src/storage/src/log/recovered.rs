@@ -67,7 +67,8 @@ pub(crate) struct RecoveredLog {
     pub(crate) segments: Vec<SegmentMetadata>,
     /// The extents that are not flushed to their segments, in offset order.
     pub(crate) extents: Vec<RecoveredExtent>,
-    /// The last block of the last external entry of each segment, with its position, by the segment's base offset.
+    /// The last block of the last external entry of each segment, with its position, by the
+    /// segment's base offset.
     pub(crate) last_blocks: BTreeMap<i64, (u64, Bytes)>,
     pub(crate) epochs: Epochs,
     pub(crate) producers: RecoveredProducers,

@@ -1,11 +1,12 @@
-//! The local side of tiered storage (KIP-405): what a log knows of its remote records, and the deletion of local
-//! segments that have a remote copy. The log's owner talks to the bucket. See docs/decisions/tiered-storage.md.
+//! The local side of tiered storage (KIP-405): what a log knows of its remote records, and the
+//! deletion of local segments that have a remote copy. The log's owner talks to the bucket. See
+//! docs/decisions/tiered-storage.md.
 //!
 //! Invariants:
 //!
 //! - The records from the log start offset to the local log start offset exist only remotely.
-//! - A file is deleted only after a checkpoint with the new local log start offset is durable. That checkpoint still
-//!   lists the segment, so recovery repeats an interrupted deletion.
+//! - A file is deleted only after a checkpoint with the new local log start offset is durable. That
+//!   checkpoint still lists the segment, so recovery repeats an interrupted deletion.
 
 use std::cell::Cell;
 
@@ -18,12 +19,14 @@ use crate::checkpoint::checkpointer::checkpoint_with_retry;
 use crate::error::StorageError;
 use crate::segment::Segment;
 
-/// The totals of the last manifest that a log's owner has compared with the log. A follower's may be old.
+/// The totals of the last manifest that a log's owner has compared with the log. A follower's may
+/// be old.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RemoteSummary {
     /// The manifest's number.
     pub manifest: u64,
-    /// The remote records below this offset are known to match the log. Never above the log end offset.
+    /// The remote records below this offset are known to match the log. Never above the log end
+    /// offset.
     pub end_offset: i64,
     /// The size of the remote segments.
     pub bytes: u64,
@@ -43,8 +46,8 @@ pub struct LocalRetention {
 }
 
 impl LocalRetention {
-    /// Returns whether a segment exceeds the limits, if `later_bytes` follow it. A timestamp in the future does not keep
-    /// it on disk.
+    /// Returns whether a segment exceeds the limits, if `later_bytes` follow it. A timestamp in the
+    /// future does not keep it on disk.
     fn is_exceeded_by(self, segment: &Segment, later_bytes: u64, now_ms: i64) -> bool {
         let newest_ms = match segment.newest_ms() {
             newest_ms if newest_ms > now_ms => segment.modified_ms,
@@ -70,7 +73,8 @@ pub struct UploadBacklog {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RemoteCheckpoint {
     pub(crate) summary: RemoteSummary,
-    /// The local segments below this segment boundary may have been deleted. It can be below the log start offset.
+    /// The local segments below this segment boundary may have been deleted. It can be below the
+    /// log start offset.
     pub(crate) local_start: i64,
 }
 
@@ -128,7 +132,8 @@ impl Log {
         self.offloaded_end().max(self.log_start())
     }
 
-    /// Returns whether some records exist only remotely. Retention is then up to the log's owner, and compaction stops.
+    /// Returns whether some records exist only remotely. Retention is then up to the log's owner,
+    /// and compaction stops.
     #[must_use]
     pub fn has_remote_only_records(&self) -> bool {
         self.offloaded_end() > self.log_start()
@@ -171,15 +176,16 @@ impl Log {
         checkpoint_with_retry(&self.shared()?).await
     }
 
-    /// Closes the active segment, so that it can be uploaded, once it is `roll_ms` or `segment.ms` old or exceeds
-    /// `retention`.
+    /// Closes the active segment, so that it can be uploaded, once it is `roll_ms` or `segment.ms`
+    /// old or exceeds `retention`.
     pub fn roll_for_upload(&self, roll_ms: i64, retention: LocalRetention, now_ms: i64) {
         let roll_ms = roll_ms.min(self.inner.config.borrow().segment_ms);
         let is_due = self.inner.segments.borrow().active().is_some_and(|active| {
             if active.closed {
                 return false;
             }
-            // Use the absolute age. If the clock was set back, the upload must not wait until it has caught up.
+            // Use the absolute age. If the clock was set back, the upload must not wait until it
+            // has caught up.
             let age_ms = now_ms.saturating_sub(active.created_ms).saturating_abs();
             // Old record timestamps alone must not close every new segment at once.
             let may_expire = age_ms > retention.ms || retention.bytes == 0;
@@ -215,7 +221,8 @@ impl Log {
         above.map(|segment| segment.len).sum()
     }
 
-    /// Returns the time in Unix ms from which retention measures the age of the local segment that contains `offset`.
+    /// Returns the time in Unix ms from which retention measures the age of the local segment that
+    /// contains `offset`.
     #[must_use]
     pub fn segment_newest_ms(&self, offset: i64) -> Option<i64> {
         let segments = self.inner.segments.borrow();
@@ -223,8 +230,9 @@ impl Log {
         segment.map(Segment::newest_ms)
     }
 
-    /// Returns the local log start offset that `retention` calls for if the records below `uploaded_end` are remote. Only
-    /// closed segments whose records are durable and committed expire.
+    /// Returns the local log start offset that `retention` calls for if the records below
+    /// `uploaded_end` are remote. Only closed segments whose records are durable and committed
+    /// expire.
     #[must_use]
     pub fn locally_retained_from(
         &self,
@@ -253,8 +261,9 @@ impl Log {
         from
     }
 
-    /// Deletes the local segments that exceed `retention` and that the recorded manifest covers. The new local log start
-    /// offset is durable on return, and the files are removed in the background.
+    /// Deletes the local segments that exceed `retention` and that the recorded manifest covers.
+    /// The new local log start offset is durable on return, and the files are removed in the
+    /// background.
     ///
     /// # Errors
     /// Fails if the log is dropped, offline or being truncated, or if the shard shuts down.
@@ -293,9 +302,9 @@ impl Log {
         Ok(())
     }
 
-    /// Replaces the log by one whose records, from `log_start` to `summary.end_offset`, are all remote. `epochs` are
-    /// their leader epochs with start offsets. Atomic and durable like [`Log::truncate_to`], which also describes
-    /// `on_replaced`.
+    /// Replaces the log by one whose records, from `log_start` to `summary.end_offset`, are all
+    /// remote. `epochs` are their leader epochs with start offsets. Atomic and durable like
+    /// [`Log::truncate_to`], which also describes `on_replaced`.
     ///
     /// # Errors
     /// Fails like [`Log::truncate_to`], or if the offsets are negative or out of order.

@@ -1,4 +1,5 @@
-//! Time- and size-based retention: decides which segments have expired. This module changes nothing.
+//! Time- and size-based retention: decides which segments have expired. This module changes
+//! nothing.
 
 use tailwater_shards::mutant::{self, Mutant};
 
@@ -7,7 +8,8 @@ use super::segments::SegmentList;
 use crate::config::LogConfig;
 use crate::segment::Segment;
 
-/// Returns a segment's age in milliseconds, which is negative while its newest timestamp is in the future.
+/// Returns a segment's age in milliseconds, which is negative while its newest timestamp is in the
+/// future.
 fn age(now_ms: i64, newest_ms: i64) -> i64 {
     let age = now_ms.saturating_sub(newest_ms);
     if mutant::is(Mutant::RetentionByClockJump) {
@@ -16,9 +18,10 @@ fn age(now_ms: i64, newest_ms: i64) -> i64 {
     age
 }
 
-/// Returns the log start offset that `retention.ms` and `retention.bytes` call for. This is the current log start
-/// offset if nothing has expired or `cleanup.policy` lacks `delete`. Only whole segments expire. If the active segment
-/// has expired too, the result is the durable offset. No segment that ends above `committed` expires.
+/// Returns the log start offset that `retention.ms` and `retention.bytes` call for. This is the
+/// current log start offset if nothing has expired or `cleanup.policy` lacks `delete`. Only whole
+/// segments expire. If the active segment has expired too, the result is the durable offset. No
+/// segment that ends above `committed` expires.
 pub(super) fn retained_from(
     segments: &SegmentList,
     offsets: &LogOffsets,
@@ -48,7 +51,8 @@ pub(super) fn retained_from(
     from
 }
 
-/// Returns whether a timestamp in the future is the only reason why `retention.ms` does not delete the segment.
+/// Returns whether a timestamp in the future is the only reason why `retention.ms` does not delete
+/// the segment.
 pub(super) fn is_blocked_by_future_timestamp(
     segment: &Segment,
     config: &LogConfig,

@@ -10,7 +10,8 @@ use crate::error::ReadError;
 /// The bytes read in each step, unless one batch is larger.
 const STEP_BYTES: usize = 256 << 10;
 
-/// The batches of one step of a scan. They count against the shard's memory for scans until this is dropped.
+/// The batches of one step of a scan. They count against the shard's memory for scans until this is
+/// dropped.
 #[derive(Debug)]
 pub struct ScanStep {
     /// Whole batches, or nothing at the end of the scan.

@@ -52,7 +52,8 @@ pub(crate) struct Suspects {
     /// The logs that await a check.
     logs: RefCell<BTreeMap<TopicPartition, CheckRequest>>,
     added: Notify,
-    /// The logs whose damage is confirmed, and that stay online because no other replica is in sync.
+    /// The logs whose damage is confirmed, and that stay online because no other replica is in
+    /// sync.
     damaged: RefCell<BTreeMap<TopicPartition, Corrupt>>,
 }
 
@@ -164,7 +165,8 @@ impl Pacer {
 }
 
 impl Log {
-    /// Makes the log a suspect. A request for records replaces any earlier request that is still waiting; other requests leave it in place.
+    /// Makes the log a suspect. A request for records replaces any earlier request that is still
+    /// waiting; other requests leave it in place.
     pub(super) fn request_check(&self, request: CheckRequest) {
         if let Ok(shared) = self.shared()
             && self.is_available()
@@ -285,9 +287,11 @@ impl Log {
         self.aborted(offsets.start, offsets.end).await.map(drop)
     }
 
-    /// Reads all of the log's segments and transaction indexes, and requests a check of whatever fails.
+    /// Reads all of the log's segments and transaction indexes, and requests a check of whatever
+    /// fails.
     async fn scrub(&self, pacer: &mut Pacer) {
-        // Reading does not detect a missing file, because an open file can still be read after its deletion.
+        // Reading does not detect a missing file, because an open file can still be read after its
+        // deletion.
         self.request_check(CheckRequest::FilesExist);
 
         for (name, end) in self.needed_files() {

@@ -26,11 +26,11 @@ impl From<Segment> for ObsoleteSegment {
     }
 }
 
-/// The segments of a log, oldest first. A segment ends where the next one starts, and the last one (the active
-/// segment) at the log end offset.
+/// The segments of a log, oldest first. A segment ends where the next one starts, and the last one
+/// (the active segment) at the log end offset.
 ///
-/// Invariants: segments are sorted by base offset; only the last one may be open; no segment has more durable bytes
-/// than appended bytes.
+/// Invariants: segments are sorted by base offset; only the last one may be open; no segment has
+/// more durable bytes than appended bytes.
 pub(super) struct SegmentList {
     segments: VecDeque<Segment>,
 }
@@ -67,8 +67,8 @@ impl SegmentList {
         self.iter().zip(ends.chain([log_end]))
     }
 
-    /// Iterates over the closed segments, except the last segment, that end at or below `upto`, each with its end
-    /// offset.
+    /// Iterates over the closed segments, except the last segment, that end at or below `upto`,
+    /// each with its end offset.
     pub(super) fn closed_below(&self, upto: i64) -> impl Iterator<Item = (&Segment, i64)> {
         let ends = self.iter().skip(1).map(|next| next.base);
         self.iter()
@@ -102,8 +102,8 @@ impl SegmentList {
         (segment.name() == name).then_some(segment)
     }
 
-    /// Returns the last segment that starts at or below `offset`, and the base offset of the first one that starts
-    /// above it.
+    /// Returns the last segment that starts at or below `offset`, and the base offset of the first
+    /// one that starts above it.
     pub(super) fn floor(&self, offset: i64) -> (Option<&Segment>, Option<i64>) {
         let after = self
             .segments
@@ -127,7 +127,8 @@ impl SegmentList {
             return false;
         }
 
-        // The active segment cannot be compacted, so roll it no later than `max.compaction.lag.ms` after its creation.
+        // The active segment cannot be compacted, so roll it no later than `max.compaction.lag.ms`
+        // after its creation.
         let lag_max_ms = config.compact.as_ref().map(|compact| compact.lag_max_ms);
         let segment_ms = lag_max_ms.map_or(config.segment_ms, |lag| lag.min(config.segment_ms));
         let is_full = active.len + len > config.segment_bytes.min(SEGMENT_BYTES_MAX);
@@ -144,8 +145,8 @@ impl SegmentList {
         push_minimal_growth(&mut self.segments, new);
     }
 
-    /// Adds a batch of `len` bytes to the active segment, which must exist. Returns the segment's base offset and the
-    /// batch's byte position in it.
+    /// Adds a batch of `len` bytes to the active segment, which must exist. Returns the segment's
+    /// base offset and the batch's byte position in it.
     #[inline]
     pub(super) fn append(
         &mut self,
@@ -182,8 +183,8 @@ impl SegmentList {
         true
     }
 
-    /// Records that `bytes` of the segment at `base` are durable in its file. Returns `false` if the segment has been
-    /// removed.
+    /// Records that `bytes` of the segment at `base` are durable in its file. Returns `false` if
+    /// the segment has been removed.
     pub(super) fn mark_flushed(&mut self, base: i64, bytes: Range<u64>) -> bool {
         let index = self.count_below(base);
         let Some(segment) = self
@@ -219,9 +220,9 @@ impl SegmentList {
         removed
     }
 
-    /// Replaces the consecutive segments `old` with `new`, their compacted version. Returns the offset range that they
-    /// covered (up to `i64::MAX` if no segment follows) and their files, or `None` without a change if `old` is empty
-    /// or no longer matches the list.
+    /// Replaces the consecutive segments `old` with `new`, their compacted version. Returns the
+    /// offset range that they covered (up to `i64::MAX` if no segment follows) and their files, or
+    /// `None` without a change if `old` is empty or no longer matches the list.
     pub(super) fn replace(
         &mut self,
         old: impl ExactSizeIterator<Item = SegmentName>,
@@ -258,8 +259,9 @@ impl SegmentList {
         obsolete
     }
 
-    /// Keeps the first `len` bytes of the segment at `base`, and removes the segments after it. The segment stays open
-    /// unless that would overwrite durable bytes of its file. Returns the files of the removed segments.
+    /// Keeps the first `len` bytes of the segment at `base`, and removes the segments after it. The
+    /// segment stays open unless that would overwrite durable bytes of its file. Returns the files
+    /// of the removed segments.
     pub(super) fn shorten(&mut self, base: i64, len: u64) -> Vec<ObsoleteSegment> {
         let mut kept = self.count_below(base);
         if len > 0 {

@@ -1,10 +1,10 @@
 //! Truncation without copying, for a cluster node's logs. See docs/decisions/truncation.md.
 //!
-//! The records below the truncation point stay where they are, in the WAL or in their segment file. Only the recorded
-//! lengths change, so the cost does not depend on the size of the segment.
+//! The records below the truncation point stay where they are, in the WAL or in their segment file.
+//! Only the recorded lengths change, so the cost does not depend on the size of the segment.
 //!
-//! Invariant: a byte that is durable in a segment file is never written again. A segment that is truncated within its
-//! durable part is therefore closed.
+//! Invariant: a byte that is durable in a segment file is never written again. A segment that is
+//! truncated within its durable part is therefore closed.
 
 use std::rc::Rc;
 
@@ -30,8 +30,8 @@ pub(super) struct TruncationPoint {
 }
 
 impl Log {
-    /// Returns whether the log can be truncated without copying. A compacted segment cannot be shortened, because its
-    /// checksums cover whole chunks.
+    /// Returns whether the log can be truncated without copying. A compacted segment cannot be
+    /// shortened, because its checksums cover whole chunks.
     pub(super) fn can_shorten(&self, shared: &StorageShard, target: Target) -> bool {
         shared.is_cluster_node()
             && match target {
@@ -74,7 +74,8 @@ impl Log {
         let _exclusive = shared.lock_all_flushes().await;
         self.check_still_available()?;
 
-        // A segment that is cut within its durable part is closed. It then skips its last flush, which would have written the index, so write the index here.
+        // A segment that is cut within its durable part is closed. It then skips its last flush,
+        // which would have written the index, so write the index here.
         let closed = {
             let segments = self.inner.segments.borrow();
             match segments.by_base(point.segment) {
@@ -128,8 +129,8 @@ impl Log {
         }
     }
 
-    /// Finds the end of the last batch that is entirely below `offset`. Reads at most one extent, or the batch headers
-    /// between two index entries.
+    /// Finds the end of the last batch that is entirely below `offset`. Reads at most one extent,
+    /// or the batch headers between two index entries.
     async fn truncation_point(&self, offset: i64) -> Result<TruncationPoint, ReadError> {
         loop {
             self.inner.health.check_readable()?;
@@ -166,7 +167,8 @@ fn point_in_extent(extent: &WalExtent, bytes: &[u8], offset: i64) -> TruncationP
     }
 }
 
-/// Returns the end offset and the size of the leading batches that are entirely below `offset`, if there are any.
+/// Returns the end offset and the size of the leading batches that are entirely below `offset`, if
+/// there are any.
 pub(crate) fn whole_batches_below(bytes: &[u8], offset: i64) -> Option<(i64, usize)> {
     let ends = batches(bytes).map_while(Result::ok);
     let ends = ends.map(|batch| (batch.header.next_offset(), batch.range.end));

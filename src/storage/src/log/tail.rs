@@ -98,8 +98,8 @@ impl Tail {
         self.unflushed().next().map(|extent| extent.span.segment)
     }
 
-    /// Returns the byte position up to which the segment's data is durable in the WAL, if it has unflushed extents
-    /// below the offset `durable`.
+    /// Returns the byte position up to which the segment's data is durable in the WAL, if it has
+    /// unflushed extents below the offset `durable`.
     pub(crate) fn durable_position(&self, segment: i64, durable: i64) -> Option<u64> {
         let mut upto = None;
         for extent in self.unflushed() {
@@ -122,9 +122,9 @@ impl Tail {
         self.unflushed().any(|extent| is_old(&extent.location.file))
     }
 
-    /// Returns the unflushed extents below the offset `durable` in WAL files that match `is_old`. Each group is
-    /// contiguous within one segment and timeline, and is either at most `bytes_max` long or a single extent. An
-    /// external extent is always alone.
+    /// Returns the unflushed extents below the offset `durable` in WAL files that match `is_old`.
+    /// Each group is contiguous within one segment and timeline, and is either at most `bytes_max`
+    /// long or a single extent. An external extent is always alone.
     pub(crate) fn relocation_groups(
         &self,
         is_old: impl Fn(&WalFile) -> bool,
@@ -156,8 +156,8 @@ impl Tail {
         groups
     }
 
-    /// Records that the first `upto` bytes of the segment file are durable, for the extents below the offset
-    /// `durable`. Returns the WAL bytes that are no longer needed.
+    /// Records that the first `upto` bytes of the segment file are durable, for the extents below
+    /// the offset `durable`. Returns the WAL bytes that are no longer needed.
     pub(crate) fn mark_flushed(&mut self, segment: i64, upto: u64, durable: i64) -> u64 {
         let mut bytes = 0;
         let begin = self.extents.partition_point(|extent| extent.in_segment);
@@ -197,11 +197,13 @@ impl Tail {
         }
     }
 
-    /// Drops flushed extents that are not in memory. The scan starts at `first_new`, the first newly flushed extent,
-    /// because the extents before it are all in memory and there may be a million of them.
+    /// Drops flushed extents that are not in memory. The scan starts at `first_new`, the first
+    /// newly flushed extent, because the extents before it are all in memory and there may be a
+    /// million of them.
     fn drop_evicted(&mut self, first_new: usize) {
-        // The cache evicts oldest first, but an extent recovered from a previous run's WAL was never in memory, so
-        // cached extents may precede it. Drop those too, to keep the remaining extents contiguous.
+        // The cache evicts oldest first, but an extent recovered from a previous run's WAL was
+        // never in memory, so cached extents may precede it. Drop those too, to keep the remaining
+        // extents contiguous.
         let in_segments = self.extents.partition_point(|extent| extent.in_segment);
         let last_evicted = self
             .extents
@@ -264,8 +266,8 @@ impl Tail {
         true
     }
 
-    /// Drops the extents of deleted segments, those with base offsets below `segment_base`. Returns the unflushed bytes
-    /// dropped.
+    /// Drops the extents of deleted segments, those with base offsets below `segment_base`. Returns
+    /// the unflushed bytes dropped.
     pub(crate) fn drop_below(&mut self, segment_base: i64) -> u64 {
         let mut bytes = 0;
         while let Some(extent) = self
@@ -311,7 +313,8 @@ impl Tail {
         bytes
     }
 
-    /// Returns the timelines before `current` that have unflushed extents, each with the end offset of its last one.
+    /// Returns the timelines before `current` that have unflushed extents, each with the end offset
+    /// of its last one.
     pub(super) fn unflushed_before(&self, current: Timeline) -> Vec<(Timeline, i64)> {
         let mut timelines = Vec::new();
         let mut index = self.extents.partition_point(|extent| extent.in_segment);

@@ -1,5 +1,5 @@
-//! Offset lookup by timestamp, for ListOffsets. Finds the segment by its largest timestamp, the batch by the index and
-//! batch headers, and then the record within the batch.
+//! Offset lookup by timestamp, for ListOffsets. Finds the segment by its largest timestamp, the
+//! batch by the index and batch headers, and then the record within the batch.
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
@@ -10,8 +10,8 @@ use super::cold::offset_before_timestamp;
 use super::{Log, TimestampHit};
 use crate::error::{Corrupt, ReadError};
 
-/// Maximum bytes of one batch that a search decompresses on the shard. Larger batches are searched on a worker
-/// thread.
+/// Maximum bytes of one batch that a search decompresses on the shard. Larger batches are searched
+/// on a worker thread.
 const INLINE_DECOMPRESSED_BYTES_MAX: u64 = 2 << 20;
 
 impl Log {
@@ -65,16 +65,17 @@ impl Log {
                     .collect()
             };
 
-            // Visit segments by descending maximum timestamp, earliest segment first on ties. A segment's maximum may
-            // come from batches that are not readable yet. The largest readable timestamp in that segment is then
-            // lower, so other segments are checked too.
+            // Visit segments by descending maximum timestamp, earliest segment first on ties. A
+            // segment's maximum may come from batches that are not readable yet. The largest
+            // readable timestamp in that segment is then lower, so other segments are checked too.
             bounds.sort_unstable_by_key(|(time, base)| (std::cmp::Reverse(*time), *base));
             let mut best: Option<TimestampHit> = None;
             for (bound, base) in bounds {
                 if bound < 0 || best.is_some_and(|best| best.timestamp > bound) {
                     break;
                 }
-                // The best hit already has this timestamp at a lower offset, so this segment cannot improve on it.
+                // The best hit already has this timestamp at a lower offset, so this segment cannot
+                // improve on it.
                 if best.is_some_and(|best| best.timestamp == bound && best.offset < base) {
                     continue;
                 }
@@ -102,7 +103,8 @@ impl Log {
         })
     }
 
-    /// Scans batches starting at `from` for the first record whose timestamp is at least `timestamp`.
+    /// Scans batches starting at `from` for the first record whose timestamp is at least
+    /// `timestamp`.
     async fn search(
         &self,
         from: i64,
@@ -134,7 +136,8 @@ impl Log {
         Ok(None)
     }
 
-    /// Returns the first record with the largest timestamp at or after offset `from`, scanning every batch.
+    /// Returns the first record with the largest timestamp at or after offset `from`, scanning
+    /// every batch.
     async fn scan_max_timestamp(
         &self,
         from: i64,

@@ -68,19 +68,22 @@ enum Remainder {
 }
 
 impl Log {
-    /// Removes every batch that contains `offset` or a higher one, and every leader epoch that starts there or later.
-    /// The truncation is durable when this returns. Concurrent truncations share their checkpoint and fsyncs.
+    /// Removes every batch that contains `offset` or a higher one, and every leader epoch that
+    /// starts there or later. The truncation is durable when this returns. Concurrent truncations
+    /// share their checkpoint and fsyncs.
     ///
-    /// Returns the new log end offset, which is below `offset` if `offset` was inside a batch or a gap. The log start
-    /// offset is lowered if necessary. A truncation below the local log start offset removes all records.
+    /// Returns the new log end offset, which is below `offset` if `offset` was inside a batch or a
+    /// gap. The log start offset is lowered if necessary. A truncation below the local log start
+    /// offset removes all records.
     ///
-    /// If the log changes, `on_truncated` is called with the new end offset at that moment. From then on, the log's
-    /// [observer](super::LogObserver) must report the producer state as of that offset. Do not cancel the future except
-    /// at shutdown, because the log rejects appends until it completes.
+    /// If the log changes, `on_truncated` is called with the new end offset at that moment. From
+    /// then on, the log's [observer](super::LogObserver) must report the producer state as of that
+    /// offset. Do not cancel the future except at shutdown, because the log rejects appends until
+    /// it completes.
     ///
     /// # Errors
-    /// A full disk, corruption or an I/O error leaves the log unchanged. After [`StorageError::ShuttingDown`], recovery
-    /// finds either the old log or the new one.
+    /// A full disk, corruption or an I/O error leaves the log unchanged. After
+    /// [`StorageError::ShuttingDown`], recovery finds either the old log or the new one.
     ///
     /// # Panics
     /// Panics if `offset` is negative or the recovered producer state has not been replayed.
@@ -110,8 +113,8 @@ impl Log {
         Box::pin(self.truncate_to_target(target, Box::new(on_truncated))).await
     }
 
-    /// Removes all records and epochs and restarts the log at `offset`, which may be below or above the old end offset.
-    /// Otherwise behaves like [`Log::truncate_to`].
+    /// Removes all records and epochs and restarts the log at `offset`, which may be below or above
+    /// the old end offset. Otherwise behaves like [`Log::truncate_to`].
     ///
     /// # Errors
     /// Fails like [`Log::truncate_to`].
@@ -128,7 +131,8 @@ impl Log {
         Box::pin(self.truncate_to_target(Target::EmptyAt(offset), Box::new(on_truncated))).await
     }
 
-    /// Returns an offset from which a scan sees the first local batch of every transaction that is open at `offset`.
+    /// Returns an offset from which a scan sees the first local batch of every transaction that is
+    /// open at `offset`.
     #[must_use]
     pub fn replay_from(&self, offset: i64) -> i64 {
         let segments = self.inner.segments.borrow();
@@ -144,8 +148,8 @@ impl Log {
         self.inner.offsets.timeline()
     }
 
-    /// Checks that the log has not been truncated since `timeline` was obtained, so that data read since then is still
-    /// valid.
+    /// Checks that the log has not been truncated since `timeline` was obtained, so that data read
+    /// since then is still valid.
     ///
     /// # Errors
     /// Returns [`ReadError::Truncated`] otherwise.
@@ -218,8 +222,8 @@ impl Log {
         Ok(offset)
     }
 
-    /// Truncates the log in memory, after copying the surviving part of the affected segment to a new file. The log is
-    /// unchanged after an error.
+    /// Truncates the log in memory, after copying the surviving part of the affected segment to a
+    /// new file. The log is unchanged after an error.
     async fn truncate_by_copying(
         &self,
         shared: &Rc<StorageShard>,
@@ -258,7 +262,8 @@ impl Log {
         shared.wal.durable(shared.wal.last_wal_seq()).await
     }
 
-    /// Fails if the log went offline or was dropped. The next timeline may then belong to a new log of the partition.
+    /// Fails if the log went offline or was dropped. The next timeline may then belong to a new log
+    /// of the partition.
     pub(super) fn check_still_available(&self) -> Result<(), CleanerError> {
         Ok(self.inner.health.check_readable()?)
     }

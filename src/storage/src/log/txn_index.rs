@@ -1,12 +1,15 @@
-//! Transaction index: the aborted transactions of a log, whose records `read_committed` consumers skip.
+//! Transaction index: the aborted transactions of a log, whose records `read_committed` consumers
+//! skip.
 //!
-//! An aborted transaction belongs to the segment that contains its abort marker. For incomplete segments, the
-//! transactions are kept in an in-memory list that is part of every checkpoint. A complete segment has them in an
-//! `.aborted` file, which must be durable before the segment is considered complete. Compaction removes all aborted
-//! records, so compacted segments have no such file. The transactions of a truncated segment stay in the list.
+//! An aborted transaction belongs to the segment that contains its abort marker. For incomplete
+//! segments, the transactions are kept in an in-memory list that is part of every checkpoint. A
+//! complete segment has them in an `.aborted` file, which must be durable before the segment is
+//! considered complete. Compaction removes all aborted records, so compacted segments have no such
+//! file. The transactions of a truncated segment stay in the list.
 //!
-//! Limit: once [`LISTED_MAX`] transactions have aborted in the active segment, the next append rolls it. Entries of
-//! closed segments stay in the list until those are flushed, which the WAL size bounds.
+//! Limit: once [`LISTED_MAX`] transactions have aborted in the active segment, the next append
+//! rolls it. Entries of closed segments stay in the list until those are flushed, which the WAL
+//! size bounds.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -29,7 +32,8 @@ use crate::segment::writer::write_small;
 use crate::segment::{SegmentName, aborted_path};
 use crate::storage::StorageShard;
 
-/// Number of aborted transactions at which the active segment is rolled. They take about 100 KB of memory.
+/// Number of aborted transactions at which the active segment is rolled. They take about 100 KB of
+/// memory.
 pub(crate) const LISTED_MAX: usize = 4_096;
 
 /// Size of one transaction in an index file: the producer ID and two offsets.
@@ -58,7 +62,8 @@ impl AbortedTransaction {
 pub(crate) struct Aborted {
     /// Transactions not yet in an index file, ordered by marker offset.
     pub(crate) listed: Vec<AbortedTransaction>,
-    /// Base offsets of the segments that have an index file, each mapped to the lowest first offset in that file.
+    /// Base offsets of the segments that have an index file, each mapped to the lowest first offset
+    /// in that file.
     pub(crate) filed: BTreeMap<i64, i64>,
 }
 
@@ -97,7 +102,8 @@ impl Aborted {
     }
 }
 
-/// Result of an index lookup: the matches in memory, and the segments whose index files must be read.
+/// Result of an index lookup: the matches in memory, and the segments whose index files must be
+/// read.
 pub(super) struct AbortedLookup {
     pub(super) listed: Vec<AbortedTransaction>,
     pub(super) filed: Vec<SegmentName>,
@@ -130,12 +136,14 @@ impl TxnIndex {
         self.aborted.borrow().clone()
     }
 
-    /// Returns a counter that increases whenever retention or compaction removes entries together with their records.
+    /// Returns a counter that increases whenever retention or compaction removes entries together
+    /// with their records.
     pub(super) fn removals(&self) -> u64 {
         self.removals.get()
     }
 
-    /// Adds a transaction. Returns `false` if it is already indexed: recovery may see a marker again in the WAL.
+    /// Adds a transaction. Returns `false` if it is already indexed: recovery may see a marker
+    /// again in the WAL.
     pub(super) fn insert(&self, txn: AbortedTransaction, segments: &SegmentList) -> bool {
         let mut aborted = self.aborted.borrow_mut();
         let last_listed = aborted.listed.last().map_or(-1, |last| last.last_offset);
@@ -151,8 +159,8 @@ impl TxnIndex {
         is_new
     }
 
-    /// Returns whether the active segment, with base offset `active`, has so many aborted transactions that it must be
-    /// rolled.
+    /// Returns whether the active segment, with base offset `active`, has so many aborted
+    /// transactions that it must be rolled.
     #[inline]
     pub(super) fn must_roll(&self, active: i64) -> bool {
         let aborted = self.aborted.borrow();
@@ -179,7 +187,8 @@ impl TxnIndex {
         AbortedLookup { listed, filed }
     }
 
-    /// Drops the entries of the segments that retention removed: those below the base offset `first`.
+    /// Drops the entries of the segments that retention removed: those below the base offset
+    /// `first`.
     pub(super) fn remove_below(&self, first: i64) {
         self.aborted.borrow_mut().trim(first);
         self.removals.update(|count| count + 1);
@@ -191,15 +200,16 @@ impl TxnIndex {
         self.removals.update(|count| count + 1);
     }
 
-    /// Replaces the entries of the segments at and above `base` with `surviving`, which is ordered by marker offset.
-    /// Readers detect this change by the log's timeline.
+    /// Replaces the entries of the segments at and above `base` with `surviving`, which is ordered
+    /// by marker offset. Readers detect this change by the log's timeline.
     pub(super) fn truncate(&self, base: i64, surviving: Vec<AbortedTransaction>) {
         let mut aborted = self.aborted.borrow_mut();
         aborted.forget(base..);
         aborted.listed.extend(surviving);
     }
 
-    /// Writes the index file of a segment that ends at offset `end`, if it has aborted transactions.
+    /// Writes the index file of a segment that ends at offset `end`, if it has aborted
+    /// transactions.
     pub(super) async fn write_file(
         &self,
         shared: &StorageShard,

@@ -9,8 +9,8 @@ use tailwater_record::{BatchHeader, EndTxnMarker};
 pub enum Durability {
     /// The append's WAL batch is fsynced immediately.
     Durable,
-    /// `write.caching`: the data is written immediately, and fsynced when `flush.ms` or `flush.bytes` is reached or
-    /// with the next fsync.
+    /// `write.caching`: the data is written immediately, and fsynced when `flush.ms` or
+    /// `flush.bytes` is reached or with the next fsync.
     Cached,
 }
 
@@ -24,7 +24,8 @@ pub struct Appended {
 }
 
 impl Appended {
-    /// Returns the offset after the batch, to pass to [`Log::wait_written`](crate::Log::wait_written) or
+    /// Returns the offset after the batch, to pass to
+    /// [`Log::wait_written`](crate::Log::wait_written) or
     /// [`Log::wait_durable`](crate::Log::wait_durable).
     #[must_use]
     pub fn end_offset(&self) -> i64 {
@@ -39,10 +40,11 @@ pub struct Read {
     pub slices: SmallVec<[Bytes; 1]>,
     /// Total length of the slices.
     pub bytes: usize,
-    /// Offset at which the next read starts: after the last record, or after the gap that follows it. Equals the start
-    /// offset if nothing was read.
+    /// Offset at which the next read starts: after the last record, or after the gap that follows
+    /// it. Equals the start offset if nothing was read.
     pub next: i64,
-    /// The size of the first batch if it exceeds the read's limits, so that nothing was read. Otherwise 0.
+    /// The size of the first batch if it exceeds the read's limits, so that nothing was read.
+    /// Otherwise 0.
     pub oversized_batch_bytes: usize,
 }
 
@@ -88,8 +90,8 @@ pub struct BatchSummary {
 }
 
 impl BatchSummary {
-    /// Summarizes a batch whose offsets are assigned. Returns `None` if the batch does not affect producer state. A
-    /// batch emptied by compaction neither opens nor ends a transaction.
+    /// Summarizes a batch whose offsets are assigned. Returns `None` if the batch does not affect
+    /// producer state. A batch emptied by compaction neither opens nor ends a transaction.
     #[must_use]
     pub fn of(header: &BatchHeader, batch: &[u8]) -> Option<Self> {
         Self::with_marker(header, EndTxnMarker::of_batch(header, batch))

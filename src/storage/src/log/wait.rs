@@ -1,4 +1,5 @@
-//! Waiting for a log's appends to be written or durable. Callers name offsets; only this crate knows WAL batches.
+//! Waiting for a log's appends to be written or durable. Callers name offsets; only this crate
+//! knows WAL batches.
 
 use super::Log;
 use crate::wal::{WalSeq, WalWait};
@@ -7,8 +8,8 @@ impl Log {
     /// Waits until the records below `end_offset` survive a process crash, as acks=1 requires.
     ///
     /// # Errors
-    /// The wait fails if the shard shuts down. While the data is in the bypass queue, it also fails if the log is dropped
-    /// or goes offline.
+    /// The wait fails if the shard shuts down. While the data is in the bypass queue, it also fails
+    /// if the log is dropped or goes offline.
     ///
     /// # Panics
     /// Panics if `end_offset` is above the log end offset.
@@ -22,12 +23,12 @@ impl Log {
         }
     }
 
-    /// Waits until the records below `end_offset` survive a power loss. This call, not the first poll, requests the
-    /// fsync of write-cached data.
+    /// Waits until the records below `end_offset` survive a power loss. This call, not the first
+    /// poll, requests the fsync of write-cached data.
     ///
     /// # Errors
-    /// The wait fails if the shard shuts down. While the data is in the bypass queue, it also fails if the log is dropped
-    /// or goes offline.
+    /// The wait fails if the shard shuts down. While the data is in the bypass queue, it also fails
+    /// if the log is dropped or goes offline.
     ///
     /// # Panics
     /// Panics if `end_offset` is above the log end offset.
@@ -41,12 +42,12 @@ impl Log {
         }
     }
 
-    /// Waits until the log start offset is durably at least `offset`, after [`Log::advance_log_start`]. A full disk
-    /// does not block this wait.
+    /// Waits until the log start offset is durably at least `offset`, after
+    /// [`Log::advance_log_start`]. A full disk does not block this wait.
     ///
     /// # Errors
-    /// The wait fails if the shard shuts down. While the data is in the bypass queue, it also fails if the log is dropped
-    /// or goes offline.
+    /// The wait fails if the shard shuts down. While the data is in the bypass queue, it also fails
+    /// if the log is dropped or goes offline.
     pub fn wait_log_start_durable(&self, offset: i64) -> WalWait {
         let Ok(shared) = self.shared() else {
             return WalWait::stopped();
@@ -64,7 +65,8 @@ impl Log {
             && self.open_queue().is_some_and(|queue| queue.has_log_start())
     }
 
-    /// Returns the count of items to wait for, if records below `end_offset` are in the bypass queue.
+    /// Returns the count of items to wait for, if records below `end_offset` are in the bypass
+    /// queue.
     #[inline]
     fn queued_below(&self, end_offset: i64) -> Option<u64> {
         assert!(

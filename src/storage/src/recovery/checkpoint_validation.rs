@@ -1,9 +1,10 @@
 //! Classifies invalid checkpoints as torn writes or corruption.
 //!
-//! Every WAL batch references the checkpoint that was durable when the batch was built, and a durable checkpoint may
-//! have freed WAL files or earlier generations. An invalid checkpoint that nothing references was torn, and the WAL
-//! still has its contents. An invalid checkpoint that is referenced is corrupt and is reported. If the files that it
-//! freed are gone, startup fails, because its other contents, including the set of topics, cannot be reconstructed.
+//! Every WAL batch references the checkpoint that was durable when the batch was built, and a
+//! durable checkpoint may have freed WAL files or earlier generations. An invalid checkpoint that
+//! nothing references was torn, and the WAL still has its contents. An invalid checkpoint that is
+//! referenced is corrupt and is reported. If the files that it freed are gone, startup fails,
+//! because its other contents, including the set of topics, cannot be reconstructed.
 #![deny(clippy::indexing_slicing)]
 
 use std::cmp::Reverse;
@@ -50,7 +51,8 @@ pub(super) fn classify(
         .collect();
     let has_file = |key: &Key| invalid_keys.contains(key) || checkpoints.read.contains_key(key);
 
-    // Handle checkpoints that exist and are known to be corrupt before those that may only be torn. Handle the newest first, because it may have allowed the older ones to be deleted.
+    // Handle checkpoints that exist and are known to be corrupt before those that may only be torn.
+    // Handle the newest first, because it may have allowed the older ones to be deleted.
     let mut candidates = invalid_keys.clone();
     candidates.extend(checkpoints.referenced.keys().copied());
     let mut candidates: Vec<Key> = candidates.into_iter().collect();
@@ -73,7 +75,8 @@ pub(super) fn classify(
         match Classification::for_checkpoint(is_corrupt(&key), is_needed) {
             Classification::Torn => {}
             Classification::Fatal => {
-                // If the file is gone, blame the corrupt checkpoint of a later generation, which may have allowed its deletion.
+                // If the file is gone, blame the corrupt checkpoint of a later generation, which
+                // may have allowed its deletion.
                 if let Some(newer) = newest_corrupt
                     && !has_file(&key)
                     && newer.generation > generation
@@ -101,13 +104,15 @@ pub(super) fn classify(
         }
     }
 
-    // Attribute missing records to the corrupt checkpoint: it may have recorded that they were flushed from the WAL to their segment.
+    // Attribute missing records to the corrupt checkpoint: it may have recorded that they were
+    // flushed from the WAL to their segment.
     replay.fallback_location = newest_corrupt.map(|corrupt| (corrupt.file, corrupt.position));
 
     check_retiring_generation(data_dir, wals, checkpoints)
 }
 
-/// Checks that every shard of the generation that retired the earlier ones has a checkpoint. Generations are retired only after every shard has written one.
+/// Checks that every shard of the generation that retired the earlier ones has a checkpoint.
+/// Generations are retired only after every shard has written one.
 fn check_retiring_generation(
     data_dir: &Path,
     wals: &[OldWal],
@@ -183,15 +188,16 @@ fn from_lsn(checkpoints: &Checkpoints, key: Key) -> u64 {
         .map_or(0, |known| known.from_lsn)
 }
 
-/// Returns whether a WAL file that the last valid checkpoint still needs is missing. Files are created and recycled in
-/// LSN order, so a gap in the LSN ranges means that a later checkpoint freed a file.
+/// Returns whether a WAL file that the last valid checkpoint still needs is missing. Files are
+/// created and recycled in LSN order, so a gap in the LSN ranges means that a later checkpoint
+/// freed a file.
 fn has_freed(wals: &[OldWal], checkpoints: &Checkpoints, key: Key) -> bool {
     let last = lsn_ranges(wals, key).last().map(|(start_lsn, _)| start_lsn);
     last.is_some_and(|last| has_gap(lsn_ranges(wals, key), from_lsn(checkpoints, key), last))
 }
 
-/// Returns whether the valid checkpoints still need an earlier generation's WAL that is missing, entirely or in part.
-/// The process may have crashed while deleting its files.
+/// Returns whether the valid checkpoints still need an earlier generation's WAL that is missing,
+/// entirely or in part. The process may have crashed while deleting its files.
 fn is_previous_wal_missing(wals: &[OldWal], checkpoints: &Checkpoints, key: Key) -> bool {
     let (generation, _) = key;
     checkpoints.seals.iter().any(|(sealed, end_lsn)| {

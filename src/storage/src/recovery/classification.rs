@@ -13,8 +13,8 @@
 //! | unreadable seals of a generation that served requests (`seal`) | fatal | discarded WAL batches would reappear |
 //! | files of another node, directory or generation, or a missing WAL (`dir_lock`, `open`) | fatal | the flags or mounts are wrong |
 //!
-//! The functions in this module decide the two cases that have more than one result. docs/guarantees.md lists the
-//! tests.
+//! The functions in this module decide the two cases that have more than one result.
+//! docs/guarantees.md lists the tests.
 
 /// Recovery's classification of invalid data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,9 +28,9 @@ pub(super) enum Classification {
 }
 
 impl Classification {
-    /// Classifies the invalid WAL batch at `lsn`. `durable_lsns` are three LSNs, and every batch that starts below any of
-    /// them was durable. They come from later batches, from the checkpoint or end marker, and from the seal record that
-    /// ends this WAL.
+    /// Classifies the invalid WAL batch at `lsn`. `durable_lsns` are three LSNs, and every batch
+    /// that starts below any of them was durable. They come from later batches, from the checkpoint
+    /// or end marker, and from the seal record that ends this WAL.
     pub(super) fn for_wal_batch(lsn: u64, durable_lsns: [u64; 3]) -> Self {
         if durable_lsns.iter().any(|durable| *durable > lsn) {
             Self::Corrupt
@@ -39,8 +39,8 @@ impl Classification {
         }
     }
 
-    /// Classifies an invalid checkpoint by whether a WAL batch references it and whether files that it may have freed
-    /// are missing.
+    /// Classifies an invalid checkpoint by whether a WAL batch references it and whether files that
+    /// it may have freed are missing.
     pub(super) fn for_checkpoint(is_referenced: bool, has_freed: bool) -> Self {
         if has_freed {
             Self::Fatal

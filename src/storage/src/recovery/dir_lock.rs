@@ -1,5 +1,6 @@
-//! First step of recovery: validates that the data directory belongs to this broker and locks it for the life of the
-//! process. Changes nothing except the lock file, what a new directory needs, and keys that must be rewrapped.
+//! First step of recovery: validates that the data directory belongs to this broker and locks it
+//! for the life of the process. Changes nothing except the lock file, what a new directory needs,
+//! and keys that must be rewrapped.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::Path;
@@ -31,7 +32,8 @@ pub(super) struct DirLock {
     pub(super) previous: Vec<File>,
 }
 
-/// Locks the data directory and loads its root file, or prepares one for a new directory with `mode`.
+/// Locks the data directory and loads its root file, or prepares one for a new directory with
+/// `mode`.
 pub(super) async fn lock_and_load(
     config: &StorageConfig,
     node_id: i32,
@@ -52,7 +54,8 @@ pub(super) async fn lock_and_load(
         previous: Vec::new(),
     };
 
-    // Validate again under the lock, because another process may have changed the directory in the meantime.
+    // Validate again under the lock, because another process may have changed the directory in the
+    // meantime.
     let mut dir_meta = None;
     if config.restore.is_some() {
         Box::pin(begin_restore(config)).await?;
@@ -168,7 +171,8 @@ async fn new_dir_meta(
         let entries = dir::list(wal_dir)
             .await
             .map_err(StorageError::io("cannot list", wal_dir))?;
-        // An interrupted first startup leaves an identity file but no WAL file, which is acceptable.
+        // An interrupted first startup leaves an identity file but no WAL file, which is
+        // acceptable.
         if entries.iter().any(|entry| entry.name.ends_with(".wal")) {
             let what =
                 "the WAL directory belongs to another data directory; check --wal-dir".to_owned();
@@ -224,8 +228,9 @@ pub(super) async fn create_durably(path: &Path) -> Result<(), StorageError> {
         .await
         .map_err(StorageError::io("cannot create", path))?;
 
-    // An interrupted startup may have created a directory without syncing its entry, so sync all ancestors regardless
-    // of who created them. Errors on higher ancestors are ignored, because the broker may lack permission for them.
+    // An interrupted startup may have created a directory without syncing its entry, so sync all
+    // ancestors regardless of who created them. Errors on higher ancestors are ignored, because the
+    // broker may lack permission for them.
     for (index, ancestor) in path.ancestors().enumerate() {
         let Some(parent) = ancestor.parent() else {
             break;
@@ -244,7 +249,8 @@ pub(super) async fn create_durably(path: &Path) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Locks a file, retrying for `wait_ms`, because a killed process keeps its locks until its in-flight writes complete.
+/// Locks a file, retrying for `wait_ms`, because a killed process keeps its locks until its
+/// in-flight writes complete.
 pub(super) async fn lock(file: &File, path: &Path, wait_ms: u64) -> Result<(), StorageError> {
     let until = now() + Duration::from_millis(wait_ms);
     loop {
@@ -261,16 +267,16 @@ pub(super) async fn lock(file: &File, path: &Path, wait_ms: u64) -> Result<(), S
     }
 }
 
-/// Locks and fsyncs the existing checkpoint files, so that a killed process's in-flight writes have completed and
-/// everything read from the files is durable.
+/// Locks and fsyncs the existing checkpoint files, so that a killed process's in-flight writes have
+/// completed and everything read from the files is durable.
 pub(super) async fn lock_checkpoints(
     config: &StorageConfig,
     held: &mut DirLock,
 ) -> Result<(), StorageError> {
     let all = reader::list(&config.data_dir).await?;
     if !all.is_empty() {
-        // Sync the checkpoint files' directory entries too, because other files are deleted on the assumption that the
-        // last checkpoint is durable.
+        // Sync the checkpoint files' directory entries too, because other files are deleted on the
+        // assumption that the last checkpoint is durable.
         let checkpoint_dir = directory(&config.data_dir);
         dir::sync(&checkpoint_dir)
             .await
@@ -334,7 +340,8 @@ pub(super) async fn check_wal_dir(
     }
 }
 
-/// Durably creates the WAL, checkpoint and staging directories. The data directory's own entry is already durable.
+/// Durably creates the WAL, checkpoint and staging directories. The data directory's own entry is
+/// already durable.
 pub(super) async fn make_directories(config: &StorageConfig) -> Result<(), StorageError> {
     let data_dir = config.data_dir.as_path();
     let mut paths = vec![config.wal_path(), directory(data_dir)];
@@ -359,8 +366,8 @@ pub(super) async fn make_directories(config: &StorageConfig) -> Result<(), Stora
     synced.map_err(StorageError::io("cannot sync", data_dir))
 }
 
-/// Holds the locks on the files of previous broker runs until every shard has locked its own WAL. Holds the data
-/// directory lock until the process exits.
+/// Holds the locks on the files of previous broker runs until every shard has locked its own WAL.
+/// Holds the data directory lock until the process exits.
 pub(super) fn hold_locks(held: DirLock, handoff: Arc<StartupCoordination>) {
     spawn("storage-locks", async move {
         handoff.all_started.triggered().await;

@@ -24,8 +24,9 @@ pub(super) struct UnknownTopics {
     pub(super) uncertain: Vec<PathBuf>,
 }
 
-/// Returns a standalone broker's directories of unknown topics, split into those to delete and those to mark as kept. A
-/// directory is kept if the metadata entry that created its topic may have been lost to corruption.
+/// Returns a standalone broker's directories of unknown topics, split into those to delete and
+/// those to mark as kept. A directory is kept if the metadata entry that created its topic may have
+/// been lost to corruption.
 pub(super) async fn classify(
     config: &StorageConfig,
     topics: &BTreeMap<Uuid, RecoveryTopicInfo>,
@@ -55,8 +56,8 @@ pub(super) async fn classify(
     Ok(UnknownTopics { remove, uncertain })
 }
 
-/// Completes a cluster node's interrupted drops: moves away the partition directories that have no log. Returns the
-/// directories to delete.
+/// Completes a cluster node's interrupted drops: moves away the partition directories that have no
+/// log. Returns the directories to delete.
 pub(super) async fn move_orphans_away(
     config: &StorageConfig,
     logs: &[(TopicPartition, RecoveredLog)],
@@ -92,8 +93,8 @@ pub(super) async fn move_orphans_away(
     Ok(remove)
 }
 
-/// Durably marks directories of unknown topics as kept. Without the mark, a later recovery would delete them, because
-/// it would no longer see the corruption that justified keeping them.
+/// Durably marks directories of unknown topics as kept. Without the mark, a later recovery would
+/// delete them, because it would no longer see the corruption that justified keeping them.
 pub(super) async fn mark_kept(directories: &[PathBuf]) -> Result<(), StorageError> {
     for path in directories {
         let mark = path.join(KEPT_NAME);

@@ -1,4 +1,5 @@
-//! The state that recovery hands to each shard, and the cross-shard coordination for removing previous generations.
+//! The state that recovery hands to each shard, and the cross-shard coordination for removing
+//! previous generations.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -104,8 +105,8 @@ pub struct RecoveredShard {
     pub(crate) stream: StreamStart,
     /// Shard 0 only: the number of the next metadata entry.
     pub(crate) metadata_next: u64,
-    /// Shard 0 only: the end LSNs of previous broker runs' WALs. Shard 0 records them in its checkpoints until those
-    /// WALs are no longer needed.
+    /// Shard 0 only: the end LSNs of previous broker runs' WALs. Shard 0 records them in its
+    /// checkpoints until those WALs are no longer needed.
     pub(crate) seals: Vec<Seal>,
     /// Shard 0 only: the contents of the root file.
     pub(crate) root: Option<DataDirMeta>,
@@ -115,7 +116,8 @@ pub struct RecoveredShard {
     pub(crate) new_log_timeline: Timeline,
     /// Shard 0 only: directories of deleted topics and partitions to remove.
     pub(crate) remove: Vec<PathBuf>,
-    /// Location of the memory-mapped file that holds the shard's WAL batches until they are written, if there is one.
+    /// Location of the memory-mapped file that holds the shard's WAL batches until they are
+    /// written, if there is one.
     pub(crate) staging: Option<StagingLocation>,
     /// The keys of an encrypted directory.
     pub(crate) keyring: Option<Keyring>,

@@ -1,4 +1,5 @@
-//! Read-only recovery for `verify`: computes the recovered state without locking, syncing or modifying anything.
+//! Read-only recovery for `verify`: computes the recovered state without locking, syncing or
+//! modifying anything.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeMap;
@@ -36,9 +37,10 @@ pub(crate) struct Inspection {
 pub(crate) type KnownTopics<'a> =
     Box<dyn FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, String> + 'a>;
 
-/// Reads the root file, checkpoints and WALs. With `known_topics`, returns only the logs of existing topics.
-/// Unreadable metadata is reported as corruption, and all logs are returned in that case. A cluster node has no
-/// metadata here, so `known_topics` is not called for it. Installs the directory's keys on the current shard.
+/// Reads the root file, checkpoints and WALs. With `known_topics`, returns only the logs of
+/// existing topics. Unreadable metadata is reported as corruption, and all logs are returned in
+/// that case. A cluster node has no metadata here, so `known_topics` is not called for it. Installs
+/// the directory's keys on the current shard.
 pub(crate) async fn inspect(
     config: &StorageConfig,
     known_topics: Option<KnownTopics<'_>>,

@@ -1,9 +1,10 @@
 //! Detects segment files whose deletion relied on a checkpoint that is now invalid.
 //!
-//! Compaction deletes a segment file once a checkpoint references its replacement. If that checkpoint is lost, the
-//! previous one still references the deleted file, and the records are in an unreferenced file that the cleaner would
-//! delete as an orphan. Startup therefore fails, before any of that data is deleted. A cluster node has other replicas
-//! to fetch the records from, so it only takes the log offline.
+//! Compaction deletes a segment file once a checkpoint references its replacement. If that
+//! checkpoint is lost, the previous one still references the deleted file, and the records are in
+//! an unreferenced file that the cleaner would delete as an orphan. Startup therefore fails, before
+//! any of that data is deleted. A cluster node has other replicas to fetch the records from, so it
+//! only takes the log offline.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeSet;
@@ -18,8 +19,9 @@ use crate::error::{Corrupt, StorageError};
 use crate::ids::TopicPartition;
 use crate::segment::SegmentName;
 
-/// Fails startup if a checkpoint is invalid and a log is missing a segment file. The error also lists `unknown`, the
-/// WAL corruption not attributed to any partition, because the corrupt range may have recorded the topic's deletion.
+/// Fails startup if a checkpoint is invalid and a log is missing a segment file. The error also
+/// lists `unknown`, the WAL corruption not attributed to any partition, because the corrupt range
+/// may have recorded the topic's deletion.
 pub(super) async fn check_replaced_segments(
     config: &StorageConfig,
     checkpoints: &Checkpoints,
@@ -90,7 +92,8 @@ fn possible_causes(checkpoints: Vec<&Path>, wals: BTreeSet<&Path>) -> String {
     causes
 }
 
-/// Returns a segment that has records at or after the local log start offset but no file, if there is one.
+/// Returns a segment that has records at or after the local log start offset but no file, if there
+/// is one.
 async fn missing(
     config: &StorageConfig,
     tp: TopicPartition,

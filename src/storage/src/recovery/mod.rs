@@ -103,13 +103,15 @@ pub struct RecoveryTopicInfo {
 pub struct RecoveryReport {
     /// Whether the data directory is new, that is, had no root file.
     pub new_directory: bool,
-    /// Time spent locking and syncing the previous process's files, which includes waiting for its in-flight writes.
+    /// Time spent locking and syncing the previous process's files, which includes waiting for its
+    /// in-flight writes.
     pub waited_ms: u64,
     /// Partitions with a recovered log.
     pub partitions: usize,
     /// WAL batches read.
     pub wal_batches: u64,
-    /// Bytes of WAL batches that were only in a killed process's staging buffers and were written to the WAL.
+    /// Bytes of WAL batches that were only in a killed process's staging buffers and were written
+    /// to the WAL.
     pub staging_replayed_bytes: u64,
     /// Bytes of records recovered from the WAL that were not yet flushed to a segment.
     pub replayed_bytes: u64,
@@ -119,11 +121,11 @@ pub struct RecoveryReport {
     pub corruption: Vec<Corrupt>,
     /// Partitions taken offline because of corruption.
     pub offline_partitions: Vec<TopicPartition>,
-    /// Whether some corruption could not be attributed to partitions. A partition whose last records were in the
-    /// corrupt range may have lost them undetected.
+    /// Whether some corruption could not be attributed to partitions. A partition whose last
+    /// records were in the corrupt range may have lost them undetected.
     pub unknown_losses: bool,
-    /// Directories of unknown topics that are kept, because the metadata of those topics may have been lost in this or
-    /// an earlier recovery.
+    /// Directories of unknown topics that are kept, because the metadata of those topics may have
+    /// been lost in this or an earlier recovery.
     pub kept_directories: Vec<PathBuf>,
 }
 
@@ -141,14 +143,17 @@ pub struct Recovered {
     pub report: RecoveryReport,
 }
 
-/// Recovers a data directory. This is the first phase of startup, and runs on shard 0 before any request is served.
+/// Recovers a data directory. This is the first phase of startup, and runs on shard 0 before any
+/// request is served.
 ///
-/// `known_topics` is called once with the recovered metadata and returns the existing topics. Data of all other topics
-/// is deleted permanently, so if the callback cannot decode the metadata, startup fails with its error message.
+/// `known_topics` is called once with the recovered metadata and returns the existing topics. Data
+/// of all other topics is deleted permanently, so if the callback cannot decode the metadata,
+/// startup fails with its error message.
 ///
 /// # Errors
-/// Fails if another process uses the directory, if the root file is missing, corrupt or another node's, or if I/O
-/// fails. Nothing is modified until the locks are held and the checks have passed.
+/// Fails if another process uses the directory, if the root file is missing, corrupt or another
+/// node's, or if I/O fails. Nothing is modified until the locks are held and the checks have
+/// passed.
 pub fn recover<'a>(
     config: &'a StorageConfig,
     node_id: i32,
@@ -158,10 +163,12 @@ pub fn recover<'a>(
     recover_boxed(config, node_id, shards, Some(Box::new(known_topics)))
 }
 
-/// Recovers the data directory of a cluster node. Unlike [`recover`] it keeps every log, because only the controller
-/// knows which are still assigned. [`Recovered::cluster_id`] is then the directory ID.
+/// Recovers the data directory of a cluster node. Unlike [`recover`] it keeps every log, because
+/// only the controller knows which are still assigned. [`Recovered::cluster_id`] is then the
+/// directory ID.
 ///
-/// If acknowledged records may be missing, it durably sets the [loss mark](crate::Storage::has_loss_mark) first.
+/// If acknowledged records may be missing, it durably sets the
+/// [loss mark](crate::Storage::has_loss_mark) first.
 ///
 /// # Errors
 /// Fails like `recover`, and if the directory belongs to a standalone broker.
@@ -185,8 +192,8 @@ pub fn recover_cluster_node(
 const CLUSTER_REMEDY: &str = "; move the data directory aside and restart this node with an empty one, so that it \
                               fetches its partitions from the other replicas";
 
-/// Non-generic wrapper, so that the recovery future is compiled only once, in this crate. A cluster node has no
-/// `known_topics`.
+/// Non-generic wrapper, so that the recovery future is compiled only once, in this crate. A cluster
+/// node has no `known_topics`.
 fn recover_boxed<'a>(
     config: &'a StorageConfig,
     node_id: i32,
@@ -433,8 +440,8 @@ fn is_live_partition(topics: &BTreeMap<Uuid, RecoveryTopicInfo>, tp: TopicPartit
     topic_info.is_some_and(|topic_info| (0..topic_info.partitions).contains(&tp.partition))
 }
 
-/// Injects the deliberate bug [`Mutant::DeletedTopicReplayed`] for mutation tests: reassigns a deleted log that exists
-/// only in the WALs to a topic that has no WAL entries.
+/// Injects the deliberate bug [`Mutant::DeletedTopicReplayed`] for mutation tests: reassigns a
+/// deleted log that exists only in the WALs to a topic that has no WAL entries.
 fn reassign_deleted_log(
     partitions: &mut BTreeMap<TopicPartition, Partition>,
     topics: &BTreeMap<Uuid, RecoveryTopicInfo>,

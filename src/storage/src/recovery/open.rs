@@ -24,8 +24,8 @@ use crate::wal::file::{WalFileHeader, WalName};
 use crate::wal::format::{WAL_BATCH_HEADER_BYTES, WalBatchHeader};
 use crate::wal::reader::OldFile;
 
-/// Finds, locks and fsyncs the existing WAL files, and only then reads their headers. If `held` is `None`, the files
-/// are only read.
+/// Finds, locks and fsyncs the existing WAL files, and only then reads their headers. If `held` is
+/// `None`, the files are only read.
 pub(super) async fn open_wals(
     config: &StorageConfig,
     dir_meta: &DataDirMeta,
@@ -102,8 +102,8 @@ struct FoundFile {
     file: File,
 }
 
-/// Opens the WAL files of all unretired generations, and locks them if `held` is given. The result is sorted by name,
-/// and therefore by generation and shard.
+/// Opens the WAL files of all unretired generations, and locks them if `held` is given. The result
+/// is sorted by name, and therefore by generation and shard.
 async fn find_files(
     config: &StorageConfig,
     dir_meta: &DataDirMeta,
@@ -162,9 +162,10 @@ enum Opened {
     Unused(PathBuf),
 }
 
-/// Fails startup if a WAL has a file without a readable header, is still needed, and has no seal (a recorded end LSN).
-/// Recovery would otherwise stop early and drop acknowledged data, possibly with no later batch to reveal the loss. If
-/// the WAL has a seal, everything below that LSN was durable, so missing data is reported as ordinary corruption.
+/// Fails startup if a WAL has a file without a readable header, is still needed, and has no seal (a
+/// recorded end LSN). Recovery would otherwise stop early and drop acknowledged data, possibly with
+/// no later batch to reveal the loss. If the WAL has a seal, everything below that LSN was durable,
+/// so missing data is reported as ordinary corruption.
 pub(super) fn reject_headerless(
     headerless: &[HeaderlessFile],
     checkpoints: &Checkpoints,
@@ -181,9 +182,9 @@ pub(super) fn reject_headerless(
     Ok(())
 }
 
-/// Opens a WAL file, taking its LSN range from the header or else from its first batch. If both are invalid, the file
-/// either was being created at the crash or is corrupt. For a corrupt file, the scan later finds a hole in the LSN
-/// sequence.
+/// Opens a WAL file, taking its LSN range from the header or else from its first batch. If both are
+/// invalid, the file either was being created at the crash or is corrupt. For a corrupt file, the
+/// scan later finds a hole in the LSN sequence.
 async fn open_old(
     cluster_id: Uuid,
     name: WalName,
@@ -272,8 +273,9 @@ async fn without_header(
     Ok(Opened::Whole(old))
 }
 
-/// Searches a WAL file for any valid batch header. A file torn during creation has none. This is not called for a file
-/// torn during recycling, which still has a valid first batch from its previous use.
+/// Searches a WAL file for any valid batch header. A file torn during creation has none. This is
+/// not called for a file torn during recycling, which still has a valid first batch from its
+/// previous use.
 async fn find_wal_batch(mut old: OldFile) -> Opened {
     let mut at = 0;
     while at < old.search_end() {

@@ -105,7 +105,8 @@ pub(super) async fn read_previous_generations(
     })
 }
 
-/// Puts the newest checkpoint entry of each partition into `replay`, and returns the known bounds of the WALs.
+/// Puts the newest checkpoint entry of each partition into `replay`, and returns the known bounds
+/// of the WALs.
 pub(super) fn take_checkpoints(slots: Vec<CheckpointFile>, replay: &mut Replay) -> Checkpoints {
     let mut all = Checkpoints::default();
 
@@ -149,8 +150,9 @@ pub(super) fn take_checkpoints(slots: Vec<CheckpointFile>, replay: &mut Replay) 
     all
 }
 
-/// Adds a seal, which records the end LSN of a previous run's WAL. If two later runs sealed the same WAL at different
-/// LSNs, which should not happen, the lower LSN wins, because no data beyond it was served.
+/// Adds a seal, which records the end LSN of a previous run's WAL. If two later runs sealed the
+/// same WAL at different LSNs, which should not happen, the lower LSN wins, because no data beyond
+/// it was served.
 pub(super) fn add_seal(seals: &mut BTreeMap<(Generation, u16), u64>, seal: Seal) {
     seals
         .entry((seal.generation, seal.shard))
@@ -270,7 +272,8 @@ impl PreviousGenerations {
     }
 }
 
-/// Reports WALs that have no files although a seal, checkpoint or end marker shows that they hold needed data.
+/// Reports WALs that have no files although a seal, checkpoint or end marker shows that they hold
+/// needed data.
 fn report_missing_wals(wals: &[OldWal], checkpoints: &Checkpoints, replay: &mut Replay) {
     // Each of the three sources gives an LSN that a WAL is known to have reached.
     let sealed = checkpoints.seals.iter().map(|(key, end)| (*key, *end));

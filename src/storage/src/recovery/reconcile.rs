@@ -1,9 +1,10 @@
-//! Reconciles the extents (runs of record batches) found in the WAL with the segment metadata from a log's checkpoint.
+//! Reconciles the extents (runs of record batches) found in the WAL with the segment metadata from
+//! a log's checkpoint.
 
 use crate::log::{RecoveredExtent, RecoveredLog, SegmentMetadata};
 
-/// Returns whether the last segment's length matches the end of its data. A checkpoint with a mismatch cannot have been
-/// written by the broker, even if its checksum is valid.
+/// Returns whether the last segment's length matches the end of its data. A checkpoint with a
+/// mismatch cannot have been written by the broker, even if its checksum is valid.
 pub(super) fn length_fits(log: &RecoveredLog) -> bool {
     let Some(last) = log.segments.last() else {
         return true;

@@ -166,7 +166,8 @@ impl Gap {
 }
 
 impl Unread {
-    /// Returns whether the range may lie between the extents on both sides of `gap`. A missing file may lie anywhere.
+    /// Returns whether the range may lie between the extents on both sides of `gap`. A missing file
+    /// may lie anywhere.
     fn is_within(&self, gap: &Gap) -> bool {
         let Some(file) = self.file else { return true };
         let location = WalLocation {
@@ -299,8 +300,8 @@ impl ScanSink for Replay {
 }
 
 impl Partition {
-    /// Applies this log's row from the WAL end marker, which gives a lower bound of the log end offset. `lost` is the
-    /// unreadable WAL range that may have held the log's last records.
+    /// Applies this log's row from the WAL end marker, which gives a lower bound of the log end
+    /// offset. `lost` is the unreadable WAL range that may have held the log's last records.
     fn apply_marked_end(&mut self, row: &LogEndEntry, lost: Option<&Corrupt>) {
         self.log_start = self.log_start.max(row.log_start);
         if self
@@ -404,8 +405,8 @@ impl Partition {
                 return Some(Gap::between(log, extent));
             }
 
-            // Copying extents to a newer WAL file can merge them but never splits them, so a longer copy replaces the
-            // extents that it covers.
+            // Copying extents to a newer WAL file can merge them but never splits them, so a longer
+            // copy replaces the extents that it covers.
             while log
                 .extents
                 .last()
@@ -460,7 +461,8 @@ impl Partition {
         log.producers.batches = batches;
     }
 
-    /// Returns an error if acknowledged records are missing, with the best known location of the loss.
+    /// Returns an error if acknowledged records are missing, with the best known location of the
+    /// loss.
     fn corruption(
         &self,
         tp: TopicPartition,
@@ -484,7 +486,8 @@ impl Partition {
             return Some(lost.corruption.clone());
         }
 
-        // Otherwise records are missing if there is a gap, or if the log is shorter than its checkpoint or end marker says.
+        // Otherwise records are missing if there is a gap, or if the log is shorter than its
+        // checkpoint or end marker says.
         let marked_end = self.marked_end.as_ref();
         let expected_end = expected_end.max(marked_end.map_or(0, |marked| marked.end));
         let is_at_end = gap.is_none();
@@ -498,7 +501,9 @@ impl Partition {
             None => return None,
         };
 
-        // Name the unreadable WAL range that most likely held them. The end marker has the LSN of the log's last records, so prefer its range when records are missing from the end of the log.
+        // Name the unreadable WAL range that most likely held them. The end marker has the LSN of
+        // the log's last records, so prefer its range when records are missing from the end of the
+        // log.
         let mut candidates = replay.unreadable_candidates(&gap).into_iter();
         let mut likeliest = marked_end.and_then(|marked| marked.lost.as_ref());
         let mut others = String::new();
@@ -524,8 +529,8 @@ impl Partition {
 }
 
 impl Replay {
-    /// Compares the WAL just scanned with its end marker. Rows below `from_lsn` are skipped, because the checkpoint
-    /// covers them.
+    /// Compares the WAL just scanned with its end marker. Rows below `from_lsn` are skipped,
+    /// because the checkpoint covers them.
     pub(crate) fn compare(&mut self, end_marker: Option<&WalEndMarker>, from_lsn: u64) {
         let lost = std::mem::take(&mut self.lost_ranges);
         let Some(end_marker) = end_marker else { return };
@@ -536,8 +541,8 @@ impl Replay {
                 continue;
             }
 
-            // If the log's last WAL entry was lost, it was in the last unreadable range that starts at or before the
-            // row's LSN.
+            // If the log's last WAL entry was lost, it was in the last unreadable range that starts
+            // at or before the row's LSN.
             let cause = lost.iter().rev().find(|lost| lost.from <= row.lsn);
             let cause = cause.map(|lost| &lost.corruption).or(last_lost);
             self.partitions
@@ -554,9 +559,9 @@ impl Replay {
         }
     }
 
-    /// Returns the unreadable WAL ranges that may have held the missing records. Ranges between the records before and
-    /// after the gap come first. All other ranges follow, because freeing a WAL file copies old records to positions
-    /// after newer ones.
+    /// Returns the unreadable WAL ranges that may have held the missing records. Ranges between the
+    /// records before and after the gap come first. All other ranges follow, because freeing a WAL
+    /// file copies old records to positions after newer ones.
     fn unreadable_candidates(&self, gap: &Gap) -> Vec<&Corrupt> {
         let mut unread: Vec<&Unread> = self.unread.iter().collect();
         unread.sort_by_key(|unread| !unread.is_within(gap));
@@ -605,8 +610,9 @@ impl Replay {
         }
     }
 
-    /// Builds the error for the lost metadata entries `from..upto`. The error gives the entries' positions if their
-    /// headers are valid, or else the unreadable ranges between the neighbouring entries.
+    /// Builds the error for the lost metadata entries `from..upto`. The error gives the entries'
+    /// positions if their headers are valid, or else the unreadable ranges between the neighbouring
+    /// entries.
     fn metadata_lost(&self, from: u64, upto: u64) -> StorageError {
         let candidates = self.lost_metadata.range(from..upto).map(|(_, lost)| lost);
         let mut locations: Vec<&Corrupt> = candidates.collect();

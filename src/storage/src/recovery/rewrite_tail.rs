@@ -1,9 +1,10 @@
 //! Rewrites the tail of a previous WAL that is not known to have been fsynced.
 //!
-//! Data at the end of a WAL was written, but recovery cannot tell whether it was fsynced. If a failed fsync terminated
-//! the process, the data may be readable without being on disk, and a later fsync can succeed without persisting it. So
-//! before any request is served, the tail is copied block by block to a new file beside the original and fsynced there.
-//! Rewriting it in place would risk losing acknowledged blocks on power loss.
+//! Data at the end of a WAL was written, but recovery cannot tell whether it was fsynced. If a
+//! failed fsync terminated the process, the data may be readable without being on disk, and a later
+//! fsync can succeed without persisting it. So before any request is served, the tail is copied
+//! block by block to a new file beside the original and fsynced there. Rewriting it in place would
+//! risk losing acknowledged blocks on power loss.
 //!
 //! Invariants:
 //!
@@ -51,8 +52,8 @@ struct Copied {
     to: usize,
 }
 
-/// Selects the files to read for a WAL. Copies of its unsynced tail replace the original data if the WAL is sealed (its
-/// end LSN is recorded), and are ignored otherwise.
+/// Selects the files to read for a WAL. Copies of its unsynced tail replace the original data if
+/// the WAL is sealed (its end LSN is recorded), and are ignored otherwise.
 pub(super) fn select_copies(wal: &mut OldWal, is_sealed: bool) {
     let all = std::mem::take(&mut wal.files);
     let (copies, mut files): (Vec<_>, Vec<_>) =
@@ -72,8 +73,8 @@ pub(super) fn select_copies(wal: &mut OldWal, is_sealed: bool) {
     wal.files = files;
 }
 
-/// Durably copies the end of each previous WAL that may not have been fsynced, and updates the logs to read those
-/// records from the copies.
+/// Durably copies the end of each previous WAL that may not have been fsynced, and updates the logs
+/// to read those records from the copies.
 pub(super) async fn rewrite_tail(
     config: &StorageConfig,
     cluster_id: Uuid,
@@ -162,8 +163,9 @@ async fn remove_unsealed(
     Ok(removed)
 }
 
-/// Copies an LSN range of a WAL file to a new file. The copy covers all LSNs up to the end of the original, so that the
-/// next file still follows without a gap. On return its data is durable, but its directory entry is not.
+/// Copies an LSN range of a WAL file to a new file. The copy covers all LSNs up to the end of the
+/// original, so that the next file still follows without a gap. On return its data is durable, but
+/// its directory entry is not.
 async fn copy(
     config: &StorageConfig,
     cluster_id: Uuid,
@@ -182,7 +184,8 @@ async fn copy(
     }
 
     let bytes = BLOCK + (file.end_lsn() - from);
-    // Size the copy from the data actually present, because a header may declare an impossibly large file.
+    // Size the copy from the data actually present, because a header may declare an impossibly
+    // large file.
     let file_len = BLOCK + (file.search_end().max(upto) - from);
     target
         .truncate(file_len)

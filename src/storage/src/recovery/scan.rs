@@ -103,8 +103,8 @@ struct ScanState {
     proven_lsn: u64,
     /// The end LSN of the last batch that has entries other than seals.
     content_end: u64,
-    /// The valid batches after the first invalid position. The search for them runs only once, and later invalid
-    /// positions reuse the result.
+    /// The valid batches after the first invalid position. The search for them runs only once, and
+    /// later invalid positions reuse the result.
     ahead: Option<Vec<LaterBatch>>,
 }
 
@@ -121,8 +121,8 @@ pub(crate) struct ScanResult {
     pub(crate) unsynced_lsn: Option<u64>,
 }
 
-/// A valid batch after an invalid position, with the highest durable LSN and checkpoint number recorded by it or any
-/// later batch.
+/// A valid batch after an invalid position, with the highest durable LSN and checkpoint number
+/// recorded by it or any later batch.
 #[derive(Debug, Clone, Copy)]
 struct LaterBatch {
     /// The batch's LSN.
@@ -168,7 +168,8 @@ enum ReadOutcome {
 /// A WAL file whose first batch header is invalid.
 struct SuspectNextFile {
     start_lsn: u64,
-    /// Whether nothing was ever written after the last valid batch of the preceding file, which confirms that the corruption is in this file.
+    /// Whether nothing was ever written after the last valid batch of the preceding file, which
+    /// confirms that the corruption is in this file.
     is_confirmed: bool,
 }
 
@@ -241,7 +242,10 @@ impl OldWal {
                 }
             }
 
-            // Decide when to stop searching. Writes in flight at a crash can complete out of order, but a file is started only once some batch in the previous file is durable. One file without a valid batch does not end the search, because its only batch may be corrupt. After two such files there can be no more batches.
+            // Decide when to stop searching. Writes in flight at a crash can complete out of order,
+            // but a file is started only once some batch in the previous file is durable. One file
+            // without a valid batch does not end the search, because its only batch may be corrupt.
+            // After two such files there can be no more batches.
             if began_after && seen.len() == found_before {
                 empty_files += 1;
             } else {
@@ -252,7 +256,8 @@ impl OldWal {
             }
         }
 
-        // Give each batch the highest durable LSN and checkpoint number found in it or any later batch.
+        // Give each batch the highest durable LSN and checkpoint number found in it or any later
+        // batch.
         seen.sort_unstable_by_key(|batch| batch.at);
         let mut durable_lsn = 0;
         let mut checkpoint = 0;
@@ -286,14 +291,16 @@ impl OldWal {
             }
         }
 
-        // If no later batch exists, the known durable LSN is an upper bound for the end of this batch.
+        // If no later batch exists, the known durable LSN is an upper bound for the end of this
+        // batch.
         let upto = next.unwrap_or(durable);
         let index = self.index_of(lsn)?;
         let file = self.files.get_mut(index)?;
         let position = file.position_of(lsn);
         let block = file.at(position, tailwater_shards::BLOCK_BYTES).await?;
         if WalBatchHeader::decode(&block).is_some() {
-            // A valid header that belongs to another LSN is stale data, so the expected batch is gone.
+            // A valid header that belongs to another LSN is stale data, so the expected batch is
+            // gone.
             return None;
         }
 
@@ -367,8 +374,8 @@ impl OldWal {
         walk.end()
     }
 
-    /// Classifies an invalid batch. Returns `false` for a torn tail, which ends the WAL. For corruption, reports it,
-    /// passes on the readable entries, and moves past it.
+    /// Classifies an invalid batch. Returns `false` for a torn tail, which ends the WAL. For
+    /// corruption, reports it, passes on the readable entries, and moves past it.
     async fn classify(
         &mut self,
         walk: &mut ScanState,
@@ -429,7 +436,9 @@ impl OldWal {
                 walk.advance_to(next_file.start_lsn);
                 return true;
             }
-            // The invalid data here may only be stale data from an earlier use of the file, with the real corruption at the start of the next file. Report the two as separate lost ranges, so that a lookup by LSN finds the right one.
+            // The invalid data here may only be stale data from an earlier use of the file, with
+            // the real corruption at the start of the next file. Report the two as separate lost
+            // ranges, so that a lookup by LSN finds the right one.
             next = next.min(next_file.start_lsn);
         }
         let what = "a previously durable WAL batch is corrupt";
@@ -610,7 +619,8 @@ impl ScanState {
             // The last batches may never have been fsynced. They are kept, and must be copied.
             scanned.unsynced_lsn = Some(proven_lsn);
         } else {
-            // Exclude trailing empty batches: they are not proven durable and may be missing at the next startup.
+            // Exclude trailing empty batches: they are not proven durable and may be missing at the
+            // next startup.
             scanned.end_lsn = scanned.end_lsn.min(proven_lsn);
         }
         scanned
@@ -624,7 +634,8 @@ struct BatchShape {
     length: usize,
 }
 
-/// Infers the shape of the batch at `lsn`, whose header is corrupt. `block` is its first block, and its entry headers must end within `rest` bytes.
+/// Infers the shape of the batch at `lsn`, whose header is corrupt. `block` is its first block, and
+/// its entry headers must end within `rest` bytes.
 async fn infer_shape(
     file: &mut OldFile,
     lsn: u64,
@@ -633,7 +644,8 @@ async fn infer_shape(
 ) -> Option<BatchShape> {
     let headers = block.get(WAL_BATCH_HEADER_BYTES..)?;
     if headers.iter().all(|byte| *byte == 0) {
-        // This may have been an empty batch. Accept that only if the header can be repaired, because a block of zeros could be any lost batch.
+        // This may have been an empty batch. Accept that only if the header can be repaired,
+        // because a block of zeros could be any lost batch.
         let (header, _) = repair_header(block, WalBatchHeader::decode)?;
         if header.lsn != lsn || header.entries != 0 {
             return None;
@@ -666,8 +678,8 @@ async fn infer_shape(
     })
 }
 
-/// Returns whether the batch has any entry other than seals (end LSNs of earlier WALs). Seals do not count, because the
-/// next recovery can obtain them elsewhere.
+/// Returns whether the batch has any entry other than seals (end LSNs of earlier WALs). Seals do
+/// not count, because the next recovery can obtain them elsewhere.
 fn has_content(header: &WalBatchHeader, wal_batch: &Bytes) -> bool {
     let mut entries = entry_headers(header, wal_batch).flatten();
     entries.any(|entry| entry.kind != EntryKind::Seal)
@@ -679,7 +691,9 @@ fn is_whole(header: &WalBatchHeader, wal_batch: &Bytes) -> bool {
         .all(|entry| entry.is_some_and(|entry| entry.body(wal_batch).is_some()))
 }
 
-/// Returns whether `header` can be the successor of the batch `before`, which ends at `lsn`. If that batch is unknown, any predecessor below `lsn` is accepted, and so is a WAL's first batch, which links to itself.
+/// Returns whether `header` can be the successor of the batch `before`, which ends at `lsn`. If
+/// that batch is unknown, any predecessor below `lsn` is accepted, and so is a WAL's first batch,
+/// which links to itself.
 fn follows(header: &WalBatchHeader, lsn: u64, before: Option<BatchLink>) -> bool {
     match before {
         Some(before) => header.prev_lsn == before.lsn && header.prev_crc == before.crc,

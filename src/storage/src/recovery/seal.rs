@@ -1,6 +1,6 @@
-//! Seals: the records that fix where the WALs of previous generations (broker runs) end. They form a generation's first
-//! WAL batch, stored in a small separate file that precedes its regular WAL files, and are durable before any request
-//! is served.
+//! Seals: the records that fix where the WALs of previous generations (broker runs) end. They form
+//! a generation's first WAL batch, stored in a small separate file that precedes its regular WAL
+//! files, and are durable before any request is served.
 #![deny(clippy::indexing_slicing)]
 
 use crate::wal::reader::OldFile;
@@ -45,17 +45,18 @@ fn seal_of(entry: &EntryHeader) -> Option<Seal> {
     })
 }
 
-/// Reads the seals, which record where earlier WALs end, from the first WAL batch of every generation (broker run) on
-/// shard 0. Runs before any WAL is replayed.
+/// Reads the seals, which record where earlier WALs end, from the first WAL batch of every
+/// generation (broker run) on shard 0. Runs before any WAL is replayed.
 ///
-/// If a generation's first batch is incomplete and it wrote nothing else, it served no requests. If it did write more
-/// data, its seals have been lost, the ends of earlier WALs are unknown, and recovery fails.
+/// If a generation's first batch is incomplete and it wrote nothing else, it served no requests. If
+/// it did write more data, its seals have been lost, the ends of earlier WALs are unknown, and
+/// recovery fails.
 pub(super) async fn read_seals(
     wals: &mut [OldWal],
     checkpoints: &mut Checkpoints,
 ) -> Result<(), StorageError> {
-    // Go from newest to oldest: the end LSNs (seals) that a newer run recorded determine which copies of older WALs'
-    // unsynced tails are valid.
+    // Go from newest to oldest: the end LSNs (seals) that a newer run recorded determine which
+    // copies of older WALs' unsynced tails are valid.
     for index in (0..wals.len()).rev() {
         let Some(wal) = wals.get_mut(index) else {
             continue;
@@ -78,7 +79,8 @@ pub(super) async fn read_seals(
             }
         }
 
-        // The seals are unreadable. That matters only if an earlier WAL has no seal from elsewhere, and this generation relied on its seals.
+        // The seals are unreadable. That matters only if an earlier WAL has no seal from elsewhere,
+        // and this generation relied on its seals.
         let has_unsealed_wal = wals.iter().any(|wal| {
             wal.generation < generation
                 && !checkpoints.seals.contains_key(&(wal.generation, wal.shard))
@@ -112,8 +114,8 @@ async fn seals_in_first_batch(file: &mut OldFile) -> Option<Vec<Seal>> {
     Some(seals)
 }
 
-/// Returns whether this broker run wrote any checkpoint or WAL batch after its first batch, which holds the seals, was
-/// durable.
+/// Returns whether this broker run wrote any checkpoint or WAL batch after its first batch, which
+/// holds the seals, was durable.
 async fn has_served(
     wals: &mut [OldWal],
     checkpoints: &Checkpoints,
@@ -138,8 +140,8 @@ async fn has_served(
     false
 }
 
-/// Durably writes the seal records that end the previous runs' WALs, and returns the position at which shard 0's WAL
-/// continues.
+/// Durably writes the seal records that end the previous runs' WALs, and returns the position at
+/// which shard 0's WAL continues.
 pub(super) async fn seal_previous_wals(
     config: &StorageConfig,
     dir_meta: &DataDirMeta,

@@ -1,14 +1,16 @@
 //! Replays the staging buffers of a killed process into its WAL files.
 //!
-//! Each staged WAL batch is written to the file position of its LSN, unless the file already has it, and then fsynced.
-//! The WAL then looks as if the writes had completed before the kill, and recovery continues normally. Replay is
-//! idempotent and may be interrupted, because the rings are kept until the next generation starts.
+//! Each staged WAL batch is written to the file position of its LSN, unless the file already has
+//! it, and then fsynced. The WAL then looks as if the writes had completed before the kill, and
+//! recovery continues normally. Replay is idempotent and may be interrupted, because the rings are
+//! kept until the next generation starts.
 //!
 //! Invariants:
 //!
-//! - A block that is already on disk, including everything acknowledged as durable, is never rewritten.
-//! - A batch is replayed only if its predecessor is present. A data directory that is older than its ring, such as a
-//!   restored backup, therefore receives nothing.
+//! - A block that is already on disk, including everything acknowledged as durable, is never
+//!   rewritten.
+//! - A batch is replayed only if its predecessor is present. A data directory that is older than
+//!   its ring, such as a restored backup, therefore receives nothing.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::Path;
@@ -31,7 +33,8 @@ struct Block<'a> {
     bytes: &'a [u8],
 }
 
-/// Writes the staged WAL batches that are missing from the WAL files. Returns the number of bytes written.
+/// Writes the staged WAL batches that are missing from the WAL files. Returns the number of bytes
+/// written.
 pub(super) async fn replay_staging_rings(
     dir_meta: &DataDirMeta,
     wals: &mut [OldWal],
@@ -71,15 +74,15 @@ async fn read_staged(
             wal.generation,
             wal.shard,
         )),
-        // A missing ring file is normal: the machine has rebooted since the ring was created, or the process shut down
-        // cleanly.
+        // A missing ring file is normal: the machine has rebooted since the ring was created, or
+        // the process shut down cleanly.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(StorageError::io("cannot read", &path)(error)),
     }
 }
 
-/// Keeps only the staged batches that continue the WAL: the preceding batch must be in the WAL, be another kept batch,
-/// or have been in a file that is already freed.
+/// Keeps only the staged batches that continue the WAL: the preceding batch must be in the WAL, be
+/// another kept batch, or have been in a file that is already freed.
 async fn retain_chained(wal: &mut OldWal, staged: Vec<Staged>) -> Vec<Staged> {
     let mut taken: Vec<Staged> = Vec::new();
     for wal_batch in staged {
@@ -96,8 +99,8 @@ async fn retain_chained(wal: &mut OldWal, staged: Vec<Staged>) -> Vec<Staged> {
     taken
 }
 
-/// Returns whether the batch is or was in the WAL. A corrupt batch is treated as present, so that its successors are
-/// not lost with it.
+/// Returns whether the batch is or was in the WAL. A corrupt batch is treated as present, so that
+/// its successors are not lost with it.
 async fn is_batch_present(wal: &mut OldWal, lsn: u64, crc: u32) -> bool {
     let Some(file) = wal.files.iter_mut().find(|file| file.covers(lsn)) else {
         return true;
@@ -108,8 +111,8 @@ async fn is_batch_present(wal: &mut OldWal, lsn: u64, crc: u32) -> bool {
     }
 }
 
-/// Writes the staged blocks that `file` is missing. Batches that no file covers are skipped: their data was durable
-/// elsewhere before their file was freed.
+/// Writes the staged blocks that `file` is missing. Batches that no file covers are skipped: their
+/// data was durable elsewhere before their file was freed.
 async fn replay_into_file(
     file: &mut OldFile,
     staged: &[Staged],

@@ -24,8 +24,8 @@ pub(crate) const CHUNK_BYTES: u64 = 256 << 10;
 const FILES_MAX: usize = 128;
 /// Memory overhead of a cache entry in bytes.
 const ENTRY_BYTES: usize = 256;
-/// Reads smaller than this are copied to an exact-size allocation, because block padding and allocator overhead would
-/// outweigh the data.
+/// Reads smaller than this are copied to an exact-size allocation, because block padding and
+/// allocator overhead would outweigh the data.
 const COPIED_BYTES: usize = 64 << 10;
 
 /// The identity of a cache entry.
@@ -191,7 +191,8 @@ impl ReadCache {
         }
     }
 
-    /// Lends up to half of the cache's capacity until [`Self::take_back`] is called. Returns the bytes lent.
+    /// Lends up to half of the cache's capacity until [`Self::take_back`] is called. Returns the
+    /// bytes lent.
     pub(crate) fn lend(&self, bytes: usize) -> usize {
         let lent = bytes.min(self.bytes_max.get() / 2);
         self.bytes_max.set(self.bytes_max.get() - lent);
@@ -212,7 +213,8 @@ impl ReadCache {
         }
     }
 
-    /// Returns at least `len` cached bytes for `key`, or else a guard with the exclusive right to load them.
+    /// Returns at least `len` cached bytes for `key`, or else a guard with the exclusive right to
+    /// load them.
     pub(crate) async fn bytes_or_load(&self, key: Key, len: usize) -> Result<Bytes, Loading<'_>> {
         self.find_or_load(key, || self.bytes(key, len)).await
     }
@@ -340,7 +342,8 @@ impl ReadCache {
         Ok(file)
     }
 
-    /// Closes the cached file handles of a deleted segment, or of the whole log if `name` is `None`.
+    /// Closes the cached file handles of a deleted segment, or of the whole log if `name` is
+    /// `None`.
     pub(crate) fn forget(&self, tp: TopicPartition, name: Option<SegmentName>) {
         let mut state = self.state.borrow_mut();
         state.files.retain(|(cached_tp, segment), _| {
@@ -409,7 +412,8 @@ mod tests {
     fn small_read_is_copied_and_charged_with_overhead() {
         Simulation::new(1).run(async {
             let cache = ReadCache::new(1 << 20);
-            // Cache many small WAL ranges, each of which was read together with the rest of its disk blocks.
+            // Cache many small WAL ranges, each of which was read together with the rest of its
+            // disk blocks.
             for base in 0..10_000 {
                 let read = DmaBuf::zeroed(8192).freeze().bytes().slice(4000..4170);
                 let kept = cache.keep_bytes(run(base), read.clone());

@@ -1,12 +1,12 @@
 //! Sparse offset and time index of a segment.
 //!
-//! There is one entry every few KiB, with the position of a batch and the largest timestamp of all earlier batches. The
-//! index is in memory while the segment is written, and in a file once the segment is complete. A missing or corrupt
-//! index is rebuilt from the segment.
+//! There is one entry every few KiB, with the position of a batch and the largest timestamp of all
+//! earlier batches. The index is in memory while the segment is written, and in a file once the
+//! segment is complete. A missing or corrupt index is rebuilt from the segment.
 //!
-//! Kafka's batch CRC does not cover the base offset. In a contiguous log each batch validates the offset of the next,
-//! but compaction leaves gaps. The index of a compacted segment therefore also has a checksum for each chunk of the
-//! file.
+//! Kafka's batch CRC does not cover the base offset. In a contiguous log each batch validates the
+//! offset of the next, but compaction leaves gaps. The index of a compacted segment therefore also
+//! has a checksum for each chunk of the file.
 
 use std::path::Path;
 
@@ -24,8 +24,8 @@ use crate::ids::Generation;
 
 /// The initial distance between entries in the segment.
 const INTERVAL_BYTES: u64 = 8 << 10;
-/// Maximum number of entries, which limits the index to 64 KiB per segment. Above this number, every second entry is
-/// dropped and the interval between entries doubles.
+/// Maximum number of entries, which limits the index to 64 KiB per segment. Above this number,
+/// every second entry is dropped and the interval between entries doubles.
 const ENTRIES_MAX: usize = 4096;
 /// Size of an entry in an index file.
 const ENTRY_BYTES: usize = 16;
@@ -108,8 +108,8 @@ impl MemIndex {
         self.sums.push(crc32c(bytes));
     }
 
-    /// Returns the position of the first chunk that fails its checksum. `bytes` must be whole chunks that start at file
-    /// position `from`.
+    /// Returns the position of the first chunk that fails its checksum. `bytes` must be whole
+    /// chunks that start at file position `from`.
     pub(crate) fn changed_chunk(&self, from: u64, bytes: &[u8]) -> Option<u64> {
         let mut position = from;
         for chunk in bytes.chunks(CHUNK_BYTES as usize) {
@@ -122,7 +122,8 @@ impl MemIndex {
         None
     }
 
-    /// Returns the last entry at or before the relative offset, or `None` if the offset precedes the first entry.
+    /// Returns the last entry at or before the relative offset, or `None` if the offset precedes
+    /// the first entry.
     pub(crate) fn at_offset(&self, relative: i64) -> Option<IndexEntry> {
         let after = self
             .entries
@@ -207,8 +208,9 @@ impl MemIndex {
         buf.freeze()
     }
 
-    /// Decodes an index file. Returns `None` unless it is valid and matches this base offset and segment length. The
-    /// segment may be shorter than the file says, because a truncation leaves the index of a complete segment unchanged.
+    /// Decodes an index file. Returns `None` unless it is valid and matches this base offset and
+    /// segment length. The segment may be shorter than the file says, because a truncation leaves
+    /// the index of a complete segment unchanged.
     pub(crate) fn decode(bytes: &Bytes, base: i64, segment_len: u64) -> Option<Self> {
         let header =
             FileHeader::decode(FileKind::Index, std::path::Path::new(""), bytes.as_ref()).ok()?;
@@ -267,7 +269,8 @@ impl MemIndex {
         Some(index)
     }
 
-    /// Reads the index file at `path`. Returns `None` if it is missing, corrupt or belongs to another segment.
+    /// Reads the index file at `path`. Returns `None` if it is missing, corrupt or belongs to
+    /// another segment.
     pub(crate) async fn read(
         path: &Path,
         class: IoClass,

@@ -1,5 +1,5 @@
-//! Exclusive write access to segments, which both the segment flush and the WAL bypass need, and the open files that
-//! the bypass keeps between its writes.
+//! Exclusive write access to segments, which both the segment flush and the WAL bypass need, and
+//! the open files that the bypass keeps between its writes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,8 +33,8 @@ pub(crate) struct OpenSegment {
 }
 
 impl OpenSegment {
-    /// Opens a segment's file, creating it if `durable_len` is 0. Unless this process has written the file before and
-    /// knows its `size`, removes whatever follows the durable part.
+    /// Opens a segment's file, creating it if `durable_len` is 0. Unless this process has written
+    /// the file before and knows its `size`, removes whatever follows the durable part.
     async fn open(
         shared: &StorageShard,
         log: &Log,
@@ -57,8 +57,8 @@ impl OpenSegment {
         Ok(Self { file, path, size })
     }
 
-    /// Allocates and extends the file ahead of a write that ends at `end`, if the disk has plenty of space. Linux runs a
-    /// direct write that extends its file synchronously, on a kernel thread.
+    /// Allocates and extends the file ahead of a write that ends at `end`, if the disk has plenty
+    /// of space. Linux runs a direct write that extends its file synchronously, on a kernel thread.
     pub(crate) async fn extend(
         &mut self,
         shared: &StorageShard,
@@ -197,7 +197,8 @@ impl SegmentLock<'_> {
         self.locks.idle.borrow_mut().insert(self.key, idle);
     }
 
-    /// Closes and forgets the segment's idle file, for a writer that opens and resizes the file itself.
+    /// Closes and forgets the segment's idle file, for a writer that opens and resizes the file
+    /// itself.
     pub(crate) async fn close_idle(&mut self) {
         if let (Some(segment), _) = self.take_idle() {
             segment.file.close().await;

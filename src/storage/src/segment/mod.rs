@@ -1,5 +1,5 @@
-//! Segments, which hold a log's data once it is flushed from the WAL. Segment files contain only record batches and use
-//! Kafka's file names, so that Kafka's tools can read them.
+//! Segments, which hold a log's data once it is flushed from the WAL. Segment files contain only
+//! record batches and use Kafka's file names, so that Kafka's tools can read them.
 
 pub(crate) mod cache;
 pub(crate) mod index;
@@ -12,8 +12,8 @@ use std::rc::Rc;
 use self::index::MemIndex;
 use crate::ids::{Timeline, TopicPartition};
 
-/// Identifies a segment file within a partition. Each compaction gives its output a new version, so a file is never
-/// rewritten while it is being read.
+/// Identifies a segment file within a partition. Each compaction gives its output a new version, so
+/// a file is never rewritten while it is being read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SegmentName {
     pub(crate) base: i64,
@@ -24,8 +24,9 @@ pub(crate) struct SegmentName {
 }
 
 impl SegmentName {
-    /// Returns whether a batch may start at `base_offset` when `next` is the expected offset. Offsets never decrease.
-    /// Gaps are allowed in compacted segments, and in a follower's log up to `gaps_upto`.
+    /// Returns whether a batch may start at `base_offset` when `next` is the expected offset.
+    /// Offsets never decrease. Gaps are allowed in compacted segments, and in a follower's log up
+    /// to `gaps_upto`.
     pub(crate) fn follows(self, next: i64, base_offset: i64, gaps_upto: i64) -> bool {
         let may_skip = self.version > 0 || base_offset <= gaps_upto;
         base_offset == next || (base_offset > next && may_skip)
@@ -81,14 +82,16 @@ pub(crate) struct Segment {
     pub(crate) max_timestamp: i64,
     /// Append time of the first batch, in Unix milliseconds.
     pub(crate) created_ms: i64,
-    /// Append time of the last batch, in Unix milliseconds. Persisted only if no record has a timestamp.
+    /// Append time of the last batch, in Unix milliseconds. Persisted only if no record has a
+    /// timestamp.
     pub(crate) modified_ms: i64,
     /// Whether the segment has been rolled and accepts no more appends.
     pub(crate) closed: bool,
-    /// Durable bytes in the file: a whole number of blocks, or the full length once the segment is complete.
-    pub(crate) durable_len: u64,
-    /// In-memory index of the batches appended by this process. Replaced by the index file once the segment is
+    /// Durable bytes in the file: a whole number of blocks, or the full length once the segment is
     /// complete.
+    pub(crate) durable_len: u64,
+    /// In-memory index of the batches appended by this process. Replaced by the index file once the
+    /// segment is complete.
     pub(crate) index: Option<Rc<std::cell::RefCell<MemIndex>>>,
 }
 
@@ -118,8 +121,9 @@ impl Segment {
         }
     }
 
-    /// Returns the timestamp that retention and compaction use: the largest record timestamp or, if no record has one,
-    /// the time of the last append. Kafka falls back to the file's modification time.
+    /// Returns the timestamp that retention and compaction use: the largest record timestamp or, if
+    /// no record has one, the time of the last append. Kafka falls back to the file's modification
+    /// time.
     pub(crate) fn newest_ms(&self) -> i64 {
         if self.max_timestamp >= 0 {
             self.max_timestamp
@@ -143,7 +147,8 @@ pub(crate) fn index_path(data_dir: &Path, tp: TopicPartition, name: SegmentName)
         .join(format!("{}.index", name.stem()))
 }
 
-/// Returns the path of a segment's transaction index, which exists only if it has aborted transactions.
+/// Returns the path of a segment's transaction index, which exists only if it has aborted
+/// transactions.
 pub(crate) fn aborted_path(data_dir: &Path, tp: TopicPartition, name: SegmentName) -> PathBuf {
     tp.directory(data_dir)
         .join(format!("{}.aborted", name.stem()))

@@ -28,8 +28,8 @@ use crate::log::{FlushRange, Log, WalExtent};
 use crate::storage::StorageShard;
 use crate::wal::file::usize_of;
 
-/// Bytes written between fsyncs when the flush is not urgent. Kept small because WAL writes wait for the file system's
-/// journal commit during an fsync.
+/// Bytes written between fsyncs when the flush is not urgent. Kept small because WAL writes wait
+/// for the file system's journal commit during an fsync.
 const SYNC_BYTES: u64 = 1 << 20;
 /// Maximum size of one preallocation.
 pub(super) const PREALLOCATE_BYTES: u64 = 16 << 20;
@@ -42,8 +42,9 @@ const CREATE_RETRIES: u32 = 16;
 /// Interval between attempts to take a file lock that another process holds.
 const LOCK_RETRY: Duration = Duration::from_millis(20);
 
-/// Flushes the log's currently durable whole blocks and the remainder of its closed segments. Data that arrives
-/// meanwhile is left for a later call, because every flush costs an fsync. Returns the bytes written.
+/// Flushes the log's currently durable whole blocks and the remainder of its closed segments. Data
+/// that arrives meanwhile is left for a later call, because every flush costs an fsync. Returns the
+/// bytes written.
 pub(crate) async fn flush_segments(
     shared: &Rc<StorageShard>,
     log: &Log,
@@ -132,7 +133,9 @@ pub(crate) async fn write_range(
     Ok(true)
 }
 
-/// Preallocates the file up to the next multiple of [`PREALLOCATE_BYTES`], when a range starts the file or crosses such a multiple. This is only an optimization; without it the file grows with each write.
+/// Preallocates the file up to the next multiple of [`PREALLOCATE_BYTES`], when a range starts the
+/// file or crosses such a multiple. This is only an optimization; without it the file grows with
+/// each write.
 async fn preallocate_if_due(shared: &StorageShard, range: &FlushRange, file: &File) {
     let is_due = if range.from == 0 {
         range.upto >= PREALLOCATE_FROM_BYTES
@@ -206,8 +209,8 @@ async fn sync(file: &File, path: &Path) -> Result<(), StorageError> {
     synced.map_err(StorageError::unsynced(path))
 }
 
-/// Handles a missing file of a partly flushed segment. Takes the log offline, unless the log was dropped or the segment
-/// is below the log start offset and an earlier process deleted it.
+/// Handles a missing file of a partly flushed segment. Takes the log offline, unless the log was
+/// dropped or the segment is below the log start offset and an earlier process deleted it.
 async fn handle_missing_segment(
     shared: &StorageShard,
     log: &Log,
@@ -225,7 +228,8 @@ async fn handle_missing_segment(
     Err(report_missing(log, path, next.from))
 }
 
-/// Takes the log offline, because the file of a segment that was flushed up to `position` is missing.
+/// Takes the log offline, because the file of a segment that was flushed up to `position` is
+/// missing.
 pub(super) fn report_missing(log: &Log, path: PathBuf, position: u64) -> StorageError {
     let corruption = Corrupt {
         file: path,
@@ -258,8 +262,8 @@ pub(super) async fn truncate_uncheckpointed(
     Ok(())
 }
 
-/// Collects the segment's unflushed bytes `at..end` in a buffer, padded to a block. Returns `None` if the log was trimmed
-/// or dropped concurrently.
+/// Collects the segment's unflushed bytes `at..end` in a buffer, padded to a block. Returns `None`
+/// if the log was trimmed or dropped concurrently.
 pub(crate) async fn collect(
     log: &Log,
     base: i64,
@@ -271,8 +275,8 @@ pub(crate) async fn collect(
     Ok(pieces.map(|pieces| DmaBuf::gathered(len, 0, pieces.iter().map(|piece| &piece[..]))))
 }
 
-/// Returns the segment's unflushed bytes `at..end`, from memory, the WAL or its write queue. Returns `None` if the log
-/// was trimmed or dropped concurrently.
+/// Returns the segment's unflushed bytes `at..end`, from memory, the WAL or its write queue.
+/// Returns `None` if the log was trimmed or dropped concurrently.
 pub(crate) async fn collect_pieces(
     log: &Log,
     base: i64,
@@ -313,14 +317,16 @@ pub(crate) async fn collect_pieces(
     Ok((at == end).then_some(pieces))
 }
 
-/// Returns the part of `bytes`, which start at position `at`, that is below `end`, and moves `at` past it.
+/// Returns the part of `bytes`, which start at position `at`, that is below `end`, and moves `at`
+/// past it.
 fn advance(at: &mut u64, end: u64, mut bytes: Bytes) -> Bytes {
     bytes.truncate(usize_of(end - *at));
     *at += bytes.len() as u64;
     bytes
 }
 
-/// Returns an extent's bytes from memory or the WAL, or `None` if it has moved and must be looked up again.
+/// Returns an extent's bytes from memory or the WAL, or `None` if it has moved and must be looked
+/// up again.
 async fn extent_bytes(log: &Log, extent: &WalExtent) -> Result<Option<Bytes>, StorageError> {
     match &extent.mem {
         Some(mem) => Ok(Some(mem.clone())),
@@ -328,7 +334,8 @@ async fn extent_bytes(log: &Log, extent: &WalExtent) -> Result<Option<Bytes>, St
     }
 }
 
-/// Returns the body of an extent's WAL entry, or `None` if it has moved and must be looked up again.
+/// Returns the body of an extent's WAL entry, or `None` if it has moved and must be looked up
+/// again.
 pub(crate) async fn entry_body(
     log: &Log,
     extent: &WalExtent,
@@ -366,8 +373,8 @@ pub(crate) async fn open(
 ) -> Result<File, StorageError> {
     let file = open_unsynced(shared, path, fresh).await?;
     if fresh && !mutant::is(Mutant::SegmentDirectoryNotSynced) {
-        // Sync the directories even if the file already existed, because the process that created it may have been
-        // killed before syncing them.
+        // Sync the directories even if the file already existed, because the process that created
+        // it may have been killed before syncing them.
         let parent = path.parent().expect("file is in a partition directory");
         sync_upwards(parent, &shared.config.data_dir).await?;
     }
@@ -396,8 +403,8 @@ pub(crate) async fn open_unsynced(
     Ok(file)
 }
 
-/// Creates a partition's directory. Retries a limited number of times, because dropping another partition can remove
-/// the topic directory between the two `mkdir` calls.
+/// Creates a partition's directory. Retries a limited number of times, because dropping another
+/// partition can remove the topic directory between the two `mkdir` calls.
 pub(crate) async fn create_all(directory: &Path) -> std::io::Result<()> {
     let mut tries = 0;
     loop {
@@ -412,8 +419,8 @@ pub(crate) async fn create_all(directory: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Locks a segment file for writing. A killed process holds its lock until its in-flight writes complete; without the
-/// lock, a late write of a padded last block could overwrite newer data.
+/// Locks a segment file for writing. A killed process holds its lock until its in-flight writes
+/// complete; without the lock, a late write of a padded last block could overwrite newer data.
 async fn lock(shared: &StorageShard, file: &File, path: &Path) -> Result<(), StorageError> {
     let until = now() + Duration::from_millis(shared.config.lock_wait_ms);
     while !file
@@ -441,9 +448,9 @@ pub(crate) async fn sync_upwards(from: &Path, data_dir: &Path) -> Result<(), Sto
     Ok(())
 }
 
-/// Writes the index of a completed segment, if the in-memory index covers all of it. The index is durable before the
-/// segment is marked complete, so a complete segment's index is either whole or missing, and a missing one is rebuilt
-/// on demand.
+/// Writes the index of a completed segment, if the in-memory index covers all of it. The index is
+/// durable before the segment is marked complete, so a complete segment's index is either whole or
+/// missing, and a missing one is rebuilt on demand.
 pub(crate) async fn write_index(
     shared: &StorageShard,
     log: &Log,
@@ -460,7 +467,8 @@ pub(crate) async fn write_index(
         .map_err(StorageError::io("cannot write", &path))
 }
 
-/// Like [`write_index`] for the segment that `range` completes, but returns the file, if any, for the caller to sync.
+/// Like [`write_index`] for the segment that `range` completes, but returns the file, if any, for
+/// the caller to sync.
 pub(crate) async fn write_index_unsynced(
     shared: &StorageShard,
     log: &Log,
@@ -561,8 +569,9 @@ fn check_removed(result: std::io::Result<()>, path: &Path) -> Result<(), Storage
     }
 }
 
-/// Frees the blocks of a segment's file after its first `len` bytes. The last block stays as it is, because shortening it
-/// would rewrite acknowledged data. Errors are ignored, because the rest of the file is never read.
+/// Frees the blocks of a segment's file after its first `len` bytes. The last block stays as it is,
+/// because shortening it would rewrite acknowledged data. Errors are ignored, because the rest of
+/// the file is never read.
 pub(crate) async fn shrink_segment(shared: &StorageShard, log: &Log, name: SegmentName, len: u64) {
     let path = log_path(&shared.config.data_dir, log.topic_partition(), name);
     if let Ok(file) = File::open_unencrypted(&path, OpenOptions::WRITE).await {

@@ -28,7 +28,8 @@ const GROUP_LOGS_MIN: usize = 16;
 /// Maximum number of logs in a group. It bounds the group's memory and the duration of its sync.
 const GROUP_LOGS_MAX: usize = 1024;
 
-/// Number of files from which a group syncs the whole file system, which also writes other processes' data.
+/// Number of files from which a group syncs the whole file system, which also writes other
+/// processes' data.
 const SYNCFS_FILES_MIN: usize = 64;
 
 /// A range that is written to its segment file but not synced.
@@ -124,8 +125,8 @@ async fn write_indexes(
     sync(&shared.config.data_dir, &files, BTreeSet::new()).await
 }
 
-/// Writes a log's next range. Skips a segment whose file is missing, and a log that is bypassing the WAL, whose appends
-/// would have to wait for the group.
+/// Writes a log's next range. Skips a segment whose file is missing, and a log that is bypassing
+/// the WAL, whose appends would have to wait for the group.
 async fn write<'a>(
     shared: &'a StorageShard,
     log: &'a Log,
@@ -200,8 +201,8 @@ async fn sync(
     Ok(())
 }
 
-/// Reopens and fsyncs a file. Keeping a whole group open would take too many file descriptors, and direct writes have
-/// already reported their errors.
+/// Reopens and fsyncs a file. Keeping a whole group open would take too many file descriptors, and
+/// direct writes have already reported their errors.
 async fn sync_file(path: &Path) -> Result<(), StorageError> {
     let file = File::open(path, OpenOptions::WRITE).await;
     let file = file.map_err(StorageError::io("cannot open", path))?;

@@ -28,7 +28,8 @@ use crate::wal::ring::FREE_FROM_PERCENT;
 pub(crate) struct PreviousGenerations {
     /// Whether this shard still needs WAL or checkpoint files of previous generations.
     pub(crate) is_needed: Cell<bool>,
-    /// Whether all shards have stopped needing the previous generations' files, so that the files can be deleted.
+    /// Whether all shards have stopped needing the previous generations' files, so that the files
+    /// can be deleted.
     pub(super) is_removable: Cell<bool>,
     pub(crate) handoff: Arc<StartupCoordination>,
 }
@@ -43,14 +44,15 @@ impl PreviousGenerations {
     }
 }
 
-/// Removes this shard's dependence on previous generations' files. Once all shards have done so, shard 0 deletes the
-/// files.
+/// Removes this shard's dependence on previous generations' files. Once all shards have done so,
+/// shard 0 deletes the files.
 pub(super) async fn retire_previous_generations(
     shared: &Rc<StorageShard>,
 ) -> Result<(), StorageError> {
     let has_metadata = shared.wal.shard == 0 && !shared.is_cluster_node();
     if has_metadata && shared.checkpoints.metadata.borrow().snapshot.is_none() {
-        // Keep the old WAL for now: until a metadata snapshot can be taken, it holds the only copy of the metadata.
+        // Keep the old WAL for now: until a metadata snapshot can be taken, it holds the only copy
+        // of the metadata.
         return Ok(());
     }
 
@@ -58,7 +60,8 @@ pub(super) async fn retire_previous_generations(
     let is_old = |file: &WalFile| file.name.generation < current;
     let logs: Vec<Log> = shared.logs.borrow().values().cloned().collect();
     if shared.wal.is_starved() || shared.wal.used_percent() >= FREE_FROM_PERCENT {
-        // Copying old records into the current WAL needs space there, so return and let WAL files be freed first.
+        // Copying old records into the current WAL needs space there, so return and let WAL files
+        // be freed first.
         return Ok(());
     }
 
@@ -90,7 +93,8 @@ pub(super) async fn retire_previous_generations(
     Ok(())
 }
 
-/// Takes a checkpoint that retires all previous generations, and then deletes their files in any order.
+/// Takes a checkpoint that retires all previous generations, and then deletes their files in any
+/// order.
 pub(super) async fn remove_previous_generations(
     shared: &Rc<StorageShard>,
 ) -> Result<(), StorageError> {

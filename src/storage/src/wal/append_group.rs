@@ -4,8 +4,9 @@ use std::rc::Rc;
 
 use super::Wal;
 
-/// The size limit of a WAL batch that a group extends, as a multiple of the usual limit. With the default limit, this
-/// covers the 1 MiB requests of clients with default settings, plus the entry headers.
+/// The size limit of a WAL batch that a group extends, as a multiple of the usual limit. With the
+/// default limit, this covers the 1 MiB requests of clients with default settings, plus the entry
+/// headers.
 pub(super) const GROUP_SIZE_FACTOR: usize = 4;
 
 /// The position of the next append in a group.
@@ -17,8 +18,8 @@ pub(super) enum GroupPosition {
     Later,
 }
 
-/// A guard that keeps the shard's appends together until it is dropped. It must not be held across an await. See
-/// [`Storage::group_appends`](crate::Storage::group_appends).
+/// A guard that keeps the shard's appends together until it is dropped. It must not be held across
+/// an await. See [`Storage::group_appends`](crate::Storage::group_appends).
 #[must_use = "the group ends when the guard is dropped"]
 pub struct AppendGroup {
     wal: Rc<Wal>,
@@ -38,8 +39,8 @@ impl Wal {
         }
     }
 
-    /// Returns the size limit of the WAL batch for the item that is being queued. A group's first item has the usual
-    /// limit, so that a batch exceeds that limit by at most one group.
+    /// Returns the size limit of the WAL batch for the item that is being queued. A group's first
+    /// item has the usual limit, so that a batch exceeds that limit by at most one group.
     #[inline]
     pub(super) fn next_batch_limit(&self) -> usize {
         match self.group_position.get() {

@@ -27,11 +27,12 @@ use super::write_queue::{LogSpan, Mark, PendingEntry, Relocation};
 use crate::config::blocks;
 use crate::ids::{Generation, TopicPartition};
 
-/// One entry of the WAL batch being built, such as a run of one log's record batches or a metadata change.
+/// One entry of the WAL batch being built, such as a run of one log's record batches or a metadata
+/// change.
 pub(crate) struct PlannedEntry {
     pub(crate) header: EntryHeader,
-    /// The log that the entry belongs to. `None` for metadata entries and for the seal records that end previous runs'
-    /// WALs.
+    /// The log that the entry belongs to. `None` for metadata entries and for the seal records that
+    /// end previous runs' WALs.
     pub(crate) log: Option<Rc<dyn WalListener>>,
 }
 
@@ -69,7 +70,8 @@ fn extent_header(kind: EntryKind, tp: TopicPartition, span: &LogSpan, len: usize
     }
 }
 
-/// Returns whether `header` describes a run of record batches (an extent) that `span` directly follows.
+/// Returns whether `header` describes a run of record batches (an extent) that `span` directly
+/// follows.
 fn is_continued(header: &EntryHeader, tp: TopicPartition, span: &LogSpan) -> bool {
     header.kind == EntryKind::WalExtent
         && header.tp == tp
@@ -92,7 +94,8 @@ fn mark_header(log: &dyn WalListener, mark: Mark, offset: i64) -> EntryHeader {
 }
 
 impl BatchLayout {
-    /// Lays out queued items, merging consecutive batches of the same partition and segment into one extent.
+    /// Lays out queued items, merging consecutive batches of the same partition and segment into
+    /// one extent.
     pub(crate) fn from_entries(items: &[PendingEntry]) -> Self {
         let mut entries = Entries::new();
         let mut entry_of_item = PerAppend::with_capacity(items.len());
@@ -174,8 +177,8 @@ impl BatchLayout {
         Self::placed(entries, entry_of_item)
     }
 
-    /// Lays out a batch whose entries have no bodies: either the seal records that end previous runs' WALs, or a no-op
-    /// batch with no entries at all.
+    /// Lays out a batch whose entries have no bodies: either the seal records that end previous
+    /// runs' WALs, or a no-op batch with no entries at all.
     pub(crate) fn from_headers(headers: Vec<EntryHeader>) -> Self {
         let entries = headers
             .into_iter()
@@ -184,7 +187,8 @@ impl BatchLayout {
         Self::placed(entries, PerAppend::new())
     }
 
-    /// Returns the byte range from the first extent's body to the end of the last. It is empty if there are no extents.
+    /// Returns the byte range from the first extent's body to the end of the last. It is empty if
+    /// there are no extents.
     pub(crate) fn extents_range(&self) -> Range<usize> {
         let headers = || self.entries.iter().map(|entry| &entry.header);
         let mut extents = headers().filter(|header| header.kind.is_extent());
@@ -238,8 +242,8 @@ pub(crate) struct BatchChain {
     pub(crate) checkpoint: u64,
 }
 
-/// Encodes a WAL batch from queued items, patching offsets and epochs. This is the only copy of the records between the
-/// request frame and the WAL.
+/// Encodes a WAL batch from queued items, patching offsets and epochs. This is the only copy of the
+/// records between the request frame and the WAL.
 pub(crate) fn build_append_batch(
     plan: &mut BatchLayout,
     items: &[PendingEntry],

@@ -1,11 +1,13 @@
 //! The tail cache: keeps the records of recent WAL batches in memory for caught-up consumers.
 //!
-//! A large WAL batch keeps its own buffer. The records of a small one are copied to a shared chunk, because its aligned
-//! buffer costs two to three times its size, and that size is a whole block even for one 100-byte record.
+//! A large WAL batch keeps its own buffer. The records of a small one are copied to a shared chunk,
+//! because its aligned buffer costs two to three times its size, and that size is a whole block
+//! even for one 100-byte record.
 //!
-//! Memory is accounted per buffer and per chunk, since any slice keeps the whole allocation alive, plus the bookkeeping
-//! for each batch and extent. Above the limit, the oldest batches are evicted, and their logs read those extents from
-//! the WAL or the segment instead. Slices held by readers stay valid.
+//! Memory is accounted per buffer and per chunk, since any slice keeps the whole allocation alive,
+//! plus the bookkeeping for each batch and extent. Above the limit, the oldest batches are evicted,
+//! and their logs read those extents from the WAL or the segment instead. Slices held by readers
+//! stay valid.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -27,8 +29,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// A chunk is at most the cache size divided by this, rounded down to whole blocks.
 const CHUNK_DIVISOR: usize = 12;
 
-/// Bookkeeping bytes charged per cached WAL batch. This cost and the per-extent cost are twice the item size, because a
-/// short queue may use only half of its allocated capacity.
+/// Bookkeeping bytes charged per cached WAL batch. This cost and the per-extent cost are twice the
+/// item size, because a short queue may use only half of its allocated capacity.
 const WAL_BATCH_COST: usize = 2 * size_of::<CachedWalBatch>() + 128;
 const EXTENT_COST: usize = 2 * size_of::<WalExtent>() + size_of::<(Rc<dyn WalListener>, i64)>();
 
@@ -62,7 +64,8 @@ enum Weight {
     Shared(Rc<Chunk>),
 }
 
-/// Guard that counts a shared chunk against the cache's memory until no cached batch uses the chunk.
+/// Guard that counts a shared chunk against the cache's memory until no cached batch uses the
+/// chunk.
 struct Chunk {
     /// The cache's total size of total chunks.
     total: Rc<Cell<usize>>,
@@ -152,7 +155,8 @@ impl TailCache {
         }
     }
 
-    /// Returns the memory in which to cache a WAL batch's extents, copying small ones to a shared chunk.
+    /// Returns the memory in which to cache a WAL batch's extents, copying small ones to a shared
+    /// chunk.
     pub(crate) fn memory_of(&mut self, plan: &BatchLayout, built: &EncodedBatch) -> BatchMemory {
         let extents = plan.extents_range();
         let begin = extents.start;
@@ -199,9 +203,9 @@ impl TailCache {
         self.wal_batches.push_back(wal_batch);
     }
 
-    /// Evicts the oldest batches until the cache is within its limit. Batches not yet written to disk are never
-    /// evicted: consumers may already read them once they are in the staging buffer, and only the cache can serve those
-    /// reads.
+    /// Evicts the oldest batches until the cache is within its limit. Batches not yet written to
+    /// disk are never evicted: consumers may already read them once they are in the staging buffer,
+    /// and only the cache can serve those reads.
     pub(crate) fn shrink(&mut self, unwritten_lsn: Option<u64>) {
         while self.bytes() > self.bytes_max - self.lent {
             let is_written =
@@ -234,7 +238,8 @@ impl TailCache {
     pub(crate) fn check_invariants(&self) {
         let bytes: usize = self.wal_batches.iter().map(CachedWalBatch::bytes).sum();
         assert_eq!(bytes, self.bytes);
-        // Count distinct chunks, because batches of relocated (copied) records can be inserted out of chunk order.
+        // Count distinct chunks, because batches of relocated (copied) records can be inserted out
+        // of chunk order.
         let chunks = self
             .wal_batches
             .iter()

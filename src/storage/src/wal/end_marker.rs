@@ -1,15 +1,17 @@
-//! The WAL end marker: a small file beside a shard's WAL that records the durable LSN and each log's end offset at that
-//! LSN, away from the WAL's own blocks. It is similar to Kafka's recovery point checkpoint.
+//! The WAL end marker: a small file beside a shard's WAL that records the durable LSN and each
+//! log's end offset at that LSN, away from the WAL's own blocks. It is similar to Kafka's recovery
+//! point checkpoint.
 //!
-//! Later WAL batches prove that a batch was durable. For the last batches the only such proof is the no-op batch in the
-//! next block, and one bad disk region can destroy both. The end marker is a second proof, and also identifies the
-//! partitions whose records a lost batch held. No acknowledgement waits for it, so it lags. An idle WAL writes it
-//! durably along with the no-op batch; a busy WAL writes it every `end_marker_interval_ms` without an fsync.
+//! Later WAL batches prove that a batch was durable. For the last batches the only such proof is
+//! the no-op batch in the next block, and one bad disk region can destroy both. The end marker is a
+//! second proof, and also identifies the partitions whose records a lost batch held. No
+//! acknowledgement waits for it, so it lags. An idle WAL writes it durably along with the no-op
+//! batch; a busy WAL writes it every `end_marker_interval_ms` without an fsync.
 //!
-//! Two slots are written alternately, so that a torn write leaves the other intact. Invariant: a slot describes only
-//! data that was durable before the slot was written, so any readable slot is correct, whatever happened to later ones.
-//! A slot lists at most [`ROWS_MAX`] logs, the most recently changed, and `complete_from` gives the first LSN that it
-//! fully covers.
+//! Two slots are written alternately, so that a torn write leaves the other intact. Invariant: a
+//! slot describes only data that was durable before the slot was written, so any readable slot is
+//! correct, whatever happened to later ones. A slot lists at most [`ROWS_MAX`] logs, the most
+//! recently changed, and `complete_from` gives the first LSN that it fully covers.
 #![deny(clippy::indexing_slicing)]
 
 use std::cell::{Cell, RefCell};
@@ -34,8 +36,8 @@ use crate::read_retry::read_whole;
 
 /// Maximum number of logs in a slot.
 const ROWS_MAX: usize = 680;
-/// Size of a log's row without its timeline (truncation count). Timelines are stored after all rows, and are absent in
-/// files from early versions.
+/// Size of a log's row without its timeline (truncation count). Timelines are stored after all
+/// rows, and are absent in files from early versions.
 const ROW_BYTES: usize = 44;
 pub(crate) const SLOT_BYTES: usize = 32 << 10;
 /// Size of a slot's prefix, which holds the length and checksum of the rest.
@@ -59,7 +61,8 @@ pub(crate) struct WalEndMarker {
     seq: u64,
     /// Every WAL batch that starts below this LSN was durable.
     pub(crate) durable_lsn: u64,
-    /// The per-log rows and `metadata_end` reflect every WAL batch from this LSN up to `durable_lsn`.
+    /// The per-log rows and `metadata_end` reflect every WAL batch from this LSN up to
+    /// `durable_lsn`.
     pub(crate) complete_from: u64,
     /// Metadata entries below this number were durable.
     pub(crate) metadata_end: u64,
@@ -327,8 +330,8 @@ impl LogEnds {
         }
 
         row.log_start = row.log_start.max(log_start.unwrap_or(0));
-        // Records below the log start offset must have been appended earlier, so the log end offset is at least the log
-        // start offset.
+        // Records below the log start offset must have been appended earlier, so the log end offset
+        // is at least the log start offset.
         row.end = row.end.max(end.unwrap_or(0)).max(row.log_start);
         row.lsn = row.lsn.max(lsn);
     }
@@ -349,7 +352,8 @@ impl LogEnds {
         self.complete_from = self.complete_from.max(newest_dropped_lsn + 1);
     }
 
-    /// Builds the next end marker. Rows below `replay_lsn` are dropped, because the checkpoint covers them.
+    /// Builds the next end marker. Rows below `replay_lsn` are dropped, because the checkpoint
+    /// covers them.
     fn marker(&mut self, replay_lsn: u64) -> WalEndMarker {
         self.rows.retain(|_, row| row.lsn >= replay_lsn);
         self.drop_oldest_rows();
@@ -441,7 +445,8 @@ impl EndMarkerFile {
         }
     }
 
-    /// Writes the end marker if it has changed, with an fsync if `durably` is set. Rows below `replay_lsn` are omitted.
+    /// Writes the end marker if it has changed, with an fsync if `durably` is set. Rows below
+    /// `replay_lsn` are omitted.
     pub(super) async fn persist(&self, replay_lsn: u64, durably: bool) {
         let _writing = self.writing.acquire(1).await;
         self.now.set(false);
@@ -484,7 +489,8 @@ impl EndMarkerFile {
         ))
     }
 
-    /// Durably creates the file. This is deferred to the first write, so that startup on a full disk works without it.
+    /// Durably creates the file. This is deferred to the first write, so that startup on a full
+    /// disk works without it.
     async fn create(&self) -> Result<File, StorageError> {
         let path = self.dir.join(file_name(self.generation, self.shard));
         let file = File::open(&path, OpenOptions::CREATE)

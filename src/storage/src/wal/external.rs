@@ -1,5 +1,5 @@
-//! On-disk format of the body of an external entry: a WAL entry whose record batches were written directly to their
-//! segment file. See [`crate::bypass`].
+//! On-disk format of the body of an external entry: a WAL entry whose record batches were written
+//! directly to their segment file. See [`crate::bypass`].
 //!
 //! | field | bytes |
 //! |---|---|
@@ -8,8 +8,8 @@
 //! | the batches' bytes in their last block of the segment file | 1 to 4,096 |
 //! | CRC-32C of the above, which is checked when the body is read without its entry header | 4 |
 //!
-//! The headers let recovery rebuild leader epochs and producer state without reading the segment. The last block is
-//! here because the next append writes that block of the segment again.
+//! The headers let recovery rebuild leader epochs and producer state without reading the segment.
+//! The last block is here because the next append writes that block of the segment again.
 #![deny(clippy::indexing_slicing)]
 
 use std::num::NonZeroU16;
@@ -59,8 +59,8 @@ pub(crate) fn body_len(len: usize) -> NonZeroU16 {
     len.expect("a valid body is not empty and below 64 KiB")
 }
 
-/// Encodes the body for `records`: at most [`EXTERNAL_BATCHES_MAX`] valid batches that start at `position` of their
-/// segment and are longer than a block.
+/// Encodes the body for `records`: at most [`EXTERNAL_BATCHES_MAX`] valid batches that start at
+/// `position` of their segment and are longer than a block.
 pub(crate) fn encode(records: &[u8], position: u64) -> Bytes {
     let mut body =
         Vec::with_capacity(COUNT_BYTES + BATCH_DESCRIPTION_BYTES + BLOCK_BYTES + CRC_BYTES);
@@ -99,7 +99,8 @@ pub(crate) struct ExternalBody<'a> {
 }
 
 impl<'a> ExternalBody<'a> {
-    /// Decodes the body of an entry whose batches start at `position` of their segment. Returns `None` if it is invalid.
+    /// Decodes the body of an entry whose batches start at `position` of their segment. Returns
+    /// `None` if it is invalid.
     pub(crate) fn decode(body: &'a [u8], position: u64) -> Option<Self> {
         let (covered, sum) = body.split_last_chunk::<CRC_BYTES>()?;
         let mut r = Reader::new(covered);
@@ -129,7 +130,8 @@ impl<'a> ExternalBody<'a> {
         })
     }
 
-    /// Iterates over the batches that are entirely below `offset`. A truncation can remove the later ones.
+    /// Iterates over the batches that are entirely below `offset`. A truncation can remove the
+    /// later ones.
     pub(crate) fn batches_below(&self, offset: i64) -> impl Iterator<Item = BatchDescription> {
         let batches = self.batches.iter().copied();
         batches.take_while(move |(header, _)| header.next_offset() <= offset)

@@ -23,8 +23,8 @@ use crate::error::StorageError;
 use crate::file_header::{FileHeader, FileKind};
 use crate::ids::{Generation, TopicPartition};
 
-/// Bit in a WAL file's sequence number that marks the file as recovery's copy of an unsynced WAL tail. No broker run
-/// creates enough files for an ordinary sequence number to reach this bit.
+/// Bit in a WAL file's sequence number that marks the file as recovery's copy of an unsynced WAL
+/// tail. No broker run creates enough files for an ordinary sequence number to reach this bit.
 const COPY: u64 = 1 << 32;
 
 /// The parsed name of a WAL file.
@@ -114,15 +114,16 @@ pub(crate) struct WalFile {
     pub(crate) path: PathBuf,
     pub(crate) bytes: u64,
     pub(crate) start_lsn: Cell<u64>,
-    /// End of the zero-filled range. No WAL batch may be placed beyond it while the rest is being filled.
+    /// End of the zero-filled range. No WAL batch may be placed beyond it while the rest is being
+    /// filled.
     filled: Cell<u64>,
     file: RefCell<Option<File>>,
     /// The logs with entries in this file.
     logs: RefCell<BTreeSet<TopicPartition>>,
     /// All metadata entries in this file have numbers below this.
     pub(crate) metadata_end: Cell<u64>,
-    /// Cache of the most recently read blocks, used only for the read-only files of previous generations. Relocation
-    /// may read ten thousand small adjacent extents in sequence.
+    /// Cache of the most recently read blocks, used only for the read-only files of previous
+    /// generations. Relocation may read ten thousand small adjacent extents in sequence.
     window: Option<RefCell<Window>>,
 }
 
@@ -151,10 +152,11 @@ const WINDOW_BYTES: usize = 64 << 10;
 
 /// The part of a new file that is zero-filled before it is used.
 pub(crate) enum Fill<'a> {
-    /// Zero-fill the whole file. The callback returns the demand, given the number of bytes remaining.
+    /// Zero-fill the whole file. The callback returns the demand, given the number of bytes
+    /// remaining.
     Whole(&'a dyn Fn(u64) -> WriteDemand),
-    /// Zero-fill only the first eighth, if the file system can preallocate the rest. [`WalFile::fill_next`] fills the
-    /// rest later, so that startup need not wait.
+    /// Zero-fill only the first eighth, if the file system can preallocate the rest.
+    /// [`WalFile::fill_next`] fills the rest later, so that startup need not wait.
     Prefix,
 }
 
@@ -195,8 +197,8 @@ impl WalFile {
             Ok(filled) => filled,
             Err(error) => {
                 file.close().await;
-                // Free the partial file's disk space. If that fails too, the next recovery treats it as a file that was
-                // being created.
+                // Free the partial file's disk space. If that fails too, the next recovery treats
+                // it as a file that was being created.
                 drop(dir::remove_file(&path).await);
                 return Err(StorageError::io("cannot zero-fill", &path)(error));
             }
@@ -236,9 +238,9 @@ impl WalFile {
         position <= self.filled.get()
     }
 
-    /// Zero-fills the next range that [`Fill::Prefix`] left out, paced by the WAL's write `position`. Returns `None`
-    /// when the file is completely filled. The range is usable on return, without waiting for the pause in the returned
-    /// step.
+    /// Zero-fills the next range that [`Fill::Prefix`] left out, paced by the WAL's write
+    /// `position`. Returns `None` when the file is completely filled. The range is usable on
+    /// return, without waiting for the pause in the returned step.
     pub(crate) async fn fill_next(&self, position: u64) -> Result<Option<WriteStep>, StorageError> {
         let from = self.filled.get();
         if from == self.bytes {
@@ -256,9 +258,10 @@ impl WalFile {
         Ok(Some(step))
     }
 
-    /// Durably removes a file whose header write failed. The header may have reached the disk anyway, and its LSN range
-    /// is reassigned to the next file; if recovery found both, it would look for batches in the wrong one. A failure
-    /// here is therefore fatal and never treated as a full disk.
+    /// Durably removes a file whose header write failed. The header may have reached the disk
+    /// anyway, and its LSN range is reassigned to the next file; if recovery found both, it would
+    /// look for batches in the wrong one. A failure here is therefore fatal and never treated as a
+    /// full disk.
     async fn remove_incomplete(&self, dir_path: &Path) -> Result<(), StorageError> {
         self.close().await;
         dir::remove_file(&self.path)
@@ -284,8 +287,8 @@ impl WalFile {
         })
     }
 
-    /// Durably assigns the file a new start LSN. Stale batches in it become invalid, because their LSNs no longer match
-    /// their positions.
+    /// Durably assigns the file a new start LSN. Stale batches in it become invalid, because their
+    /// LSNs no longer match their positions.
     pub(crate) async fn write_header(
         &self,
         cluster_id: Uuid,
@@ -391,8 +394,8 @@ impl WalFile {
     }
 }
 
-/// Zero-fills the `first` bytes of a new file and preallocates the rest, which then reads as zeros. Fills the whole
-/// file if preallocation fails. Returns the bytes filled.
+/// Zero-fills the `first` bytes of a new file and preallocates the rest, which then reads as zeros.
+/// Fills the whole file if preallocation fails. Returns the bytes filled.
 async fn fill_first(
     file: &File,
     bytes: u64,
@@ -443,9 +446,9 @@ async fn fill_with_zeros(
     Ok(())
 }
 
-/// Reads an unaligned range with direct I/O by reading the enclosing blocks. If the range is less than half the size of
-/// those blocks, it is copied, because a slice would keep the whole buffer alive. Ten thousand small reads once
-/// retained 100 MB of unaccounted memory that way.
+/// Reads an unaligned range with direct I/O by reading the enclosing blocks. If the range is less
+/// than half the size of those blocks, it is copied, because a slice would keep the whole buffer
+/// alive. Ten thousand small reads once retained 100 MB of unaccounted memory that way.
 pub(crate) async fn read_unaligned(
     file: &File,
     class: IoClass,

@@ -36,10 +36,11 @@ use super::writer::InFlightWrite;
 use super::{ChainState, Wal, external};
 use crate::config::blocks;
 
-/// Number of WAL batches that may be built at once while the limit of in-flight disk writes is reached. They wait in
-/// the staging buffer (a memory-mapped file that survives a process crash). Further batches are delayed so that each
-/// collects more appends. Measured with 64 clients: without that delay, each record took a whole WAL block until the
-/// WAL ran out of files; with a value of zero, the clients had to wait for the disk.
+/// Number of WAL batches that may be built at once while the limit of in-flight disk writes is
+/// reached. They wait in the staging buffer (a memory-mapped file that survives a process crash).
+/// Further batches are delayed so that each collects more appends. Measured with 64 clients:
+/// without that delay, each record took a whole WAL block until the WAL ran out of files; with a
+/// value of zero, the clients had to wait for the disk.
 const HELD_UNDELAYED_MAX: usize = 2;
 /// The minimum time between two such batches, once [`HELD_UNDELAYED_MAX`] are waiting.
 const HELD_BATCH_INTERVAL: Duration = Duration::from_micros(250);
@@ -149,7 +150,8 @@ impl Wal {
         }
     }
 
-    /// Returns until when the device's limits delay the next batch. A batch that only has to be staged is not delayed.
+    /// Returns until when the device's limits delay the next batch. A batch that only has to be
+    /// staged is not delayed.
     fn delayed_until(&self) -> Option<Instant> {
         let bytes = self.write_queue.borrow().front()?.bytes;
         let until = reserve_wal_write(bytes)?;
@@ -191,8 +193,8 @@ impl Wal {
     fn next_step(&self) -> FlusherAction {
         let is_empty = self.write_queue.borrow().is_empty();
 
-        // Wait if the queue is empty but some batch is not durable yet, or if unwritten batches are at their limit. In
-        // both cases, the completion of an in-flight write wakes the flusher.
+        // Wait if the queue is empty but some batch is not durable yet, or if unwritten batches are
+        // at their limit. In both cases, the completion of an in-flight write wakes the flusher.
         if (is_empty && !self.progress.borrow().is_all_durable()) || self.is_unwritten_at_limit() {
             return FlusherAction::Wait;
         }
@@ -239,14 +241,15 @@ impl Wal {
         FlusherAction::Stop
     }
 
-    /// Returns whether the unwritten batches queued behind a slow write have reached their memory limit.
+    /// Returns whether the unwritten batches queued behind a slow write have reached their memory
+    /// limit.
     fn is_unwritten_at_limit(&self) -> bool {
         let unwritten = self.progress.borrow().unwritten_bytes();
         unwritten >= self.ahead_bytes_max() as u64
     }
 
-    /// Returns whether to build the next batch although it cannot be written yet: it fits in the staging buffer, and a
-    /// caller only needs it to survive a process crash.
+    /// Returns whether to build the next batch although it cannot be written yet: it fits in the
+    /// staging buffer, and a caller only needs it to survive a process crash.
     fn stages_next(&self) -> bool {
         let Some(staging) = &self.staging else {
             return false;
@@ -261,8 +264,8 @@ impl Wal {
         wanted && staging.holds(progress.unwritten_bytes() + blocks(next.bytes) as u64)
     }
 
-    /// Builds the next WAL batch, alternating between relocations and appends. If one kind does not fit in the ring,
-    /// tries the other.
+    /// Builds the next WAL batch, alternating between relocations and appends. If one kind does not
+    /// fit in the ring, tries the other.
     fn next_wal_batch(&self) -> Option<InFlightWrite> {
         if self.placement_state.relocated_last.get() {
             self.next_append_batch()
@@ -273,12 +276,14 @@ impl Wal {
         }
     }
 
-    /// Builds a WAL batch from the oldest pending batch of the write queue. Returns `None`, and leaves the queue as it was, if that batch cannot be placed yet.
+    /// Builds a WAL batch from the oldest pending batch of the write queue. Returns `None`, and
+    /// leaves the queue as it was, if that batch cannot be placed yet.
     fn next_append_batch(&self) -> Option<InFlightWrite> {
         let pending = self.write_queue.borrow_mut().pop()?;
         let mut plan = BatchLayout::from_entries(&pending.items);
 
-        // Find space in the ring. Zero-filling and the first fsync of a file end by themselves, but a full ring needs the other tasks to prepare or free a file.
+        // Find space in the ring. Zero-filling and the first fsync of a file end by themselves, but
+        // a full ring needs the other tasks to prepare or free a file.
         let awaits_zero_fill = self.ring.borrow().awaits_zero_fill(plan.length as u64);
         if awaits_zero_fill || self.must_wait_to_roll(&plan) {
             self.write_queue.borrow_mut().put_back(pending);
@@ -328,8 +333,9 @@ impl Wal {
         Some(self.outgoing(effects, placement, plan.length, built))
     }
 
-    /// Returns whether the batch would start a new WAL file while nothing in the current file is durable. The batch
-    /// must then wait, because recovery's search for later batches stops at files without a valid batch.
+    /// Returns whether the batch would start a new WAL file while nothing in the current file is
+    /// durable. The batch must then wait, because recovery's search for later batches stops at
+    /// files without a valid batch.
     fn must_wait_to_roll(&self, plan: &BatchLayout) -> bool {
         let ring = self.ring.borrow();
         if ring.fits_current(plan.length as u64)
@@ -407,8 +413,8 @@ impl Wal {
         Some(self.outgoing(effects, placement, plan.length, built))
     }
 
-    /// Returns whether the last batch header is out of date: a later LSN or a newer checkpoint has since become
-    /// durable.
+    /// Returns whether the last batch header is out of date: a later LSN or a newer checkpoint has
+    /// since become durable.
     fn needs_noop(&self, chain: &ChainState) -> bool {
         chain.last_end_lsn > chain.recorded_durable_lsn
             || chain.recorded_checkpoint < self.checkpoint.get()
@@ -432,7 +438,8 @@ impl Wal {
         let last_end_lsn = chain.last_end_lsn;
         let effects = BatchEffects::none(chain.last_completes);
         let outgoing = self.outgoing(effects, placement, plan.length, built);
-        // A no-op batch holds no acknowledged data, so it needs no further no-op batch to prove that it was durable.
+        // A no-op batch holds no acknowledged data, so it needs no further no-op batch to prove
+        // that it was durable.
         self.chain.set(ChainState {
             last_end_lsn,
             ..self.chain.get()
@@ -522,7 +529,8 @@ impl Wal {
         log_updates
     }
 
-    /// Makes `extent` refer to an external entry's records instead of its body, and adds them to the tail cache.
+    /// Makes `extent` refer to an external entry's records instead of its body, and adds them to
+    /// the tail cache.
     fn cache_external(&self, extent: &mut WalExtent, entry: &ExternalEntry) {
         extent.external_body_len = Some(external::body_len(entry.body.len()));
         extent.len = u32::try_from(entry.records.len()).expect("size is far below 4 GiB");
@@ -562,8 +570,9 @@ impl Wal {
             last_completes: completes,
         });
 
-        // Combine the write and the fsync in one operation, with two exceptions: a caller is waiting for the write
-        // alone, or an earlier batch still needs an fsync, which the combined operation might not provide.
+        // Combine the write and the fsync in one operation, with two exceptions: a caller is
+        // waiting for the write alone, or an earlier batch still needs an fsync, which the combined
+        // operation might not provide.
         let with_fsync =
             urgent && progress.written_waiters.is_empty() && !progress.has_deferred_fsync();
 

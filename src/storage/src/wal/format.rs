@@ -1,9 +1,10 @@
-//! On-disk format of a WAL batch: a batch header, the entry headers, the entry bodies, and zero padding to a block
-//! boundary. Each header has its own checksum, and each entry header holds its body's checksum.
+//! On-disk format of a WAL batch: a batch header, the entry headers, the entry bodies, and zero
+//! padding to a block boundary. Each header has its own checksum, and each entry header holds its
+//! body's checksum.
 //!
-//! An LSN is a byte position in the shard's logical WAL stream. A file covers one LSN per byte after its header block,
-//! beginning at its start LSN. A batch's LSN therefore determines its position, and stale batches in a recycled file
-//! are recognized by their mismatched LSNs.
+//! An LSN is a byte position in the shard's logical WAL stream. A file covers one LSN per byte
+//! after its header block, beginning at its start LSN. A batch's LSN therefore determines its
+//! position, and stale batches in a recycled file are recognized by their mismatched LSNs.
 
 use bytes::BufMut;
 use tailwater_codec::disk::Reader;
@@ -33,8 +34,8 @@ pub(crate) struct WalBatchHeader {
     pub(crate) generation: Generation,
     pub(crate) shard: u16,
     pub(crate) lsn: u64,
-    /// LSN of the previous batch, or the batch's own LSN if it is the first of the WAL. Lets recovery distinguish
-    /// unused space at the end of a file from a lost batch.
+    /// LSN of the previous batch, or the batch's own LSN if it is the first of the WAL. Lets
+    /// recovery distinguish unused space at the end of a file from a lost batch.
     pub(crate) prev_lsn: u64,
     /// Header checksum of the previous batch; 0 for the first.
     pub(crate) prev_crc: u32,
@@ -44,7 +45,8 @@ pub(crate) struct WalBatchHeader {
     pub(crate) durable_lsn: u64,
     /// The number of entries.
     pub(crate) entries: u32,
-    /// Number of the shard's last durable checkpoint when this batch was built; 0 if there was none.
+    /// Number of the shard's last durable checkpoint when this batch was built; 0 if there was
+    /// none.
     pub(crate) checkpoint: u64,
 }
 
@@ -117,21 +119,24 @@ fn seal(header: &mut [u8]) -> u32 {
 pub(crate) enum EntryKind {
     /// Consecutive record batches of one partition and segment.
     WalExtent,
-    /// An extent (a run of record batches) that was copied from an older WAL file so that the file can be freed.
+    /// An extent (a run of record batches) that was copied from an older WAL file so that the file
+    /// can be freed.
     Relocated,
     /// The partition's log start offset has moved to `base`.
     LogStart,
-    /// Marks the end of a previous run's WAL: the WAL of generation `base` and shard `partition` ends at LSN `end`.
+    /// Marks the end of a previous run's WAL: the WAL of generation `base` and shard `partition`
+    /// ends at LSN `end`.
     Seal,
     /// A cluster metadata entry, whose entry number is `base`.
     Metadata,
-    /// The partition was truncated to offset `base`, as recorded in a durable checkpoint. This is the partition's first
-    /// WAL entry after the truncation.
+    /// The partition was truncated to offset `base`, as recorded in a durable checkpoint. This is
+    /// the partition's first WAL entry after the truncation.
     Truncated,
-    /// A leader epoch of the partition begins at offset `base`. The `segment` field holds the epoch.
+    /// A leader epoch of the partition begins at offset `base`. The `segment` field holds the
+    /// epoch.
     EpochStart,
-    /// An extent that was written directly to its segment file, or a relocated copy of such an entry. See
-    /// [`super::external`] for its body.
+    /// An extent that was written directly to its segment file, or a relocated copy of such an
+    /// entry. See [`super::external`] for its body.
     External,
 }
 
@@ -172,8 +177,8 @@ impl EntryKind {
     }
 }
 
-/// Header of a WAL entry. An extent holds the offsets `base..end`, at byte `position` of the segment with base offset
-/// `segment`.
+/// Header of a WAL entry. An extent holds the offsets `base..end`, at byte `position` of the
+/// segment with base offset `segment`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EntryHeader {
     pub(crate) kind: EntryKind,
@@ -273,9 +278,9 @@ impl EntryHeader {
     }
 }
 
-/// Decodes a header that has a single-bit error. The correction is unambiguous, because any two 96-byte headers with
-/// valid checksums differ in at least six bits (Koopman, "32-Bit Cyclic Redundancy Codes for Internet Applications",
-/// 2002).
+/// Decodes a header that has a single-bit error. The correction is unambiguous, because any two
+/// 96-byte headers with valid checksums differ in at least six bits (Koopman, "32-Bit Cyclic
+/// Redundancy Codes for Internet Applications", 2002).
 pub(crate) fn repair_header<T>(bytes: &[u8], decode: impl Fn(&[u8]) -> Option<T>) -> Option<T> {
     let mut header = *bytes.first_chunk::<ENTRY_HEADER_BYTES>()?;
     (0..8 * ENTRY_HEADER_BYTES).find_map(|bit| {
@@ -287,18 +292,19 @@ pub(crate) fn repair_header<T>(bytes: &[u8], decode: impl Fn(&[u8]) -> Option<T>
     })
 }
 
-/// Returns the header of the entry with this index after correcting a single-bit error, if that makes it valid.
+/// Returns the header of the entry with this index after correcting a single-bit error, if that
+/// makes it valid.
 pub(crate) fn repair_entry_header(wal_batch: &[u8], index: usize) -> Option<EntryHeader> {
     let begin = WAL_BATCH_HEADER_BYTES + index * ENTRY_HEADER_BYTES;
     repair_header(wal_batch.get(begin..)?, EntryHeader::decode)
 }
 
-/// Maximum size of a body that is repaired. Up to this size, any two valid bodies with their checksums differ in at
-/// least six bits, as headers do.
+/// Maximum size of a body that is repaired. Up to this size, any two valid bodies with their
+/// checksums differ in at least six bits, as headers do.
 const REPAIR_BODY_BYTES_MAX: usize = 512;
 
-/// Returns the body of a metadata entry after correcting a single-bit error. Only metadata is repaired, because its
-/// entries are short and losing one affects whole topics.
+/// Returns the body of a metadata entry after correcting a single-bit error. Only metadata is
+/// repaired, because its entries are short and losing one affects whole topics.
 pub(crate) fn repair_body(entry: &EntryHeader, wal_batch: &[u8]) -> Option<Vec<u8>> {
     let begin = usize::try_from(entry.body_offset).ok()?;
     let len = usize::try_from(entry.body_len).ok()?;

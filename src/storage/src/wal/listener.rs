@@ -1,4 +1,5 @@
-//! The WAL's interface to a log: its identity, and the callbacks that report the progress of its entries.
+//! The WAL's interface to a log: its identity, and the callbacks that report the progress of its
+//! entries.
 
 use std::cell::Cell;
 use std::num::NonZeroU16;
@@ -11,14 +12,15 @@ use super::file::WalFile;
 use super::write_queue::LogSpan;
 use crate::ids::{Timeline, TopicPartition};
 
-/// Callbacks from the WAL to a log that has entries in it. Only [`WalListener::observe`] may call back into the WAL.
+/// Callbacks from the WAL to a log that has entries in it. Only [`WalListener::observe`] may call
+/// back into the WAL.
 pub(crate) trait WalListener {
     fn topic_partition(&self) -> TopicPartition;
 
     fn timeline(&self) -> Timeline;
 
-    /// Returns the cached index of this log's last entry in the WAL batch being laid out, which avoids a search. The
-    /// value may be stale.
+    /// Returns the cached index of this log's last entry in the WAL batch being laid out, which
+    /// avoids a search. The value may be stale.
     fn entry_in_plan(&self) -> &Cell<usize>;
 
     /// Called when a run of the log's record batches (an extent) has been placed in a WAL batch.
@@ -31,8 +33,8 @@ pub(crate) trait WalListener {
     /// Called when all data below offset `end` survives a process crash.
     fn written(&self, end: i64);
 
-    /// Called when all data below offset `end` is durable. `bytes` is the amount of newly durable data, and `wal_seq`
-    /// is the WAL sequence number reached.
+    /// Called when all data below offset `end` is durable. `bytes` is the amount of newly durable
+    /// data, and `wal_seq` is the WAL sequence number reached.
     fn durable(&self, end: i64, bytes: u64, wal_seq: WalSeq);
 
     /// Called when a new log start offset is durable.
@@ -41,7 +43,8 @@ pub(crate) trait WalListener {
     /// Called when an extent's copy in the WAL batch at `lsn` is durable and replaces the original.
     fn relocated(&self, span: &LogSpan, position: WalPosition, lsn: u64, mem: Bytes);
 
-    /// Called when the tail cache evicts the WAL batch at `lsn`, which holds the extent that starts at offset `base`.
+    /// Called when the tail cache evicts the WAL batch at `lsn`, which holds the extent that starts
+    /// at offset `base`.
     fn evicted(&self, base: i64, lsn: u64);
 
     /// Called after a WAL batch has advanced the offsets of all its logs.
@@ -68,13 +71,15 @@ pub(crate) struct WalExtent {
     /// Size of the record batches.
     pub(crate) len: u32,
     pub(crate) location: WalPosition,
-    /// Set if the batches bypassed the WAL: the size of the [external entry](super::external) at `location`.
+    /// Set if the batches bypassed the WAL: the size of the [external entry](super::external) at
+    /// `location`.
     pub(crate) external_body_len: Option<NonZeroU16>,
     /// LSN of the WAL batch whose memory `mem` references.
     pub(crate) lsn: u64,
     /// The records, while they are in the tail cache.
     pub(crate) mem: Option<Bytes>,
-    /// Whether the extent is completely and durably flushed to its segment, so that its WAL copy is no longer needed.
+    /// Whether the extent is completely and durably flushed to its segment, so that its WAL copy is
+    /// no longer needed.
     pub(crate) in_segment: bool,
 }
 

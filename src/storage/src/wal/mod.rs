@@ -70,7 +70,8 @@ use crate::ids::Generation;
 /// itself divided by this.
 const OVERTAKING_DIVISOR: usize = 32;
 
-/// Sequence number of a WAL batch, used to wait for an append. Within a shard, sequence numbers follow append order.
+/// Sequence number of a WAL batch, used to wait for an append. Within a shard, sequence numbers
+/// follow append order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct WalSeq(pub(crate) u64);
 
@@ -108,8 +109,8 @@ pub(crate) struct Wal {
     writes: InFlightWrites,
     placement_state: PlacementState,
     chain: Cell<ChainState>,
-    /// Number of the last durable checkpoint. Every batch header records it, so that recovery can distinguish a torn
-    /// checkpoint from a corrupt one.
+    /// Number of the last durable checkpoint. Every batch header records it, so that recovery can
+    /// distinguish a torn checkpoint from a corrupt one.
     checkpoint: Cell<u64>,
     /// The number of the next metadata entry.
     metadata_next: Cell<u64>,
@@ -118,7 +119,8 @@ pub(crate) struct Wal {
     /// Whether the flusher has written everything and exited.
     stopped: Cell<bool>,
     backpressure_waits: Cell<u64>,
-    /// Bytes that bypass the WAL and are not durable yet. They count as pending, because they may end up in the WAL.
+    /// Bytes that bypass the WAL and are not durable yet. They count as pending, because they may
+    /// end up in the WAL.
     bypassing_bytes: Cell<usize>,
     /// Whether any of the shard's logs is or was a replica.
     pub(crate) has_replicas: Cell<bool>,
@@ -138,30 +140,32 @@ pub(crate) struct WalSignals {
     capacity_freed: Notify,
     /// Wakes the fsync timer for write-cached data.
     cached: Notify,
-    /// Wakes the segment flush task: files must be freed, a log has much unflushed data, or a log start offset has
-    /// advanced.
+    /// Wakes the segment flush task: files must be freed, a log has much unflushed data, or a log
+    /// start offset has advanced.
     pub(crate) needs_segment_flush: Notify,
     /// Wakes the task that periodically wakes waiters.
     waiting: Notify,
     /// Signals to shutdown that the flusher has stopped.
     ended: Notify,
-    /// Signals that appends are blocked waiting for a free WAL file. Tasks that must not block on a free file listen
-    /// for this.
+    /// Signals that appends are blocked waiting for a free WAL file. Tasks that must not block on a
+    /// free file listen for this.
     starving: Notify,
-    /// Whether the segment flush task is idle, so that it need not be woken each time a batch becomes durable.
+    /// Whether the segment flush task is idle, so that it need not be woken each time a batch
+    /// becomes durable.
     pub(crate) flush_task_idle: Cell<bool>,
 }
 
 /// State that decides which batches get WAL space when it is scarce.
 #[derive(Default)]
 struct PlacementState {
-    /// Whether the last batch held relocations (records copied from an older WAL file). Relocations and appends
-    /// alternate when both are queued.
+    /// Whether the last batch held relocations (records copied from an older WAL file). Relocations
+    /// and appends alternate when both are queued.
     relocated_last: Cell<bool>,
     /// A checkpoint is waiting for the batches up to this sequence number.
     drain_upto: Cell<u64>,
-    /// Batches up to this sequence number do not wait for a new WAL file when the disk has no space for one. This
-    /// covers metadata entries and log start offset changes, which can free space, and everything queued before them.
+    /// Batches up to this sequence number do not wait for a new WAL file when the disk has no space
+    /// for one. This covers metadata entries and log start offset changes, which can free space,
+    /// and everything queued before them.
     exempt_upto: Cell<u64>,
     /// Whether the next pending batch is blocked because the WAL files have no space for it.
     starved: Cell<bool>,
@@ -192,7 +196,8 @@ impl WalLimits {
                 .min(body_bytes_max / file::usize_of(ring::RESERVE_DIVISOR))
                 .max(wal_batch_bytes_max),
             wal_in_flight_max: config.wal_in_flight_max.max(1),
-            // The write queue must fit in the WAL space that is reserved for writing it out before a checkpoint.
+            // The write queue must fit in the WAL space that is reserved for writing it out before
+            // a checkpoint.
             pending_bytes_max: config
                 .pending_bytes_max
                 .min(body_bytes_max / file::usize_of(ring::RESERVE_DIVISOR))
@@ -283,9 +288,9 @@ impl Wal {
         Ok(wal)
     }
 
-    /// Queues an item, fixing its order in the WAL. If `cached` is a duration, the item is visible once it survives a
-    /// process crash, and its fsync may be deferred by up to that duration. If `cached` is `None` or zero, the item's
-    /// WAL batch is fsynced immediately.
+    /// Queues an item, fixing its order in the WAL. If `cached` is a duration, the item is visible
+    /// once it survives a process crash, and its fsync may be deferred by up to that duration. If
+    /// `cached` is `None` or zero, the item's WAL batch is fsynced immediately.
     pub(crate) fn push(&self, item: PendingEntry, cached: Option<Duration>) -> WalSeq {
         let need = WriteRequirement {
             urgent: cached.is_none_or(|delay| delay.is_zero()),
@@ -340,8 +345,8 @@ impl Wal {
         self.metadata_next.get()
     }
 
-    /// Returns the sequence number of the last log start change or metadata entry, or `None` if it is durable. A full
-    /// disk does not block that batch.
+    /// Returns the sequence number of the last log start change or metadata entry, or `None` if it
+    /// is durable. A full disk does not block that batch.
     pub(crate) fn wal_seq_of_marks(&self) -> Option<WalSeq> {
         let last = self.placement_state.exempt_upto.get();
         if last > self.progress.borrow().durable_seq {
@@ -392,20 +397,22 @@ impl Wal {
         self.progress.borrow().durable_lsn
     }
 
-    /// Waits until this batch and all earlier ones survive a process crash, by being staged or written.
+    /// Waits until this batch and all earlier ones survive a process crash, by being staged or
+    /// written.
     pub(crate) fn written(self: &Rc<Self>, wal_seq: WalSeq) -> WalWait {
         self.stage_upto(wal_seq);
         WalWait::new(self, wal_seq, false)
     }
 
-    /// Waits until this batch and all earlier ones are durable, forcing an fsync of write-cached data.
+    /// Waits until this batch and all earlier ones are durable, forcing an fsync of write-cached
+    /// data.
     pub(crate) fn durable(self: &Rc<Self>, wal_seq: WalSeq) -> WalWait {
         self.want_durable(wal_seq);
         WalWait::new(self, wal_seq, true)
     }
 
-    /// Waits until the write queue is below its limit, or `rejected` reports that appends are rejected anyway. Counts
-    /// each wait.
+    /// Waits until the write queue is below its limit, or `rejected` reports that appends are
+    /// rejected anyway. Counts each wait.
     pub(crate) async fn wait_for_capacity(&self, rejected: impl Fn() -> bool) {
         let is_full = || self.is_pending_full() && !rejected();
         if !is_full() {
@@ -428,7 +435,8 @@ impl Wal {
         self.pending_bytes() >= self.limits.pending_bytes_max
     }
 
-    /// Returns whether appends are bypassing the WAL while its own queue stays nearly empty with `bytes` more.
+    /// Returns whether appends are bypassing the WAL while its own queue stays nearly empty with
+    /// `bytes` more.
     pub(crate) fn is_idle_beside_bypass(&self, bytes: usize) -> bool {
         let bypassing = self.bypassing_bytes.get();
         bypassing > 0
@@ -447,7 +455,8 @@ impl Wal {
         self.signals.capacity_freed.notify_all();
     }
 
-    /// Returns the record batches that the log has in the write queue for the segment at `base`, with their positions.
+    /// Returns the record batches that the log has in the write queue for the segment at `base`,
+    /// with their positions.
     pub(crate) fn queued_records(&self, log: &dyn WalListener, base: i64) -> Vec<(u64, Bytes)> {
         self.write_queue.borrow().records_of(log, base)
     }
@@ -490,23 +499,24 @@ impl Wal {
         self.ring.borrow().replay_lsn_without_oldest()
     }
 
-    /// Frees the oldest file. Its data must be durable elsewhere, and a durable checkpoint must record that.
+    /// Frees the oldest file. Its data must be durable elsewhere, and a durable checkpoint must
+    /// record that.
     pub(crate) fn free_oldest(&self) {
         self.ring.borrow_mut().free_oldest();
         self.signals.preallocate.notify_one();
         self.signals.work.notify_one();
     }
 
-    /// Lets already accepted appends use the space reserved for deletions. Called when new appends start being
-    /// rejected.
+    /// Lets already accepted appends use the space reserved for deletions. Called when new appends
+    /// start being rejected.
     pub(crate) fn admit_pending(&self) {
         self.placement_state.exempt_upto.set(self.last_wal_seq().0);
         self.signals.capacity_freed.notify_all();
         self.signals.work.notify_one();
     }
 
-    /// Makes everything appended so far durable, for a checkpoint. May use WAL space that is reserved for freeing
-    /// files.
+    /// Makes everything appended so far durable, for a checkpoint. May use WAL space that is
+    /// reserved for freeing files.
     pub(crate) async fn drain(self: &Rc<Self>) -> Result<(), StorageError> {
         let wal_seq = self.last_wal_seq();
         self.placement_state
@@ -516,8 +526,8 @@ impl Wal {
         self.durable(wal_seq).await
     }
 
-    /// Waits until everything appended so far is durable. Returns `false` early if appends block on a free WAL file,
-    /// since only freeing one can then make progress.
+    /// Waits until everything appended so far is durable. Returns `false` early if appends block on
+    /// a free WAL file, since only freeing one can then make progress.
     pub(crate) async fn durable_unless_starved(self: &Rc<Self>) -> Result<bool, StorageError> {
         let mut durable = std::pin::pin!(self.durable(self.last_wal_seq()));
         loop {
@@ -533,7 +543,8 @@ impl Wal {
         }
     }
 
-    /// Returns whether all batches in `file` are durable. If not, starts an fsync of write-cached data.
+    /// Returns whether all batches in `file` are durable. If not, starts an fsync of write-cached
+    /// data.
     pub(crate) fn ensure_durable(&self, file: &Rc<WalFile>) -> bool {
         let is_durable = self.progress.borrow().is_durable_in(file);
         if !is_durable {
@@ -592,7 +603,8 @@ impl Wal {
 
     /// Sets how much of the tail cache's budget is lent out.
     pub(crate) fn lend_tail_cache(&self, bytes: usize) {
-        // No need to evict now: the cache grows only when the next WAL batch is added, and eviction runs at that point.
+        // No need to evict now: the cache grows only when the next WAL batch is added, and eviction
+        // runs at that point.
         self.tail_cache.borrow_mut().lend(bytes);
     }
 
@@ -601,17 +613,20 @@ impl Wal {
         self.tail_cache.borrow().bytes()
     }
 
-    /// Returns the queued bytes that are not yet in a WAL batch, and the bypassing bytes that are not yet durable.
+    /// Returns the queued bytes that are not yet in a WAL batch, and the bypassing bytes that are
+    /// not yet durable.
     pub(crate) fn pending_bytes(&self) -> usize {
         self.write_queue.borrow().bytes() + self.bypassing_bytes.get()
     }
 
-    /// Returns the limit on unwritten bytes behind a slow write. At the limit, no further batch is built.
+    /// Returns the limit on unwritten bytes behind a slow write. At the limit, no further batch is
+    /// built.
     pub(crate) fn ahead_bytes_max(&self) -> usize {
         2 * self.limits.wal_in_flight_max * self.limits.wal_batch_bytes_max
     }
 
-    /// Returns the maximum tail cache memory used by unwritten batches. The last batch may be as large as a WAL file.
+    /// Returns the maximum tail cache memory used by unwritten batches. The last batch may be as
+    /// large as a WAL file.
     pub(crate) fn unwritten_bytes_max(&self) -> usize {
         let file_bytes = file::usize_of(self.ring.borrow().file_bytes);
         let last_batch_bytes =
@@ -646,8 +661,8 @@ async fn make_staging(
 /// Minimum size of the first WAL file on a full disk, enough to log deletions.
 const FIRST_FILE_BYTES_MIN: u64 = 64 << 10;
 
-/// Creates the generation's first WAL file, halving its size until it fits on the disk. On a full disk appends are
-/// rejected, but reads and deletions must still work.
+/// Creates the generation's first WAL file, halving its size until it fits on the disk. On a full
+/// disk appends are rejected, but reads and deletions must still work.
 async fn first_file(
     config: &StorageConfig,
     cluster_id: Uuid,

@@ -1,5 +1,5 @@
-//! Keeps the next WAL file ready by zero-filling new files and rewriting the headers of freed ones in the background,
-//! so that switching files delays no write.
+//! Keeps the next WAL file ready by zero-filling new files and rewriting the headers of freed ones
+//! in the background, so that switching files delays no write.
 
 use std::rc::Rc;
 
@@ -11,8 +11,8 @@ use super::ring::Prepare;
 use crate::error::StorageError;
 
 impl Wal {
-    /// Spawns the task that zero-fills the rest of the first file and then keeps one file ready. It waits for
-    /// `started`, because this much I/O would slow down startup.
+    /// Spawns the task that zero-fills the rest of the first file and then keeps one file ready. It
+    /// waits for `started`, because this much I/O would slow down startup.
     pub(crate) fn start_preallocator(self: &Rc<Self>, started: Shutdown) {
         let wal = Rc::clone(self);
         let task = async move {
@@ -74,7 +74,9 @@ impl Wal {
         self.placement_state.starved.get()
     }
 
-    /// Returns the demand for zero-filling the next WAL file, with `left` bytes to go. Appends block if that file is not ready in time. `room_at_start` is the number of bytes that could still be appended at `began`, when filling started.
+    /// Returns the demand for zero-filling the next WAL file, with `left` bytes to go. Appends
+    /// block if that file is not ready in time. `room_at_start` is the number of bytes that could
+    /// still be appended at `began`, when filling started.
     fn fill_demand(&self, left: u64, began: Instant, room_at_start: u64) -> WriteDemand {
         if self.is_starved() || self.stopping.get() {
             return WriteDemand::URGENT;

@@ -75,7 +75,8 @@ pub(crate) struct InFlightBatch {
     pub(crate) staged: bool,
     /// Whether the batch's write has completed.
     pub(crate) written: bool,
-    /// Whether an fsync that covers this batch (one submitted after its write completed) is in flight or done.
+    /// Whether an fsync that covers this batch (one submitted after its write completed) is in
+    /// flight or done.
     pub(crate) covered: bool,
     pub(crate) durable: bool,
     /// When the batch was built or, later, when its separate fsync began.
@@ -91,8 +92,8 @@ impl InFlightBatch {
 /// The tasks woken by a WAL batch, usually few.
 type Wakers = SmallVec<[Waker; 8]>;
 
-/// Notifications to deliver after the written or durable position advances. They are delivered once the WAL's state is
-/// no longer borrowed.
+/// Notifications to deliver after the written or durable position advances. They are delivered once
+/// the WAL's state is no longer borrowed.
 #[derive(Default)]
 pub(crate) struct Advance {
     /// The changes of the batches that now survive a process crash.
@@ -271,7 +272,8 @@ impl Progress {
         self.batches.is_empty()
     }
 
-    /// Returns the LSN of the first batch whose write has not completed. Data from there on may exist only in memory.
+    /// Returns the LSN of the first batch whose write has not completed. Data from there on may
+    /// exist only in memory.
     pub(crate) fn unwritten_lsn(&self) -> Option<u64> {
         self.batches.get(self.written_prefix).map(|batch| batch.lsn)
     }
@@ -305,13 +307,15 @@ impl Progress {
         !self.written_waiters.is_empty() || waiting.any(|batch| batch.cached)
     }
 
-    /// Returns whether all batches from `id` on are staged and no fsync has been requested for them.
+    /// Returns whether all batches from `id` on are staged and no fsync has been requested for
+    /// them.
     pub(crate) fn is_only_staged_from(&self, id: u64) -> bool {
         self.batches.back().is_some_and(|last| last.staged) && id > self.sync_wanted
     }
 
-    /// Copies batches to the staging buffer with `put`, in order, until one does not fit. `put` receives the LSN of the
-    /// first unwritten batch, which it must not overwrite, followed by the LSN and bytes of the batch to copy.
+    /// Copies batches to the staging buffer with `put`, in order, until one does not fit. `put`
+    /// receives the LSN of the first unwritten batch, which it must not overwrite, followed by the
+    /// LSN and bytes of the batch to copy.
     pub(crate) fn stage(&mut self, put: impl Fn(u64, u64, &[u8]) -> bool) -> Advance {
         let Some(unwritten_lsn) = self.unwritten_lsn() else {
             return Advance::default();
@@ -454,7 +458,8 @@ impl Progress {
         advance
     }
 
-    /// Requests an fsync of the batch that completes this sequence number, if it is built. Returns the batch's ID.
+    /// Requests an fsync of the batch that completes this sequence number, if it is built. Returns
+    /// the batch's ID.
     pub(crate) fn want_sync_of(&mut self, wal_seq: u64) -> Option<u64> {
         let batch = self
             .batches

@@ -29,14 +29,15 @@ pub(crate) struct OldFile {
     pub(crate) header_corruption: Option<&'static str>,
     /// The file position and the bytes of the last read.
     window: Option<(u64, Bytes)>,
-    /// The last window that could not be read. Reading ahead from within it would meet the same block again.
+    /// The last window that could not be read. Reading ahead from within it would meet the same
+    /// block again.
     failed_window: Range<u64>,
     read_retry: ReadRetry,
 }
 
 impl OldFile {
-    /// Creates a reader. `bytes` must exceed one block, and the end LSN must not overflow. `size` is the actual file
-    /// size.
+    /// Creates a reader. `bytes` must exceed one block, and the end LSN must not overflow. `size`
+    /// is the actual file size.
     pub(crate) fn new(
         name: WalName,
         path: PathBuf,
@@ -71,8 +72,8 @@ impl OldFile {
         self.start_lsn + (self.bytes - BLOCK)
     }
 
-    /// Returns the LSN at which the search for batches stops. It is based on the actual size, because a header may
-    /// declare an impossibly large file.
+    /// Returns the LSN at which the search for batches stops. It is based on the actual size,
+    /// because a header may declare an impossibly large file.
     pub(crate) fn search_end(&self) -> u64 {
         self.start_lsn + self.readable_bytes.saturating_sub(BLOCK)
     }
@@ -85,7 +86,8 @@ impl OldFile {
         (self.start_lsn..self.end_lsn()).contains(&lsn)
     }
 
-    /// Reads `len` bytes at an aligned position. Returns `None` if they are unreadable or past the end of the file.
+    /// Reads `len` bytes at an aligned position. Returns `None` if they are unreadable or past the
+    /// end of the file.
     pub(crate) async fn at(&mut self, position: u64, len: usize) -> Option<Bytes> {
         // Serve the read from the window if possible.
         if let Some((begin, bytes)) = &self.window
@@ -142,8 +144,8 @@ impl OldFile {
         fits.then_some((header, sum))
     }
 
-    /// Returns whether no batch was written at `lsn`: the block is all zeros, or has a valid header left by an earlier
-    /// use of the file. An unreadable block is not considered unused.
+    /// Returns whether no batch was written at `lsn`: the block is all zeros, or has a valid header
+    /// left by an earlier use of the file. An unreadable block is not considered unused.
     pub(crate) async fn is_unused(&mut self, lsn: u64) -> bool {
         let block = self.at(self.position_of(lsn), BLOCK_BYTES).await;
         block.is_some_and(|block| {

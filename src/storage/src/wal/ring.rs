@@ -32,27 +32,28 @@ pub(crate) struct Placement {
     pub(crate) lsn: u64,
 }
 
-/// Number of WAL files that appends may not use, because they are reserved for freeing WAL space. Freeing a file itself
-/// writes to the WAL: it copies small unflushed ranges to the head of the WAL, and it writes out the write queue for a
-/// checkpoint. Each of the two is limited to 1/[`RESERVE_DIVISOR`] of a file, so freeing gains more space than it uses.
+/// Number of WAL files that appends may not use, because they are reserved for freeing WAL space.
+/// Freeing a file itself writes to the WAL: it copies small unflushed ranges to the head of the
+/// WAL, and it writes out the write queue for a checkpoint. Each of the two is limited to
+/// 1/[`RESERVE_DIVISOR`] of a file, so freeing gains more space than it uses.
 pub(crate) const RESERVED_FILES: usize = 3;
 
 /// The purpose of a WAL batch, which determines the reserves that it may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Ordinary appends. They must leave [`RESERVED_FILES`] files unused, as well as half a file of already allocated
-    /// space.
+    /// Ordinary appends. They must leave [`RESERVED_FILES`] files unused, as well as half a file of
+    /// already allocated space.
     Appends,
-    /// Deletions, and the appends queued before them, when no new file may be created. They may use the half file of
-    /// space that ordinary appends leave unused, except for a quarter of that space, which is kept for freeing WAL
-    /// files.
+    /// Deletions, and the appends queued before them, when no new file may be created. They may use
+    /// the half file of space that ordinary appends leave unused, except for a quarter of that
+    /// space, which is kept for freeing WAL files.
     Deletions,
     /// Writes needed to free a file.
     Freeing,
 }
 
-/// The write queue, and the bytes copied forward when a WAL file is freed, are each limited to the file size divided by
-/// this.
+/// The write queue, and the bytes copied forward when a WAL file is freed, are each limited to the
+/// file size divided by this.
 pub(crate) const RESERVE_DIVISOR: u64 = 4;
 
 /// A shard's WAL files, and the position of the next batch.
@@ -147,7 +148,8 @@ impl Ring {
         }
     }
 
-    /// Returns whether the current file is the generation's first, which is smaller than the others.
+    /// Returns whether the current file is the generation's first, which is smaller than the
+    /// others.
     pub(crate) fn is_first(&self) -> bool {
         self.current().bytes < self.file_bytes
     }
@@ -157,7 +159,8 @@ impl Ring {
         self.current().bytes - self.position
     }
 
-    /// Returns the bytes that appends can use before they need the next file. They leave half a file in reserve.
+    /// Returns the bytes that appends can use before they need the next file. They leave half a
+    /// file in reserve.
     pub(crate) fn left_without_next(&self) -> u64 {
         let file_bytes = self.file_bytes.min(self.current().bytes);
         self.left_in_current().saturating_sub(file_bytes / 2)
@@ -168,12 +171,14 @@ impl Ring {
         self.position + len <= self.current().bytes
     }
 
-    /// Returns whether `len` bytes fit in the current file but reach into the part that is not zero-filled yet.
+    /// Returns whether `len` bytes fit in the current file but reach into the part that is not
+    /// zero-filled yet.
     pub(crate) fn awaits_zero_fill(&self, len: u64) -> bool {
         self.fits_current(len) && !self.current().is_filled_upto(self.position + len)
     }
 
-    /// Allocates `len` bytes. Returns `None` if the caller must wait for a file to be freed, prepared or zero-filled.
+    /// Allocates `len` bytes. Returns `None` if the caller must wait for a file to be freed,
+    /// prepared or zero-filled.
     pub(crate) fn allocate(&mut self, len: u64, purpose: Purpose) -> Option<Placement> {
         if !self.leaves_reserve(len, purpose) {
             return None;
@@ -208,14 +213,16 @@ impl Ring {
 
     /// Returns whether allocating `len` bytes leaves the required reserves.
     ///
-    /// Once the writes that free a WAL file have started to use a reserved file, appends may not use the rest of that
-    /// file. The exception is a WAL with only one file in use, which has nothing to free. Appends also leave half a
-    /// file of already allocated space, so that deletions can be logged after another process fills the disk.
+    /// Once the writes that free a WAL file have started to use a reserved file, appends may not
+    /// use the rest of that file. The exception is a WAL with only one file in use, which has
+    /// nothing to free. Appends also leave half a file of already allocated space, so that
+    /// deletions can be logged after another process fills the disk.
     fn leaves_reserve(&self, len: u64, purpose: Purpose) -> bool {
         let file_bytes = self.file_bytes.min(self.current().bytes);
         let unused_file_bytes = (self.ready.len() + self.freed.len()) as u64 * self.file_bytes;
         let left = self.left_in_current() + unused_file_bytes;
-        // A batch almost as large as a file would need two files in order to leave the reserve, so a large batch may use any existing space.
+        // A batch almost as large as a file would need two files in order to leave the reserve, so
+        // a large batch may use any existing space.
         let is_large = len > file_bytes / RESERVE_DIVISOR;
         let is_only_file = self.in_use.len() == 1;
 
@@ -249,8 +256,8 @@ impl Ring {
 
     /// Returns whether another file may be created.
     fn can_grow(&self) -> bool {
-        // If the WAL has only one file, a second may be created from the disk reserve, because the first could
-        // otherwise never be freed.
+        // If the WAL has only one file, a second may be created from the disk reserve, because the
+        // first could otherwise never be freed.
         let is_only_file = self.in_use.len() == 1 && self.freed.is_empty();
         (!self.growth_stopped || (is_only_file && !self.growth_failed))
             && self.bytes + self.file_bytes <= self.bytes_max
@@ -267,7 +274,8 @@ impl Ring {
         self.bytes_max - RESERVED_FILES as u64 * self.file_bytes
     }
 
-    /// Returns the used percentage of the space available to appends. Basing it on that space lets freeing start before appends block.
+    /// Returns the used percentage of the space available to appends. Basing it on that space lets
+    /// freeing start before appends block.
     pub(crate) fn used_percent(&self) -> u64 {
         self.used_bytes() * 100 / self.append_bytes_max()
     }
@@ -320,8 +328,8 @@ impl Ring {
         self.growth_stopped
     }
 
-    /// Records that the disk had no space for the file that [`Self::prepare`] requested. No file is created until free
-    /// space is sampled again.
+    /// Records that the disk had no space for the file that [`Self::prepare`] requested. No file is
+    /// created until free space is sampled again.
     pub(crate) fn on_prepare_failed(&mut self) {
         assert!(self.preparing, "one file is prepared at a time");
         self.preparing = false;

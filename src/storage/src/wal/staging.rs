@@ -1,18 +1,20 @@
-//! The staging buffer: copies of built but unwritten WAL batches, in memory that survives a process crash. That memory is
-//! the page cache of a file in the data directory or on tmpfs.
+//! The staging buffer: copies of built but unwritten WAL batches, in memory that survives a process
+//! crash. That memory is the page cache of a file in the data directory or on tmpfs.
 //!
-//! Staged data survives `kill -9` without a disk write, because the next startup writes each batch to its position in
-//! the WAL (`recovery::staging_replay`) and continues as if the writes had completed. `acks=1` and topics with
-//! `write.caching` therefore wait for a memory copy, not for the disk.
+//! Staged data survives `kill -9` without a disk write, because the next startup writes each batch
+//! to its position in the WAL (`recovery::staging_replay`) and continues as if the writes had
+//! completed. `acks=1` and topics with `write.caching` therefore wait for a memory copy, not for
+//! the disk.
 //!
-//! A batch is stored at its LSN modulo the ring size. A table after the ring has one word per block that marks whether
-//! a batch starts there. Block contents are not trusted for this, because record data can imitate a batch header. An
-//! interrupted copy is detected by its checksums.
+//! A batch is stored at its LSN modulo the ring size. A table after the ring has one word per block
+//! that marks whether a batch starts there. Block contents are not trusted for this, because record
+//! data can imitate a batch header. An interrupted copy is detected by its checksums.
 //!
-//! Invariants: an unwritten batch is never overwritten, and no table word refers to an overwritten block.
+//! Invariants: an unwritten batch is never overwritten, and no table word refers to an overwritten
+//! block.
 //!
-//! After power loss, a ring in the data directory holds an arbitrary mix of old and new pages, which is equivalent to
-//! only some of the writes having completed.
+//! After power loss, a ring in the data directory holds an arbitrary mix of old and new pages,
+//! which is equivalent to only some of the writes having completed.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -34,8 +36,8 @@ use crate::ids::Generation;
 pub(crate) struct StagingLocation {
     pub(crate) dir: PathBuf,
     pub(crate) id: Uuid,
-    /// Identity of the data directory that owns the staging buffers. A broker started on a copy of that directory may
-    /// also replay the rings, but does not delete them.
+    /// Identity of the data directory that owns the staging buffers. A broker started on a copy of
+    /// that directory may also replay the rings, but does not delete them.
     pub(crate) owner: u128,
 }
 
@@ -72,8 +74,8 @@ impl StagingLocation {
         self.dir.join(format!("tailwater-{}-{shard:05}", self.id))
     }
 
-    /// Deletes all rings of the generation. A ring that cannot be deleted is left behind unused; on tmpfs a reboot
-    /// removes it.
+    /// Deletes all rings of the generation. A ring that cannot be deleted is left behind unused; on
+    /// tmpfs a reboot removes it.
     pub(crate) async fn remove(&self, shards: u16) {
         for shard in 0..shards {
             let path = self.path(shard);
@@ -87,8 +89,8 @@ impl StagingLocation {
     }
 }
 
-/// Table word for a block at which no batch starts. Otherwise the word is the batch's block-aligned LSN with [`BEGINS`]
-/// set.
+/// Table word for a block at which no batch starts. Otherwise the word is the batch's block-aligned
+/// LSN with [`BEGINS`] set.
 const NONE: u64 = 0;
 const BEGINS: u64 = 1;
 const WORD_BYTES: usize = size_of::<u64>();
@@ -141,7 +143,8 @@ impl Staging {
         unwritten_bytes <= self.ring_bytes as u64
     }
 
-    /// Copies a batch into the ring. Returns `false` if that would overwrite a batch at or after `unwritten_lsn`.
+    /// Copies a batch into the ring. Returns `false` if that would overwrite a batch at or after
+    /// `unwritten_lsn`.
     pub(crate) fn put(&self, unwritten_lsn: u64, lsn: u64, wal_batch: &[u8]) -> bool {
         let end_lsn = lsn + wal_batch.len() as u64;
         if !self.holds(end_lsn - unwritten_lsn) || wal_batch.len() > self.ring_bytes {
@@ -161,7 +164,8 @@ impl Staging {
         true
     }
 
-    /// Writes whole blocks to the ring. They are encrypted first, because the kernel may write a page back at any time.
+    /// Writes whole blocks to the ring. They are encrypted first, because the kernel may write a
+    /// page back at any time.
     fn write_blocks(&self, at: usize, blocks: &[u8]) {
         let Some(cipher) = &self.cipher else {
             return self.memory.write(at, blocks);
@@ -368,7 +372,8 @@ mod tests {
         assert!(lsns(&[]).is_empty());
     }
 
-    /// Record data from a client may look like a WAL batch, at exactly the position where that batch would be.
+    /// Record data from a client may look like a WAL batch, at exactly the position where that
+    /// batch would be.
     #[test]
     fn ignores_record_that_mimics_wal_batch() {
         let mut ring = empty();

@@ -1,7 +1,7 @@
 //! Timestamps of the most recent WAL batches, for breaking down request latency.
 //!
-//! Only the last [`ENTRIES_MAX`] batches are kept. A timestamp is zero if the batch is no longer kept or has not
-//! reached that stage.
+//! Only the last [`ENTRIES_MAX`] batches are kept. A timestamp is zero if the batch is no longer
+//! kept or has not reached that stage.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -33,8 +33,8 @@ struct Entry {
 pub(super) struct BatchTimeHistory {
     /// Sorted by batch ID and sequence number.
     entries: RefCell<VecDeque<Entry>>,
-    /// The sequence number and timestamps of the last durable batch looked up. They are cached because every request in
-    /// a batch looks up the same timestamps.
+    /// The sequence number and timestamps of the last durable batch looked up. They are cached
+    /// because every request in a batch looks up the same timestamps.
     last: Cell<(u64, WalBatchTimes)>,
 }
 

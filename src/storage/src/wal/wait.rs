@@ -11,8 +11,9 @@ use tailwater_shards::timeout;
 use super::{Wal, WalBatchTimes, WalSeq};
 use crate::error::StorageError;
 
-/// A future that resolves when appended data, and everything before it in the WAL, is written or durable. See
-/// [`Log::wait_written`](crate::Log::wait_written) and [`Log::wait_durable`](crate::Log::wait_durable).
+/// A future that resolves when appended data, and everything before it in the WAL, is written or
+/// durable. See [`Log::wait_written`](crate::Log::wait_written) and
+/// [`Log::wait_durable`](crate::Log::wait_durable).
 #[must_use = "futures do nothing unless awaited"]
 pub struct WalWait {
     /// `None` if the storage was already dropped.
@@ -27,8 +28,8 @@ pub struct WalWait {
 }
 
 impl WalWait {
-    /// Interval at which all waiters are woken, so that a waiter with a deadline needs its own timer only when the
-    /// deadline is near.
+    /// Interval at which all waiters are woken, so that a waiter with a deadline needs its own
+    /// timer only when the deadline is near.
     pub const WAKE_INTERVAL: Duration = Duration::from_secs(1);
 
     pub(super) fn new(wal: &Rc<Wal>, wal_seq: WalSeq, durable: bool) -> Self {
@@ -64,8 +65,8 @@ impl WalWait {
         }
     }
 
-    /// Returns when the awaited WAL batch was built, written and made durable. The times are zero if there was nothing
-    /// to wait for, or if the batch is no longer in the recent history.
+    /// Returns when the awaited WAL batch was built, written and made durable. The times are zero
+    /// if there was nothing to wait for, or if the batch is no longer in the recent history.
     #[must_use]
     pub fn batch_times(&self) -> WalBatchTimes {
         match &self.wal {
@@ -138,7 +139,8 @@ impl Drop for WalWait {
 }
 
 impl Wal {
-    /// Wakes all waiters every [`WalWait::WAKE_INTERVAL`], using one timer instead of one per request.
+    /// Wakes all waiters every [`WalWait::WAKE_INTERVAL`], using one timer instead of one per
+    /// request.
     pub(super) async fn wake_waiters_periodically(self: Rc<Self>) {
         while !self.stopped.get() {
             let wakers: Vec<_> = self.progress.borrow().wakers().collect();

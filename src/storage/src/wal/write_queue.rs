@@ -24,7 +24,8 @@ const SPARE_ITEMS_MAX: usize = 256;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LogSpan {
     pub(crate) timeline: Timeline,
-    /// The log end offset before the append. A gap before the first record batch is part of the span.
+    /// The log end offset before the append. A gap before the first record batch is part of the
+    /// span.
     pub(crate) base: i64,
     pub(crate) end: i64,
     /// Base offset of the segment.
@@ -147,8 +148,8 @@ impl PendingEntry {
     }
 }
 
-/// A run of record batches to be copied from an older WAL file to the head of the WAL. Their offsets and leader epochs
-/// are already set.
+/// A run of record batches to be copied from an older WAL file to the head of the WAL. Their
+/// offsets and leader epochs are already set.
 pub(crate) struct Relocation {
     pub(crate) log: Rc<dyn WalListener>,
     pub(crate) span: LogSpan,
@@ -229,8 +230,8 @@ pub(crate) struct WriteQueue {
 }
 
 impl WriteQueue {
-    /// Queues an item and returns the sequence number of its WAL batch. Starts a new batch if the current one would
-    /// exceed `batch_bytes_max`.
+    /// Queues an item and returns the sequence number of its WAL batch. Starts a new batch if the
+    /// current one would exceed `batch_bytes_max`.
     pub(crate) fn push(
         &mut self,
         item: PendingEntry,
@@ -264,7 +265,8 @@ impl WriteQueue {
         pending.seq
     }
 
-    /// Returns the queued record batches of one segment of a log, as they will be written, with their positions.
+    /// Returns the queued record batches of one segment of a log, as they will be written, with
+    /// their positions.
     pub(crate) fn records_of(&self, wanted_log: &dyn WalListener, base: i64) -> Vec<(u64, Bytes)> {
         let is_wanted = |log: &Rc<dyn WalListener>, span: &LogSpan| {
             std::ptr::addr_eq(Rc::as_ptr(log), wanted_log) && span.segment == base
@@ -320,7 +322,8 @@ impl WriteQueue {
         self.relocations.push_back(item);
     }
 
-    /// Dequeues the relocations that fit in one WAL batch of `bytes_max`, and at least one if any are queued.
+    /// Dequeues the relocations that fit in one WAL batch of `bytes_max`, and at least one if any
+    /// are queued.
     pub(crate) fn pop_relocations(&mut self, bytes_max: usize) -> Vec<Relocation> {
         let mut bytes = WAL_BATCH_HEADER_BYTES;
         let mut taken = Vec::new();

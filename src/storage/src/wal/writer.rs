@@ -29,8 +29,9 @@ use super::progress::{Advance, InFlightBatch, PendingSync};
 use super::ring::{FREE_FROM_PERCENT, Placement};
 use super::{Wal, WalSeq};
 
-/// Linger time of a WAL batch that is already in the staging buffer and that no caller needs on disk yet. The wait lets
-/// later batches share its disk write, which costs as much CPU time as several requests.
+/// Linger time of a WAL batch that is already in the staging buffer and that no caller needs on
+/// disk yet. The wait lets later batches share its disk write, which costs as much CPU time as
+/// several requests.
 const LINGER: Duration = Duration::from_millis(5);
 
 /// Maximum number of lingering batches, because each takes whole blocks of the WAL.
@@ -55,7 +56,8 @@ pub(super) struct InFlightWrites {
     lingers: Cell<bool>,
     /// Deadline for fsyncing the oldest write-cached data.
     pub(super) cached_due: Cell<Option<Instant>>,
-    /// Whether an item that is not write-cached was queued after `uncached_seen`. A flag spares appends a clock read.
+    /// Whether an item that is not write-cached was queued after `uncached_seen`. A flag spares
+    /// appends a clock read.
     pub(super) has_new_uncached: Cell<bool>,
     /// When `has_new_uncached` was last found set.
     uncached_seen: Cell<Option<Instant>>,
@@ -128,7 +130,8 @@ impl Wal {
         self.submit_held();
     }
 
-    /// Hands held batches to the writer tasks. The rest are submitted when a write completes or their linger time ends.
+    /// Hands held batches to the writer tasks. The rest are submitted when a write completes or
+    /// their linger time ends.
     fn submit_held(self: &Rc<Self>) {
         while self.writes.in_flight.get() < self.limits.wal_in_flight_max
             && let Some(next) = self.next_due()
@@ -173,8 +176,8 @@ impl Wal {
         None
     }
 
-    /// Returns the time until which the held batches may linger: they must be staged, small, and not needed on disk by
-    /// any caller.
+    /// Returns the time until which the held batches may linger: they must be staged, small, and
+    /// not needed on disk by any caller.
     fn lingers_until(&self) -> Option<Instant> {
         let held = self.writes.held.borrow();
         let first = held.front()?;
@@ -267,8 +270,8 @@ impl Wal {
         }
     }
 
-    /// Returns whether the shard is appending, but only write-cached records that are acknowledged from the staging
-    /// buffer. None of its acknowledgements then waits for the disk.
+    /// Returns whether the shard is appending, but only write-cached records that are acknowledged
+    /// from the staging buffer. None of its acknowledgements then waits for the disk.
     pub(crate) fn is_write_cached_only(&self) -> bool {
         let writes = &self.writes;
         if writes.has_new_uncached.take() {
@@ -280,14 +283,16 @@ impl Wal {
             && writes.uncached_seen.get().is_none_or(is_old)
     }
 
-    /// Copies built batches to the staging buffer, if a caller only needs them to survive a process crash.
+    /// Copies built batches to the staging buffer, if a caller only needs them to survive a process
+    /// crash.
     pub(super) fn stage_if_wanted(&self) {
         if self.staging.is_some() && self.progress.borrow().wants_staging() {
             self.stage();
         }
     }
 
-    /// Copies built batches to the staging buffer for a caller that is about to wait for an already built batch.
+    /// Copies built batches to the staging buffer for a caller that is about to wait for an already
+    /// built batch.
     pub(super) fn stage_upto(&self, wal_seq: WalSeq) {
         let is_built = self.chain.get().last_completes >= wal_seq.0;
         if is_built && self.progress.borrow().written_seq < wal_seq.0 {
@@ -304,8 +309,9 @@ impl Wal {
         self.apply_advance(advance);
     }
 
-    /// Fsyncs these batches, along with everything else written to their files. Does nothing unless one of the batches
-    /// has been requested to be durable and is not covered by an in-flight fsync issued after its write.
+    /// Fsyncs these batches, along with everything else written to their files. Does nothing unless
+    /// one of the batches has been requested to be durable and is not covered by an in-flight fsync
+    /// issued after its write.
     async fn sync_if_wanted(&self, ids: RangeInclusive<u64>) {
         let sync = {
             let mut progress = self.progress.borrow_mut();
@@ -332,7 +338,8 @@ impl Wal {
         self.signals.work.notify_one();
     }
 
-    /// Applies progress in order: first all log offsets advance, then observers are notified, then waiters are woken.
+    /// Applies progress in order: first all log offsets advance, then observers are notified, then
+    /// waiters are woken.
     fn apply_advance(&self, advance: Advance) {
         for update in &advance.written {
             if let Some(end) = update.end {
@@ -367,7 +374,8 @@ impl Wal {
             waker.wake();
         }
 
-        // Shrink the tail cache after writes too: write-cached batches may not become durable for a long time.
+        // Shrink the tail cache after writes too: write-cached batches may not become durable for a
+        // long time.
         if any_written || any_durable {
             let unwritten_lsn = self.progress.borrow().unwritten_lsn();
             self.tail_cache.borrow_mut().shrink(unwritten_lsn);
@@ -381,7 +389,8 @@ impl Wal {
         }
     }
 
-    /// Notifies the observers of a durable batch's logs, and switches its relocated extents to their new location.
+    /// Notifies the observers of a durable batch's logs, and switches its relocated extents to
+    /// their new location.
     #[inline]
     fn finish_durable(&self, batch: InFlightBatch) {
         for update in batch.log_updates {
@@ -432,7 +441,8 @@ impl Wal {
         }
     }
 
-    /// Makes the timer task issue the requested fsync, since that task holds no borrow and can await.
+    /// Makes the timer task issue the requested fsync, since that task holds no borrow and can
+    /// await.
     fn wake_fsync_timer(&self) {
         self.writes.cached_due.set(Some(tailwater_shards::now()));
         self.signals.cached.notify_one();

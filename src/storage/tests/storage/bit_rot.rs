@@ -1,4 +1,5 @@
-//! Bit rot in durable data while the machine is off is reported and contained, and no corrupt data is served.
+//! Bit rot in durable data while the machine is off is reported and contained, and no corrupt data
+//! is served.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -8,7 +9,8 @@ use tailwater_shards::dir;
 
 use crate::harness::{DATA, World};
 
-/// Returns the files to corrupt. Checkpoints and the `root` file are excluded, because their corruption fails startup.
+/// Returns the files to corrupt. Checkpoints and the `root` file are excluded, because their
+/// corruption fails startup.
 fn files(world: &mut World) -> Vec<PathBuf> {
     world.sim.run(async {
         let mut pending = vec![PathBuf::from(DATA)];
@@ -31,7 +33,8 @@ fn files(world: &mut World) -> Vec<PathBuf> {
     })
 }
 
-/// Flips one bit in a non-zero byte of the file. Zero bytes are skipped because most of a WAL file is empty.
+/// Flips one bit in a non-zero byte of the file. Zero bytes are skipped because most of a WAL file
+/// is empty.
 fn flip(world: &mut World, path: &Path, chance: u64) -> bool {
     let bytes = world.sim.read_file(path).unwrap();
     let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
@@ -85,7 +88,8 @@ fn last_wal_batches(world: &mut World) -> Option<WalBatches> {
     best.map(|(_, wal_batches)| wal_batches)
 }
 
-/// Makes the last WAL batches unreadable, including the trailing no-op batch that proves they were durable.
+/// Makes the last WAL batches unreadable, including the trailing no-op batch that proves they were
+/// durable.
 fn lose_end(world: &mut World, chance: u64) -> bool {
     let Some((path, wal_batches)) = last_wal_batches(world) else {
         return false;
@@ -115,7 +119,8 @@ pub fn history(seed: u64) {
     });
 }
 
-/// Runs like [`history`], but destroys the end of a WAL, including everything after the last acknowledged batches.
+/// Runs like [`history`], but destroys the end of a WAL, including everything after the last
+/// acknowledged batches.
 pub fn end_is_lost(seed: u64) {
     corrupted(seed, lose_end);
 }

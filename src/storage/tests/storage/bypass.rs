@@ -1,4 +1,5 @@
-//! Large appends that bypass the WAL. The random histories of the other modules also mix them with small ones.
+//! Large appends that bypass the WAL. The random histories of the other modules also mix them with
+//! small ones.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -131,8 +132,8 @@ fn queued_appends_count_against_the_pending_limit() {
     });
 }
 
-/// If the new log start offset were durable without the records below it, it would later delete the records that take
-/// their offsets.
+/// If the new log start offset were durable without the records below it, it would later delete the
+/// records that take their offsets.
 pub fn check_log_start_does_not_outlive_its_records(seed: u64) {
     let mut sim = Simulation::new(seed);
     sim.faults().slow(segment_writes(), 1, 5 * SECOND);
@@ -158,8 +159,8 @@ fn log_start_does_not_outlive_its_records() {
     check_log_start_does_not_outlive_its_records(6);
 }
 
-/// Takes a checkpoint while a batch is complete in its segment but its WAL entry is not durable, and cuts the power after
-/// some WAL files have been freed.
+/// Takes a checkpoint while a batch is complete in its segment but its WAL entry is not durable,
+/// and cuts the power after some WAL files have been freed.
 pub fn check_checkpoint_during_commit(seed: u64) {
     let mut sim = Simulation::new(seed);
     let faults = sim.faults();
@@ -228,7 +229,8 @@ fn batch_too_large_for_the_wal_waits_for_space_without_blocking_retention() {
         faults.fail_all(segment_writes(), ENOSPC);
         let mut durable = log.wait_durable(put(&log, 500_000).end_offset());
         assert!(timeout(SECOND, &mut durable).await.is_err());
-        // The task that deletes segments also takes checkpoints, so a checkpoint must not wait for space.
+        // The task that deletes segments also takes checkpoints, so a checkpoint must not wait for
+        // space.
         storage.checkpoint_now().await.unwrap_err();
         log.advance_log_start(1).unwrap();
         log.wait_log_start_durable(1).await.unwrap();
@@ -337,7 +339,8 @@ fn segment_file_of_uncommitted_batch_is_removed() {
     });
     sim.power_cut();
     solo(&mut sim, &small(), move |started| async move {
-        // This time the segment does not roll there. Until the log has passed the orphan's base offset, it still could.
+        // This time the segment does not roll there. Until the log has passed the orphan's base
+        // offset, it still could.
         let log = started.log_with(0, rolling(1 << 20));
         sleep(SECOND).await;
         assert!(dir::exists(&segment(0, 1)).await.unwrap());
@@ -351,7 +354,8 @@ fn segment_file_of_uncommitted_batch_is_removed() {
     });
 }
 
-/// The second segment is complete in its file, but its extents stay in the tail behind those of the first.
+/// The second segment is complete in its file, but its extents stay in the tail behind those of the
+/// first.
 #[test]
 fn flushing_continues_after_incomplete_segment_is_deleted() {
     let mut sim = Simulation::new(13);

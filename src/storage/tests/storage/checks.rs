@@ -10,8 +10,8 @@ use tailwater_storage::{Log, LogObserver, MetadataReplay, ReadError, TopicPartit
 
 use crate::harness::{Known, Model, Partition};
 
-/// Checks the recovered metadata and returns its entry count. The count is final only once this recovery completes:
-/// after an interrupted one, a write still in flight may add entries.
+/// Checks the recovered metadata and returns its entry count. The count is final only once this
+/// recovery completes: after an interrupted one, a write still in flight may add entries.
 pub fn check_metadata(found: &MetadataReplay, model: &Model) -> usize {
     let mut all: Vec<Bytes> = Vec::new();
     if let Some(snapshot) = &found.snapshot {
@@ -30,8 +30,8 @@ pub fn check_metadata(found: &MetadataReplay, model: &Model) -> usize {
     all.len()
 }
 
-/// Checks that after corruption a log is either complete or offline, so that no data is silently lost and no wrong data
-/// is served.
+/// Checks that after corruption a log is either complete or offline, so that no data is silently
+/// lost and no wrong data is served.
 pub async fn check_after_corruption(log: &Log, model: &Rc<RefCell<Model>>) {
     let tp = log.topic_partition();
     // Use small reads, so that each one starts with an index lookup.
@@ -65,7 +65,8 @@ pub async fn check_after_corruption(log: &Log, model: &Rc<RefCell<Model>>) {
     }
 }
 
-/// Reads a whole log, compares it with the model, and removes legitimately lost batches from the model.
+/// Reads a whole log, compares it with the model, and removes legitimately lost batches from the
+/// model.
 pub async fn check_log(log: &Log, model: &Rc<RefCell<Model>>) {
     let tp = log.topic_partition();
     let read = read_all(log).await;
@@ -125,7 +126,8 @@ pub async fn check_log(log: &Log, model: &Rc<RefCell<Model>>) {
     drop(model);
 }
 
-/// Checks that the recovered producer state matches the end of the log. Returns the next sequence number.
+/// Checks that the recovered producer state matches the end of the log. Returns the next sequence
+/// number.
 fn check_producers(log: &Log, partition: &Partition) -> i32 {
     let found = log.recovered_producers();
     let mut last = found

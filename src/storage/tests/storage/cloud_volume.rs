@@ -36,7 +36,8 @@ fn on_volume(seed: u64) -> Simulation {
     sim
 }
 
-/// Runs `clients` producers with one batch in flight each, and returns the latencies in ascending order.
+/// Runs `clients` producers with one batch in flight each, and returns the latencies in ascending
+/// order.
 async fn produce(
     started: &Started,
     partition: i32,

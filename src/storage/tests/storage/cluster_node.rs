@@ -1,5 +1,5 @@
-//! The data directory of a cluster node: its mode, the conversion, the loss mark, and logs that are unopened or have a
-//! high watermark.
+//! The data directory of a cluster node: its mode, the conversion, the loss mark, and logs that are
+//! unopened or have a high watermark.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -61,7 +61,8 @@ pub fn run_node(sim: &mut Simulation, config: &StorageConfig, shards: u16, body:
             let finished =
                 tailwater_shards::timeout(Duration::from_secs(600), body(shard, started));
             finished.await.expect("the test must not be stuck");
-            // As in a broker, no shard exits while others accept appends: they may be waiting for a key that it is storing.
+            // As in a broker, no shard exits while others accept appends: they may be waiting for a
+            // key that it is storing.
             running.update(|count| count - 1);
             while config.encryption.is_some() && running.get() > 0 {
                 sleep(Duration::from_millis(1)).await;
@@ -186,7 +187,8 @@ fn conversion_survives_crash_at_every_io() {
     }
 }
 
-/// Converts the directory, whose metadata no longer has partition 1. Returns whether the process ran to completion.
+/// Converts the directory, whose metadata no longer has partition 1. Returns whether the process
+/// ran to completion.
 fn convert(sim: &mut Simulation) -> bool {
     let mut topics = both();
     topics.values_mut().for_each(|topic| topic.partitions = 1);
@@ -238,8 +240,8 @@ pub fn write_corrupt_log(sim: &mut Simulation) {
     sim.faults().corrupt(&wal(1, 1), position, 0x20).unwrap();
 }
 
-/// Crashes a node at an I/O operation while it recovers from corruption and drops the corrupt log. Returns whether the
-/// crash happened.
+/// Crashes a node at an I/O operation while it recovers from corruption and drops the corrupt log.
+/// Returns whether the crash happened.
 pub fn check_loss_mark_survives_crash(nth: u64, (moment, kind): (CutMoment, CutKind)) -> bool {
     let mut sim = Simulation::new(nth);
     write_corrupt_log(&mut sim);
@@ -324,7 +326,8 @@ fn unopened_log_keeps_its_records_and_releases_wal_files() {
     };
     node(&mut sim, &lazy, move |started| async move {
         let log = started.log_with(0, config());
-        // Batches of a producer, long expired by the default `retention.ms`, and more than the next run's WAL holds.
+        // Batches of a producer, long expired by the default `retention.ms`, and more than the next
+        // run's WAL holds.
         for sequence in 0..200 {
             append(&log, batch(5_000, 7, sequence, 1), Durability::Durable).unwrap();
         }

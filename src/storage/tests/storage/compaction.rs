@@ -1,4 +1,5 @@
-//! Compaction under crashes: every acknowledged record that is not superseded must survive at its offset.
+//! Compaction under crashes: every acknowledged record that is not superseded must survive at its
+//! offset.
 //!
 //! The model and its checks are in `compaction_model`.
 

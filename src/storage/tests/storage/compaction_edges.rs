@@ -36,7 +36,8 @@ fn keyed(key: Option<&[u8]>, codec_is_wrong: bool) -> Bytes {
     });
     let mut batch = builder.build().to_vec();
     if codec_is_wrong {
-        // Simulate a topic whose records are not validated: the header and CRC are valid, but the records are not.
+        // Simulate a topic whose records are not validated: the header and CRC are valid, but the
+        // records are not.
         let header = BatchHeader::parse(&batch).unwrap();
         let attributes = header.attributes.with_codec(Codec::Zstd);
         let timestamp = header.max_timestamp;
@@ -90,8 +91,8 @@ fn keeps_unreadable_batches_and_keyless_records() {
     });
 }
 
-/// A producer can send a record that is too large for the cleaner to decompress but that consumers can read. Its batch
-/// must be kept, and so must the tombstone that deletes it.
+/// A producer can send a record that is too large for the cleaner to decompress but that consumers
+/// can read. Its batch must be kept, and so must the tombstone that deletes it.
 #[test]
 fn keeps_tombstone_after_unreadable_batch() {
     // With this little memory, the cleaner cannot decompress records larger than 4 MiB.
@@ -197,9 +198,9 @@ fn compaction_aborts_on_enospc_without_data_loss() {
         faults.fail_all(Matching::kind(IoKind::Write).on(".1.log"), ENOSPC);
         log.configure(compacted());
         sleep(Duration::from_secs(3)).await;
-        // Writes of the new segment file fail with an injected `ENOSPC`. Segments with no retained records are still
-        // removed, because that needs no space. The next segment has the latest record of each key so far, and stays
-        // unchanged.
+        // Writes of the new segment file fail with an injected `ENOSPC`. Segments with no retained
+        // records are still removed, because that needs no space. The next segment has the latest
+        // record of each key so far, and stays unchanged.
         assert_eq!(offsets(&log).await, (75..100).collect::<Vec<_>>());
         faults.clear();
         sleep(Duration::from_secs(3)).await;
@@ -263,7 +264,8 @@ fn corrupt_segment_is_neither_compacted_nor_served() {
     });
 }
 
-/// Kafka's batch CRC does not cover the base offset, so a corrupt offset inside a compaction gap looks plausible.
+/// Kafka's batch CRC does not cover the base offset, so a corrupt offset inside a compaction gap
+/// looks plausible.
 #[test]
 fn corrupt_offset_inside_gap_is_neither_compacted_nor_served() {
     for compacts in [false, true] {
@@ -336,7 +338,8 @@ fn compacted_segment_without_index_is_not_recompacted() {
     });
 }
 
-/// Finds a batch after an offset gap. Returns its position and a bit whose flip moves its offset into the gap.
+/// Finds a batch after an offset gap. Returns its position and a bit whose flip moves its offset
+/// into the gap.
 fn gap(segment: &[u8]) -> Option<(u64, u8)> {
     let mut position = 0;
     let mut next = None;
@@ -386,7 +389,8 @@ fn dropping_log_during_compaction_leaves_no_files() {
 
 const ORPHANS: [&str; 2] = ["00000000000000000000.7.log", "00000000000000000003.log"];
 
-/// Creates a compacted log with the orphan files of an interrupted compaction. Returns its directory.
+/// Creates a compacted log with the orphan files of an interrupted compaction. Returns its
+/// directory.
 fn with_orphans(sim: &mut Simulation) -> PathBuf {
     solo(sim, &small(), move |started| async move {
         let log = started.log_with(0, compacted());
@@ -458,8 +462,8 @@ fn next_compaction_removes_orphans() {
     });
 }
 
-/// The previous checkpoint references files that compaction has deleted. Recovery must not fall back to it, or the new
-/// files would be deleted as orphans.
+/// The previous checkpoint references files that compaction has deleted. Recovery must not fall
+/// back to it, or the new files would be deleted as orphans.
 #[test]
 fn corrupt_checkpoint_after_compaction_fails_startup_and_keeps_files() {
     let config = StorageConfig {

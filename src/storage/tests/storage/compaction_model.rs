@@ -1,7 +1,7 @@
 //! A model of every appended record, and checks that compare a compacted log with it.
 //!
-//! Every record read must be in the model at the same offset and in the same batch. The latest durable record of each
-//! key must be present, unless it is an expired tombstone.
+//! Every record read must be in the model at the same offset and in the same batch. The latest
+//! durable record of each key must be present, unless it is an expired tombstone.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,7 +80,8 @@ pub async fn check_start(model: &Rc<RefCell<Model>>, log: &Log) {
         assert!(log.log_start() <= known.log_start_requested);
         known.log_start_requested = log.log_start();
         known.log_start_durable = log.log_start();
-        // Sequence continuity is irrelevant here; only the retention of each producer's batches is checked.
+        // Sequence continuity is irrelevant here; only the retention of each producer's batches is
+        // checked.
         let batches = known.batches.values();
         let sequences = batches.map(|batch| (batch.producer, batch.sequence + 1_000));
         known.sequences = sequences.collect();
@@ -166,7 +167,8 @@ async fn read_all(model: &Rc<RefCell<Model>>, log: &Log) -> Option<(Held, i64)> 
     Some((held, end))
 }
 
-/// Checks that the log has the latest durable record of each key and the last batch of each producer.
+/// Checks that the log has the latest durable record of each key and the last batch of each
+/// producer.
 pub async fn check(model: &Rc<RefCell<Model>>, log: &Log) {
     let start_before = log.log_start();
     let Some((held, end)) = read_all(model, log).await else {
@@ -213,9 +215,10 @@ fn check_retained(model: &RefCell<Model>, log: &Log, held: &Held, start_before: 
     for (base, batch) in known.batches.range(..end) {
         last.insert(batch.producer, (*base, batch.last));
     }
-    // A producer's new batch supersedes its previous one as soon as it is appended. If a crash loses the new batch, it
-    // also undoes the compaction that removed the previous one, because no checkpoint is written before the new batch
-    // is durable. The check after the next recovery verifies this.
+    // A producer's new batch supersedes its previous one as soon as it is appended. If a crash
+    // loses the new batch, it also undoes the compaction that removed the previous one, because no
+    // checkpoint is written before the new batch is durable. The check after the next recovery
+    // verifies this.
     let later: BTreeSet<_> = known
         .batches
         .range(end..)

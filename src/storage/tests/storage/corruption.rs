@@ -13,7 +13,8 @@ use crate::single_shard::{
     append, fill, logged, one, rejected, restore, solo, tp, until_files_are_ready,
 };
 
-/// Returns a configuration whose WAL is large enough that no file is freed, and takes every batch that fits.
+/// Returns a configuration whose WAL is large enough that no file is freed, and takes every batch
+/// that fits.
 pub fn large_wal() -> StorageConfig {
     StorageConfig {
         wal_bytes: 16 << 20,
@@ -46,8 +47,8 @@ pub fn write_three(sim: &mut Simulation) {
 fn corrupt_record_takes_only_its_partition_offline() {
     let mut sim = Simulation::new(1);
     write_three(&mut sim);
-    // Block 0 is the file header, followed by WAL batches of one block each. The fifth holds the second record batch of
-    // partition 1, whose body starts after the two headers.
+    // Block 0 is the file header, followed by WAL batches of one block each. The fifth holds the
+    // second record batch of partition 1, whose body starts after the two headers.
     let position = 4096 * 5 + 96 + 96 + 80;
     sim.faults().corrupt(&wal(1, 1), position, 0x20).unwrap();
     for start in 0..3 {
@@ -87,8 +88,8 @@ fn corrupt_record_takes_only_its_partition_offline() {
     }
 }
 
-/// Corrupts one record that is not the last of its partition, and checks that other partitions' later records are still
-/// served.
+/// Corrupts one record that is not the last of its partition, and checks that other partitions'
+/// later records are still served.
 pub fn check_replay_continues_after_corrupt_record(seed: u64) {
     let mut sim = Simulation::new(seed);
     write_three(&mut sim);
@@ -270,8 +271,8 @@ fn detects_corruption_in_last_acknowledged_batch() {
     });
 }
 
-/// Several WAL batches, each almost filling a file, are not yet fsynced at power loss, so any subset of the files may
-/// survive.
+/// Several WAL batches, each almost filling a file, are not yet fsynced at power loss, so any
+/// subset of the files may survive.
 #[test]
 fn reports_corrupt_record_before_unsynced_files() {
     let mut left = 0;
@@ -352,7 +353,8 @@ fn torn_tail_is_not_corruption() {
         }
     });
     sim.run_until_idle();
-    // The process exited before writing a no-op batch, so nothing proves that the third batch was durable.
+    // The process exited before writing a no-op batch, so nothing proves that the third batch was
+    // durable.
     sim.faults()
         .corrupt(&wal(1, 1), 4096 * 3 + 96 + 96 + 80, 0x20)
         .unwrap();
@@ -364,8 +366,9 @@ fn torn_tail_is_not_corruption() {
     });
 }
 
-/// Checks that a torn WAL batch is never replayed once recovery has sealed the WAL (recorded its end) before that
-/// batch, even if the batch's offsets are reused and the batch later becomes valid again.
+/// Checks that a torn WAL batch is never replayed once recovery has sealed the WAL (recorded its
+/// end) before that batch, even if the batch's offsets are reused and the batch later becomes valid
+/// again.
 pub fn check_sealed_torn_batch_is_not_replayed(seed: u64) {
     let mut sim = Simulation::new(seed);
     solo(&mut sim, &large_wal(), |started| async move {
@@ -385,8 +388,8 @@ pub fn check_sealed_torn_batch_is_not_replayed(seed: u64) {
         read_all(&log).await
     });
     sim.power_cut();
-    // Undo the injected corruption. The old WAL batch is valid again, but it lies beyond the WAL's recorded end (its
-    // seal) and must not be replayed.
+    // Undo the injected corruption. The old WAL batch is valid again, but it lies beyond the WAL's
+    // recorded end (its seal) and must not be replayed.
     sim.faults().corrupt(&wal(1, 1), position, 0x20).unwrap();
     let third = solo(&mut sim, &large_wal(), |started| async move {
         let log = started.log(0);
@@ -450,8 +453,8 @@ async fn segments_exist(log: &tailwater_storage::Log) -> bool {
 
 #[test]
 fn corrupt_only_checkpoint_fails_startup_after_wal_was_freed() {
-    // The second broker run differs from the first: its WAL starts with a separate file of seal records, and the first
-    // run's files are deleted.
+    // The second broker run differs from the first: its WAL starts with a separate file of seal
+    // records, and the first run's files are deleted.
     for generation in [1, 2] {
         let mut sim = Simulation::new(8 + generation);
         for _ in 0..generation {
@@ -485,9 +488,9 @@ fn corrupt_only_checkpoint_fails_startup_after_wal_was_freed() {
     }
 }
 
-/// Power loss can undo the deletion of only some obsolete files, bringing back an old WAL without its checkpoint. If
-/// the newer checkpoint that made both obsolete is corrupt, the error must name that newer checkpoint, not the missing
-/// one.
+/// Power loss can undo the deletion of only some obsolete files, bringing back an old WAL without
+/// its checkpoint. If the newer checkpoint that made both obsolete is corrupt, the error must name
+/// that newer checkpoint, not the missing one.
 #[test]
 fn reports_corrupt_checkpoint_instead_of_the_one_it_retired() {
     let mut sim = Simulation::new(10);

@@ -8,8 +8,9 @@ use crate::harness::World;
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// Selects one of three workloads by seed: the default; frequent log start changes over small segments; or idle periods
-/// with one-hour retention. Returns `true` for the last, which runs with the clock set back.
+/// Selects one of three workloads by seed: the default; frequent log start changes over small
+/// segments; or idle periods with one-hour retention. Returns `true` for the last, which runs with
+/// the clock set back.
 fn vary(world: &mut World, seed: u64) -> bool {
     match seed / 4 % 3 {
         0 => {}
@@ -30,7 +31,8 @@ fn crash_repeatedly(seed: u64, kinds: &[CutKind], starts: u32) {
     let mut world = World::new(seed);
     let jumps = vary(&mut world, seed);
     if seed % 5 == 4 {
-        // The workload saturates this volume, so WAL writes wait and runs of small batches bypass the WAL.
+        // The workload saturates this volume, so WAL writes wait and runs of small batches bypass
+        // the WAL.
         world.config.disk_limits.bytes = Some(4 << 20);
     }
     let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
@@ -47,7 +49,8 @@ fn crash_repeatedly(seed: u64, kinds: &[CutKind], starts: u32) {
         } else {
             CutMoment::Completed
         };
-        // An early crash interrupts recovery itself, and a late one happens after WAL files have been recycled.
+        // An early crash interrupts recovery itself, and a late one happens after WAL files have
+        // been recycled.
         let nth = match next(3) {
             0 => next(60) + 1,
             1 => next(400) + 1,

@@ -1,4 +1,5 @@
-//! Encryption at rest: the other modules' histories on an encrypted directory, and the lifecycle of its keys.
+//! Encryption at rest: the other modules' histories on an encrypted directory, and the lifecycle of
+//! its keys.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

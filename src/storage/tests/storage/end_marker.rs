@@ -1,5 +1,5 @@
-//! The end marker lets recovery report the file, position and partition of data lost at the very end of a WAL, where no
-//! later batch reveals the loss.
+//! The end marker lets recovery report the file, position and partition of data lost at the very
+//! end of a WAL, where no later batch reveals the loss.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,8 @@ use crate::corruption::{large_wal, wal, write_three};
 use crate::harness::DATA;
 use crate::single_shard::{boot, fill, rejected, solo, tp, until_files_are_ready};
 
-/// Position of the first entry header in a WAL batch. `RELOCATED` is the entry kind code of a relocated extent.
+/// Position of the first entry header in a WAL batch. `RELOCATED` is the entry kind code of a
+/// relocated extent.
 const ENTRY: usize = 96;
 const RELOCATED: u8 = 2;
 
@@ -113,7 +114,8 @@ fn recovers_log_start_from_end_marker() {
         sleep(Duration::from_secs(1)).await;
     });
     sim.run_until_idle();
-    // The WAL has one batch with the three appends, one with the log start change, and a no-op batch.
+    // The WAL has one batch with the three appends, one with the log start change, and a no-op
+    // batch.
     unreadable(&sim, 1, 2..4);
     solo(&mut sim, &large_wal(), |started| async move {
         assert!(started.report.offline_partitions.is_empty());
@@ -244,7 +246,8 @@ fn offset_gap_is_attributed_to_lost_batch() {
 
 #[test]
 fn lost_first_batch_of_file_is_detected_by_later_batches() {
-    // No end marker covers the file's batches. The three cases are flipped bits, an unreadable block and a lost write.
+    // No end marker covers the file's batches. The three cases are flipped bits, an unreadable
+    // block and a lost write.
     let config = StorageConfig {
         end_marker_interval_ms: 60_000,
         ..large_wal()
@@ -282,8 +285,8 @@ fn lost_first_batch_of_file_is_detected_by_later_batches() {
     }
 }
 
-/// Builds a WAL in which old records were relocated (copied forward) to positions after newer records of their
-/// partitions. Also returns the locations of the WAL batches that hold the copies.
+/// Builds a WAL in which old records were relocated (copied forward) to positions after newer
+/// records of their partitions. Also returns the locations of the WAL batches that hold the copies.
 fn with_relocations(config: &StorageConfig) -> (Simulation, Vec<(PathBuf, u64)>) {
     let mut sim = Simulation::new(11);
     solo(&mut sim, config, |started| async move {
@@ -291,7 +294,8 @@ fn with_relocations(config: &StorageConfig) -> (Simulation, Vec<(PathBuf, u64)>)
         fill(&started, &started.log(0), 2, 100).await;
         fill(&started, &started.log(1), 20, 6_000).await;
         fill(&started, &started.log(0), 1, 100).await;
-        // Force WAL files to be freed, so that data held only in those files is copied to the head of the WAL.
+        // Force WAL files to be freed, so that data held only in those files is copied to the head
+        // of the WAL.
         fill(&started, &started.log(1), 38, 6_000).await;
         for _ in 0..3 {
             fill(&started, &started.log(2), 1, 100).await;
@@ -357,7 +361,8 @@ fn directory_of_possibly_lost_topic_is_kept_across_restarts() {
         ..small
     };
     solo(&mut sim, &config, |started| async move {
-        // Write enough for a segment, then a batch that will be lost and later batches that prove it was durable.
+        // Write enough for a segment, then a batch that will be lost and later batches that prove
+        // it was durable.
         fill(&started, &started.log(0), 10, 4_000).await;
         sleep(Duration::from_millis(15)).await;
         for _ in 0..3 {

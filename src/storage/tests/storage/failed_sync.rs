@@ -1,5 +1,5 @@
-//! A failed fsync terminates the process. The affected data remains readable, but no later fsync persists it.
-//! Everything served after the restart must be durable nonetheless.
+//! A failed fsync terminates the process. The affected data remains readable, but no later fsync
+//! persists it. Everything served after the restart must be durable nonetheless.
 
 use std::time::Duration;
 
@@ -64,8 +64,9 @@ fn data_served_after_failed_fsync_is_durable() {
     }
 }
 
-/// A segment file grew in a process whose fsync then failed. Overwriting the same blocks makes their data durable, but
-/// no later fsync persists the larger file size. The rewritten segment must be durable nonetheless.
+/// A segment file grew in a process whose fsync then failed. Overwriting the same blocks makes
+/// their data durable, but no later fsync persists the larger file size. The rewritten segment must
+/// be durable nonetheless.
 #[test]
 fn segment_rewritten_after_failed_fsync_is_durable() {
     for seed in 0..20 {

@@ -1,5 +1,5 @@
-//! When the disk fills up, through appends or another process, appends are rejected while reads and deletions continue.
-//! Appends resume once space is available.
+//! When the disk fills up, through appends or another process, appends are rejected while reads and
+//! deletions continue. Appends resume once space is available.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -153,8 +153,8 @@ fn snapshot_of_dropped_log_fails_with_dropped() {
     });
 }
 
-/// After `before` batches are acknowledged, another process fills the whole disk at once, during segment flushes,
-/// checkpoints and WAL file creation.
+/// After `before` batches are acknowledged, another process fills the whole disk at once, during
+/// segment flushes, checkpoints and WAL file creation.
 fn fill_disk_externally(seed: u64, before: usize) {
     let mut sim = Simulation::new(seed);
     let config = StorageConfig {
@@ -185,7 +185,8 @@ fn fill_disk_externally(seed: u64, before: usize) {
             );
             counts.push(end);
         }
-        // Deletions, both metadata entries and log start changes, must be logged even with no free space.
+        // Deletions, both metadata entries and log start changes, must be logged even with no free
+        // space.
         for partition in 10..20 {
             started.storage.append_metadata(Bytes::from_static(b"gone"));
             let durable = timeout(
@@ -282,7 +283,8 @@ fn removes_previous_generations_when_wal_cannot_grow() {
         disk_reserve_bytes: 4 << 20,
         ..small()
     };
-    // Leave more unflushed data than can be copied into the new WAL at once, and no disk space for another WAL file.
+    // Leave more unflushed data than can be copied into the new WAL at once, and no disk space for
+    // another WAL file.
     write_tails_and_limit_disk(&mut sim, &config, 4 << 20);
     solo(&mut sim, &config, |started| async move {
         sleep(Duration::from_secs(5)).await;
@@ -307,8 +309,8 @@ fn startup_on_full_disk_allows_reads_and_deletions_only() {
         disk_reserve_bytes: 4 << 20,
         ..small()
     };
-    // Leave only enough space for the `root` file, the seal records that end the previous run's WAL, and a much smaller
-    // first WAL file than configured.
+    // Leave only enough space for the `root` file, the seal records that end the previous run's
+    // WAL, and a much smaller first WAL file than configured.
     write_tails_and_limit_disk(&mut sim, &config, 160 << 10);
     let faults = sim.faults();
     solo(&mut sim, &config, move |started| async move {
@@ -408,8 +410,8 @@ fn fail_nth_write_with_enospc(nth: u64, seed: u64) {
     });
 }
 
-/// A write that fails with `ENOSPC` may still have reached the disk. That includes a file header whose LSN range is
-/// then reassigned to the next file.
+/// A write that fails with `ENOSPC` may still have reached the disk. That includes a file header
+/// whose LSN range is then reassigned to the next file.
 #[test]
 fn enospc_on_any_wal_write_loses_no_acknowledged_data() {
     for nth in 0..40 {

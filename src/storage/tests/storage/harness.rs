@@ -1,4 +1,5 @@
-//! Test harness: a simulated machine with a data directory, a model of its expected contents, and a workload.
+//! Test harness: a simulated machine with a data directory, a model of its expected contents, and a
+//! workload.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -23,7 +24,8 @@ pub const DATA: &str = "/data";
 /// Deadline for fsyncing write-cached data: `flush.ms` plus the latency of the slowest disk.
 const CACHED_MAX: Duration = Duration::from_millis(250);
 
-/// Returns a configuration with small limits, so that WAL recycling, relocation and segment rolls happen constantly.
+/// Returns a configuration with small limits, so that WAL recycling, relocation and segment rolls
+/// happen constantly.
 pub fn small() -> StorageConfig {
     StorageConfig {
         wal_bytes: 1 << 20,
@@ -171,7 +173,8 @@ impl World {
         self.ready.set(0);
         self.storages.borrow_mut().clear();
         let starts = self.model.borrow().starts;
-        // Vary the staging buffer location between startups. Each must find the previous one's rings.
+        // Vary the staging buffer location between startups. Each must find the previous one's
+        // rings.
         let staging_dirs = [None, Some("/memory"), Some(STAGING_DIR_NAME)];
         let staging_dir =
             staging_dirs[(self.sim.seed() / 4 + u64::from(starts)) as usize % staging_dirs.len()];
@@ -284,7 +287,8 @@ impl Boot {
             set_producers(&self.model, log);
         }
         self.ready.set(self.ready.get() + 1);
-        // Append nothing until every shard has checked its logs, so that the model keeps successive runs apart.
+        // Append nothing until every shard has checked its logs, so that the model keeps successive
+        // runs apart.
         while self.ready.get() < self.shards {
             sleep(Duration::from_micros(200)).await;
         }

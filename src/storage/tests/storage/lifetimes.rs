@@ -32,8 +32,8 @@ fn directory(partition: i32) -> PathBuf {
 fn small_wal_is_recycled() {
     let mut sim = Simulation::new(1);
     solo(&mut sim, &small(), |started| async move {
-        // Write many small logs, whose data is copied forward within the WAL, and a large one, which is flushed to its
-        // segment.
+        // Write many small logs, whose data is copied forward within the WAL, and a large one,
+        // which is flushed to its segment.
         for _ in 0..150 {
             for partition in 0..60 {
                 fill(&started, &started.log(partition), 1, 300).await;
@@ -102,7 +102,8 @@ fn flushes_logs_concurrently() {
         for partition in 0..6 {
             fill(&started, &started.log(partition), 8, 4000).await;
         }
-        // The first flush started alone. Sequential flushes would only have reached the third log by now.
+        // The first flush started alone. Sequential flushes would only have reached the third log
+        // by now.
         sleep(Duration::from_millis(2500)).await;
         let written = io_stats().class(IoClass::SegmentFlush).writes;
         assert!(
@@ -177,7 +178,8 @@ fn dropped_topic_is_removed_and_new_id_starts_empty() {
 #[test]
 fn flush_survives_concurrent_topic_directory_removal() {
     let mut sim = Simulation::new(6);
-    // Slow down directory removal, so that the other partition's first segment is created while the removal runs.
+    // Slow down directory removal, so that the other partition's first segment is created while the
+    // removal runs.
     for kind in [IoKind::RemoveDir, IoKind::RemoveDirAll] {
         let removals = Matching::kind(kind);
         sim.faults().slow(removals, 9, Duration::from_millis(20));
@@ -222,7 +224,8 @@ fn retries_directory_creation_on_enoent() {
 
 #[test]
 fn verify_ignores_dropped_log() {
-    // Eighty checkpoints are enough to switch to the other file, which starts with a full checkpoint.
+    // Eighty checkpoints are enough to switch to the other file, which starts with a full
+    // checkpoint.
     for checkpoints in [1, 80] {
         let mut sim = Simulation::new(5);
         solo(&mut sim, &small(), move |started| async move {

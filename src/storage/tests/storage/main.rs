@@ -1,7 +1,7 @@
 //! Storage tests under the simulator, with one file per property and a shared harness.
 //!
-//! A model outside the simulated machine records what was appended and acknowledged. After each restart it is compared
-//! with the recovered logs.
+//! A model outside the simulated machine records what was appended and acknowledged. After each
+//! restart it is compared with the recovered logs.
 #![allow(
     unreachable_pub,
     clippy::unwrap_used,

@@ -1,4 +1,5 @@
-//! A request with one batch for each of many partitions costs about one sync, including its share of segment flushes.
+//! A request with one batch for each of many partitions costs about one sync, including its share
+//! of segment flushes.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -12,7 +13,8 @@ use crate::checks::read_all;
 use crate::harness::{DATA, small};
 use crate::single_shard::{Started, append, boot, both, fill, one, solo, until_files_are_ready};
 
-/// Returns a configuration in which one request is larger than a WAL batch, and no log alone triggers a segment flush.
+/// Returns a configuration in which one request is larger than a WAL batch, and no log alone
+/// triggers a segment flush.
 fn config(wal_file_bytes: u64) -> StorageConfig {
     StorageConfig {
         wal_bytes: 8 * wal_file_bytes,
@@ -30,7 +32,8 @@ fn open_logs(started: &Started, partitions: i32) -> Vec<Log> {
     (0..partitions).map(|index| started.log(index)).collect()
 }
 
-/// Appends a record to every log as one group, and waits until all are durable. `bytes` maps a log's index to the size.
+/// Appends a record to every log as one group, and waits until all are durable. `bytes` maps a
+/// log's index to the size.
 async fn request(started: &Started, logs: &[Log], bytes: impl Fn(usize) -> usize) {
     started.storage.wait_for_capacity().await;
     let group = started.storage.group_appends();
@@ -73,7 +76,8 @@ fn group_extends_wal_batch_up_to_limit() {
 #[test]
 fn request_for_many_partitions_costs_about_one_sync() {
     const REQUESTS: u64 = 80;
-    // Between two flushes, each log receives more than the first limit for relocation and less than the second.
+    // Between two flushes, each log receives more than the first limit for relocation and less than
+    // the second.
     for relocate_below_bytes in [8 << 10, 64 << 10] {
         let config = StorageConfig {
             relocate_below_bytes,
@@ -91,7 +95,8 @@ fn request_for_many_partitions_costs_about_one_sync() {
             let wal = syncs(IoClass::Wal);
             let segments = syncs(IoClass::SegmentFlush);
             assert!(wal <= REQUESTS + REQUESTS / 10, "{wal} WAL syncs");
-            // Every log is flushed about three times. A few that are out of step with the others are synced separately.
+            // Every log is flushed about three times. A few that are out of step with the others
+            // are synced separately.
             assert!((1..100).contains(&segments), "{segments} segment syncs");
             let all = after.total().syncs - before.total().syncs;
             assert!(all < 2 * REQUESTS, "{all} syncs");
@@ -99,8 +104,8 @@ fn request_for_many_partitions_costs_about_one_sync() {
     }
 }
 
-/// Gives the logs tails that are below one block, and together too large to relocate. Then appends more than the
-/// WAL can take without freeing their file.
+/// Gives the logs tails that are below one block, and together too large to relocate. Then appends
+/// more than the WAL can take without freeing their file.
 async fn close_tails(started: &Started, logs: &[Log], on_durable: impl FnOnce()) {
     request(started, logs, |_| 3000).await;
     on_durable();
@@ -160,7 +165,8 @@ pub fn tails_history(seed: u64) {
     check_records(&mut sim, &config, partitions, acknowledged.get());
 }
 
-/// Crashes twice while requests are running, and checks that every log has all acknowledged records.
+/// Crashes twice while requests are running, and checks that every log has all acknowledged
+/// records.
 pub fn history(seed: u64) {
     // The larger group syncs the file system, and the smaller one each file.
     let (partitions, bytes) = [(70, 600), (20, 2500)][usize::from(seed % 2 == 1)];
@@ -179,7 +185,8 @@ pub fn history(seed: u64) {
             assert!(started.report.corruption.is_empty(), "{:?}", started.report);
             let logs = open_logs(&started, partitions);
             for number in 0..10_000 {
-                // For some seeds, appends that bypass the WAL compete with the group for its segments.
+                // For some seeds, appends that bypass the WAL compete with the group for its
+                // segments.
                 let large = (seed % 8 >= 4).then_some(number * 7 % logs.len());
                 let size = |index| if Some(index) == large { 20_000 } else { bytes };
                 request(&started, &logs, size).await;

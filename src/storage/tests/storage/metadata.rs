@@ -1,5 +1,5 @@
-//! Corrupt metadata in the WAL: a single-bit error is repaired. Anything else fails startup with the file, the position
-//! and a remedy.
+//! Corrupt metadata in the WAL: a single-bit error is repaired. Anything else fails startup with
+//! the file, the position and a remedy.
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,8 @@ use crate::harness::DATA;
 use crate::single_shard::{Started, both, fill, solo};
 
 const BLOCK: u64 = 4096;
-/// Position of the first entry header in a WAL batch. `NUMBER` is the position of its metadata entry number.
+/// Position of the first entry header in a WAL batch. `NUMBER` is the position of its metadata
+/// entry number.
 const ENTRY: usize = 96;
 const NUMBER: usize = ENTRY + 24;
 /// Position of the body in a WAL batch with a single entry.
@@ -33,8 +34,8 @@ async fn write_entry(started: &Started, entry: u8) {
     started.storage.wait_metadata_durable().await.unwrap();
 }
 
-/// Writes metadata entries, each followed by a record, all in separate WAL batches. No metadata snapshot callback is
-/// set, so no WAL file is freed.
+/// Writes metadata entries, each followed by a record, all in separate WAL batches. No metadata
+/// snapshot callback is set, so no WAL file is freed.
 fn write(sim: &mut Simulation, entries: std::ops::Range<u8>) {
     let process = sim.boot(1, move |_| {
         let entries = entries.clone();
@@ -177,8 +178,8 @@ fn repairs_single_bit_error_in_metadata() {
     }
 }
 
-/// Writes WAL batches that no end marker covers, so that lost metadata is detectable only as a gap in the entry
-/// numbers.
+/// Writes WAL batches that no end marker covers, so that lost metadata is detectable only as a gap
+/// in the entry numbers.
 fn without_end_marker() -> (Simulation, StorageConfig) {
     let mut sim = Simulation::new(9);
     let config = StorageConfig {

@@ -1,5 +1,5 @@
-//! Mutation tests: the generic randomized crash tests must catch every storage mutant (a deliberately injected bug)
-//! within a limited number of seeds.
+//! Mutation tests: the generic randomized crash tests must catch every storage mutant (a
+//! deliberately injected bug) within a limited number of seeds.
 
 use std::cell::{Cell, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -92,16 +92,18 @@ thread_local! {
     static PANIC_MESSAGE: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Runs one history and returns its panic message if it fails. Corruption histories alternate with crash histories.
+/// Runs one history and returns its panic message if it fails. Corruption histories alternate with
+/// crash histories.
 fn failure(bug: Mutant, seed: u64) -> Option<String> {
     PANIC_MESSAGE.set(None);
     let run = || match seed % 4 {
-        // Use a targeted test, because a random history needs two precisely timed power losses to revive a torn batch.
+        // Use a targeted test, because a random history needs two precisely timed power losses to
+        // revive a torn batch.
         _ if bug == Mutant::StaleBatchPastSeal => {
             corruption::check_sealed_torn_batch_is_not_replayed(seed)
         }
-        // With this injected bug, the end marker still detects most of the loss. Use a targeted test, which checks that
-        // unaffected partitions keep their records.
+        // With this injected bug, the end marker still detects most of the loss. Use a targeted
+        // test, which checks that unaffected partitions keep their records.
         _ if bug == Mutant::CorruptionTreatedAsTornTail => {
             corruption::check_replay_continues_after_corrupt_record(seed);
         }

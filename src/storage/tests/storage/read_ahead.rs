@@ -121,7 +121,8 @@ fn fast_reader_does_not_evict_the_windows_of_slow_readers() {
                 assert!(started.storage.cached_bytes() <= 4 << 20);
             }
         }
-        // Besides what was served: the windows at the end, and each reader's first chunk and its first eviction.
+        // Besides what was served: the windows at the end, and each reader's first chunk and its
+        // first eviction.
         let extra = disk_bytes() - served;
         assert!(extra <= (3 << 20) + 5 * (256 << 10), "{extra}");
     });

@@ -25,7 +25,8 @@ const ROUNDS: i64 = 200;
 
 type Seeds = Arc<Mutex<Vec<Option<RecoveredShard>>>>;
 
-/// Starts one of two shards, checks its recovered logs, appends to each of its partitions, and exits.
+/// Starts one of two shards, checks its recovered logs, appends to each of its partitions, and
+/// exits.
 async fn start(shard: ShardId, config: StorageConfig, seeds: Seeds, before: i64, clean: bool) {
     if shard.0 == 0 {
         let topics = BTreeMap::from([(

@@ -1,4 +1,5 @@
-//! The cost of a replica's truncation, and its leader epochs when it alternates between leading and following.
+//! The cost of a replica's truncation, and its leader epochs when it alternates between leading and
+//! following.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ fn open(started: &Started, partition: i32) -> Log {
     started.storage.open_log(tp(partition), config, -1).unwrap()
 }
 
-/// Returns the number of I/O operations that `measured` adds to a process that first runs `prepare`.
+/// Returns the number of I/O operations that `measured` adds to a process that first runs
+/// `prepare`.
 fn io_count(
     config: &StorageConfig,
     prepare: impl AsyncFn(&Started) + Copy + 'static,
@@ -43,7 +45,8 @@ fn io_count(
 
 #[test]
 fn truncation_io_does_not_grow_with_segment_size() {
-    // The first truncation point is in the WAL, and the second in the segment file and no longer in memory.
+    // The first truncation point is in the WAL, and the second in the segment file and no longer in
+    // memory.
     for removed in [1, 80] {
         let [short, long] = [100, 2_000].map(|batches| {
             let prepare = async move |started: &Started| {
@@ -129,7 +132,8 @@ fn truncations_during_shutdown_leave_logs_that_recover() {
         let mut sim = Simulation::new(seed);
         node(&mut sim, &small(), move |started| async move {
             let logs: Vec<_> = (0..LOGS).map(|partition| started.log(partition)).collect();
-            // Each log gets a flushed part, whose index a truncation rewrites, and an unflushed tail.
+            // Each log gets a flushed part, whose index a truncation rewrites, and an unflushed
+            // tail.
             for batches in [12, 2] {
                 for log in &logs {
                     fill(&started, log, batches, 3_000).await;

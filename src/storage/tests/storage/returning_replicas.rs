@@ -1,5 +1,5 @@
-//! A cluster node drops a log and opens a new one for the same partition. A crash leaves the whole old log, no log, or
-//! the new log, and never a mixture.
+//! A cluster node drops a log and opens a new one for the same partition. A crash leaves the whole
+//! old log, no log, or the new log, and never a mixture.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -80,7 +80,8 @@ async fn work(started: &Started, model: &RefCell<Model>, partition: i32, steps: 
             }
             _ => {
                 started.storage.wait_for_capacity().await;
-                // The first log is so small that it is relocated within the WAL instead of being flushed.
+                // The first log is so small that it is relocated within the WAL instead of being
+                // flushed.
                 let bytes = if partition == 0 { 20 } else { 6_000 };
                 let batch = one(bytes, below(1 << 40) as i64);
                 let header = tailwater_record::BatchHeader::parse(&batch).unwrap();
@@ -111,7 +112,8 @@ fn run(sim: &mut Simulation, models: &Models, shards: u16, steps: u32) -> bool {
     run_node(sim, &small(), shards, Rc::new(body))
 }
 
-/// Restarts repeatedly with different shard counts, each time with a crash at a random I/O operation.
+/// Restarts repeatedly with different shard counts, each time with a crash at a random I/O
+/// operation.
 pub fn history(seed: u64) {
     let mut sim = Simulation::new(seed);
     let models = Models::default();

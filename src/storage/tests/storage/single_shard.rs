@@ -124,8 +124,8 @@ async fn start(config: StorageConfig, topics: BTreeMap<Uuid, RecoveryTopicInfo>)
     }
 }
 
-/// Starts a process, runs `body` to completion and returns its output. The process exits without a clean shutdown
-/// unless `body` performs one.
+/// Starts a process, runs `body` to completion and returns its output. The process exits without a
+/// clean shutdown unless `body` performs one.
 pub fn solo<T, F, Fut>(sim: &mut Simulation, config: &StorageConfig, body: F) -> T
 where
     T: 'static,

@@ -1,4 +1,5 @@
-//! Data in the staging buffer survives a process crash and is acknowledged without waiting for the disk.
+//! Data in the staging buffer survives a process crash and is acknowledged without waiting for the
+//! disk.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -36,7 +37,8 @@ fn staged_on_disk() -> StorageConfig {
     }
 }
 
-/// Returns a machine whose process acknowledged records without any disk write completing, and then exited immediately.
+/// Returns a machine whose process acknowledged records without any disk write completing, and then
+/// exited immediately.
 fn acknowledge_and_exit(seed: u64, config: &StorageConfig) -> Simulation {
     let mut sim = Simulation::new(seed);
     solo(&mut sim, config, |started| async move {
@@ -146,7 +148,8 @@ fn lingering_batches_are_coalesced_into_one_write() {
     });
 }
 
-/// Appends 4 MB of write-cached records over about 0.2 s, and returns the mean size of the segment writes.
+/// Appends 4 MB of write-cached records over about 0.2 s, and returns the mean size of the segment
+/// writes.
 fn mean_segment_write_bytes(has_durable_appends: bool) -> u64 {
     let config = StorageConfig {
         staging_dir: Some(PathBuf::from("/memory")),

@@ -123,7 +123,8 @@ fn recovers_from_wal_when_shutdown_checkpoint_is_invalid() {
     sim.faults()
         .corrupt(Path::new("/data/checkpoint/0000000001-00000.a"), 4200, 1)
         .unwrap();
-    // This is the only checkpoint. Recovery treats it as torn by an interrupted shutdown, and the WAL has all the data.
+    // This is the only checkpoint. Recovery treats it as torn by an interrupted shutdown, and the
+    // WAL has all the data.
     solo(&mut sim, &small(), |started| async move {
         assert_eq!(read_all(&started.log(0)).await.len(), 5);
     });

@@ -1,4 +1,5 @@
-//! The local side of tiered storage: local retention, attaching remote records, and their recovery after crashes.
+//! The local side of tiered storage: local retention, attaching remote records, and their recovery
+//! after crashes.
 
 use std::path::Path;
 use std::time::Duration;

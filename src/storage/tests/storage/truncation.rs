@@ -1,6 +1,6 @@
-//! Follower appends and truncation. Truncated records never reappear, records below the truncation point are never
-//! lost, no read mixes data from before and after a truncation, and a repeated or interrupted truncation has the same
-//! result.
+//! Follower appends and truncation. Truncated records never reappear, records below the truncation
+//! point are never lost, no read mixes data from before and after a truncation, and a repeated or
+//! interrupted truncation has the same result.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,7 +20,8 @@ use crate::cluster_node::{CUTS, node};
 use crate::harness::small;
 use crate::single_shard::{Started, boot, both, logged, solo, tp};
 
-/// Number of logs in a history. The last is compacted, but loses nothing because no record has a key.
+/// Number of logs in a history. The last is compacted, but loses nothing because no record has a
+/// key.
 const LOGS: i32 = 3;
 
 /// The contents of a log.
@@ -145,7 +146,8 @@ async fn check_start(log: &Log, model: &RefCell<Model>) {
     model.appended = found;
 }
 
-/// Reads concurrently with the workload, and checks that no result mixes data from before and after a truncation.
+/// Reads concurrently with the workload, and checks that no result mixes data from before and after
+/// a truncation.
 async fn keep_reading(log: Log, models: Models, index: usize) {
     loop {
         sleep(Duration::from_micros(below(8_000) as u64)).await;
@@ -212,8 +214,8 @@ async fn work(started: &Started, models: &Models, partition: i32, steps: u32) {
             let mut model = model.borrow_mut();
             model.epoch += i32::from(below(10) == 0);
             let gap = if below(6) == 0 { below(5) } else { 0 };
-            // The first log is so small that its data is copied forward within the WAL instead of being flushed to a
-            // segment.
+            // The first log is so small that its data is copied forward within the WAL instead of
+            // being flushed to a segment.
             let bytes = 8 + below(if partition == 0 { 50 } else { 2_500 }) as usize;
             let (header, bytes) = batch(model.appended.end + gap, model.epoch, 1 + below(4), bytes);
             model.appended.end = header.next_offset();
@@ -302,8 +304,8 @@ fn truncation_is_atomic_across_crashes() {
     (0..seeds).for_each(history);
 }
 
-/// The process is killed before a checkpoint file's directory entry is durable, recovery uses the file, and then power
-/// fails.
+/// The process is killed before a checkpoint file's directory entry is durable, recovery uses the
+/// file, and then power fails.
 #[test]
 fn checkpoint_used_by_recovery_survives_power_loss() {
     history_of(Mode::Standalone, 405);

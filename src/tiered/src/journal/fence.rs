@@ -1,6 +1,8 @@
-//! Fences, with which new leaders stop a journal's writer from committing more batches of their partitions.
+//! Fences, with which new leaders stop a journal's writer from committing more batches of their
+//! partitions.
 //!
-//! A journal's fences are numbered from 0 without gaps, so one get of the next number shows that there is no new one.
+//! A journal's fences are numbered from 0 without gaps, so one get of the next number shows that
+//! there is no new one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -47,7 +47,8 @@ pub use self::writer::{Journal, JournalStream};
 use crate::error::FormatError;
 use crate::{Bucket, RemoteError};
 
-/// The timeout of a request's first attempt. It doubles with each further one, so that a slow link makes progress.
+/// The timeout of a request's first attempt. It doubles with each further one, so that a slow link
+/// makes progress.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(3);
 const ATTEMPTS_MAX: u32 = 6;
 /// The mean pause between two attempts.
@@ -56,14 +57,17 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The encoded end offset of an entry that is still open.
 const OPEN_END_OFFSET: i64 = -1;
 
-/// The batches that one leader has written to a journal. They continue the previous entry, or the segments.
+/// The batches that one leader has written to a journal. They continue the previous entry, or the
+/// segments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JournalRef {
     /// The journal's ID.
     pub id: Uuid,
-    /// The [session](crate::Manifest::session) in which the leader took over. Its sections carry this number.
+    /// The [session](crate::Manifest::session) in which the leader took over. Its sections carry
+    /// this number.
     pub session: u64,
-    /// The offset at which the next leader closed the entry, or `None` while it is open. Later batches are void.
+    /// The offset at which the next leader closed the entry, or `None` while it is open. Later
+    /// batches are void.
     pub end_offset: Option<i64>,
 }
 
@@ -111,8 +115,9 @@ impl JournalListing {
     }
 }
 
-/// Repeats a request for `object` while the store is unavailable or slow. Producers wait for these requests, so one lost
-/// response must not cost the usual timeout, and throttling must not restart a replay.
+/// Repeats a request for `object` while the store is unavailable or slow. Producers wait for these
+/// requests, so one lost response must not cost the usual timeout, and throttling must not restart
+/// a replay.
 async fn retry<T, F>(object: &str, request: impl Fn() -> F) -> Result<T, RemoteError>
 where
     F: Future<Output = Result<T, RemoteError>>,

@@ -4,8 +4,9 @@
 //! index size (u32)  index  section  section ...
 //! ```
 //!
-//! The index and each section have an [envelope](crate::envelope) of their own. The index uses the cluster's key, and a
-//! section its topic's, so deleting a topic's key also makes its sections unreadable.
+//! The index and each section have an [envelope](crate::envelope) of their own. The index uses the
+//! cluster's key, and a section its topic's, so deleting a topic's key also makes its sections
+//! unreadable.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -30,7 +31,8 @@ const ENTRY_BYTES: usize = 60;
 /// The largest index that is accepted. It exceeds the index of a full object whose sections each
 /// have one empty batch.
 const INDEX_BYTES_MAX: u64 = 16 << 20;
-/// The size of an object's first get. It covers the index of 1,000 partitions, and all of a small object.
+/// The size of an object's first get. It covers the index of 1,000 partitions, and all of a small
+/// object.
 const HEAD_BYTES: u64 = 64 << 10;
 
 /// The index entry of one partition's contiguous batches.

@@ -100,7 +100,8 @@ struct Cursor {
 }
 
 impl Cursor {
-    /// Returns whether a section of this partition is part of the current entry and has not been read.
+    /// Returns whether a section of this partition is part of the current entry and has not been
+    /// read.
     fn wants(&self, section: &Section) -> bool {
         self.entries.front().is_some_and(|entry| {
             entry.session == section.session
@@ -226,8 +227,9 @@ impl JournalReader {
         entries
     }
 
-    /// Chooses the next journal to scan, or returns `None` if all partitions have ended. The partition with the most entries
-    /// left goes first, so that it can share later passes with the others.
+    /// Chooses the next journal to scan, or returns `None` if all partitions have ended. The
+    /// partition with the most entries left goes first, so that it can share later passes with the
+    /// others.
     fn next_scan(&self) -> Option<Scan> {
         let current_journal = |cursor: &Cursor| cursor.entries.front().map(|entry| entry.id);
         let furthest_behind = self
@@ -247,7 +249,8 @@ impl JournalReader {
         })
     }
 
-    /// Lists the objects of a scan's journal, and deals with the entries that are still open as the access mode requires.
+    /// Lists the objects of a scan's journal, and deals with the entries that are still open as the
+    /// access mode requires.
     async fn list(&mut self, scan: &mut Scan) -> Result<(), RemoteError> {
         let bucket = &self.bucket;
         let id = scan.id;
@@ -265,13 +268,14 @@ impl JournalReader {
             _ => JournalListing::load(bucket, id).await?,
         };
         if self.access == JournalAccess::Fence && open.is_empty() && listing.fences.is_empty() {
-            // A journal with closed entries must have a fence, so either the journal is lost or the listing is incomplete.
-            // Store an empty fence and list again to find out which.
+            // A journal with closed entries must have a fence, so either the journal is lost or the
+            // listing is incomplete. Store an empty fence and list again to find out which.
             listing = fence_and_list(bucket, id, &[]).await?;
         }
         scan.listed = listing.objects.into();
 
-        // Skip the open entries that have been fenced, because the takeover may discard some of their batches.
+        // Skip the open entries that have been fenced, because the takeover may discard some of
+        // their batches.
         if self.access == JournalAccess::Committed && !open.is_empty() {
             let cache = self.cache.clone().unwrap_or_default();
             let fences = Rc::clone(cache.0.fences.borrow_mut().entry(id).or_default());
@@ -328,7 +332,8 @@ impl JournalReader {
         });
         try_join_all(downloads).await?;
 
-        // Read the objects in order. An object with an unreadable index may have held batches of any partition.
+        // Read the objects in order. An object with an unreadable index may have held batches of
+        // any partition.
         for (object, _) in objects {
             match object {
                 Ok(object) => self.read_object(scan, object).await,
@@ -403,8 +408,8 @@ impl JournalReader {
         }
     }
 
-    /// Ends a scan by moving its partitions to their next entry. A partition fails instead if its current entry lacks records
-    /// that were, or may have been, committed.
+    /// Ends a scan by moving its partitions to their next entry. A partition fails instead if its
+    /// current entry lacks records that were, or may have been, committed.
     fn finish(&mut self, scan: &Scan) {
         for tp in &scan.partitions {
             let cursor = self.cursor(*tp);
@@ -412,7 +417,8 @@ impl JournalReader {
                 continue;
             };
 
-            // A closed entry must have been read to its end, and an open entry as far as it is known to be committed.
+            // A closed entry must have been read to its end, and an open entry as far as it is
+            // known to be committed.
             let offset = cursor.offset;
             let required_end = entry.end_offset.unwrap_or(cursor.committed_end);
             if let Some(error) = cursor.suspected_loss.take()
@@ -458,8 +464,8 @@ async fn fence_and_list(
     let number = fence::store(bucket, id, sessions).await?;
     let listing = JournalListing::load(bucket, id).await?;
 
-    // Check that the listing is complete, because some servers end it early while they shut down. The fences sort last,
-    // so the new fence must be in it.
+    // Check that the listing is complete, because some servers end it early while they shut down.
+    // The fences sort last, so the new fence must be in it.
     if !listing.fences.contains(&number) {
         return Err(bucket.client().report(RemoteError::Unavailable {
             object: format!("journals/{id}"),

@@ -44,7 +44,8 @@ impl References {
             return matches!(self, Self::Unknown);
         };
 
-        // Keep the section if the manifest predates its entry, which can only happen after a faulty listing.
+        // Keep the section if the manifest predates its entry, which can only happen after a faulty
+        // listing.
         if *number <= section.session {
             return true;
         }

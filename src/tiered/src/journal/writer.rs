@@ -32,7 +32,8 @@ use crate::{Bucket, ManifestWriter, RemoteError};
 
 /// The size from which an object is stored without waiting for the interval.
 const FULL_OBJECT_BYTES: usize = 8 << 20;
-/// The most objects that are being stored. Further ones wait, within [`Journal::pending_bytes_max`].
+/// The most objects that are being stored. Further ones wait, within
+/// [`Journal::pending_bytes_max`].
 const PUTS_MAX: usize = 8;
 /// The time after which an object that is not stored makes the journal count as stalled.
 const STALL_TIME: Duration = Duration::from_secs(10);
@@ -58,7 +59,8 @@ struct PendingObject {
     bytes: usize,
 }
 
-/// One shard's journal. It has a new ID in every process, and makes no request while nothing is appended.
+/// One shard's journal. It has a new ID in every process, and makes no request while nothing is
+/// appended.
 pub struct Journal {
     bucket: Bucket,
     id: Uuid,
@@ -120,8 +122,9 @@ impl Journal {
         self.stored_objects.get()
     }
 
-    /// Commits a manifest that names this journal after the `closed` entries, and returns the stream that continues
-    /// them. `on_change` is called when the stream commits batches or is fenced, and when the journal stalls.
+    /// Commits a manifest that names this journal after the `closed` entries, and returns the
+    /// stream that continues them. `on_change` is called when the stream commits batches or is
+    /// fenced, and when the journal stalls.
     ///
     /// # Errors
     /// Fails like [`ManifestWriter::commit`].
@@ -252,7 +255,8 @@ impl Journal {
         if mutant::is(Mutant::FencesReadBeforePut) {
             read_fences().await;
         }
-        // Overwriting is safe, because every attempt has the same bytes and no other process uses this name.
+        // Overwriting is safe, because every attempt has the same bytes and no other process uses
+        // this name.
         let put = || bucket.client().put(&name, &frames, PutMode::Overwrite);
         until_ok(|| retry(&name, put)).await;
         count(Counter::DisklessJournalPuts);

@@ -21,7 +21,8 @@ struct BatchEnd {
     position: usize,
 }
 
-/// The batches between two index entries of a segment, with the aborted transactions that overlap them.
+/// The batches between two index entries of a segment, with the aborted transactions that overlap
+/// them.
 pub(super) struct Block {
     /// The batches' bytes. Every buffer except the last has [`BUFFER_BYTES`].
     buffers: Vec<Bytes>,
@@ -30,8 +31,9 @@ pub(super) struct Block {
 }
 
 impl Block {
-    /// Copies downloaded data and finds its batches, yielding periodically. Fails with a description of the problem if
-    /// the data is not a sequence of whole batches, or if `check` rejects one of them.
+    /// Copies downloaded data and finds its batches, yielding periodically. Fails with a
+    /// description of the problem if the data is not a sequence of whole batches, or if `check`
+    /// rejects one of them.
     pub(super) async fn parse(
         data: Bytes,
         aborted: Vec<AbortedTransaction>,
@@ -103,7 +105,8 @@ impl Block {
             .collect()
     }
 
-    /// Appends as many of `batches`, which must not be empty, as `limits` allow. Returns whether all were appended.
+    /// Appends as many of `batches`, which must not be empty, as `limits` allow. Returns whether
+    /// all were appended.
     pub(super) fn read_into(
         &self,
         batches: Range<usize>,
@@ -134,7 +137,8 @@ impl Block {
         out.read.bytes += last.position - start;
         out.read.next = last.next_offset;
         if limits.wants_aborted {
-            // Skip the transactions that began in an earlier block of the same read, which have been added already.
+            // Skip the transactions that began in an earlier block of the same read, which have
+            // been added already.
             let lowest_first_offset = if bytes_before == 0 { i64::MIN } else { from };
             let first_offsets = lowest_first_offset..last.next_offset;
             out.aborted.extend(self.aborted.iter().filter(|aborted| {

@@ -21,16 +21,19 @@ use tailwater_shards::Instant;
 
 use super::block::Block;
 
-/// The time after its last use for which an unread block is kept while other readers wait for memory.
+/// The time after its last use for which an unread block is kept while other readers wait for
+/// memory.
 pub(super) const UNREAD_HOLD: Duration = Duration::from_secs(2);
 /// The time for which a block that was read to its end is kept, because a fetch may discard what it
 /// has read and read it again.
 const FINISHED_HOLD: Duration = Duration::from_millis(200);
-/// The age from which a block is evicted even if it is in use, so that slow readers cannot block others indefinitely.
+/// The age from which a block is evicted even if it is in use, so that slow readers cannot block
+/// others indefinitely.
 const HOLD_MAX: Duration = Duration::from_secs(30);
 /// The time without a fetch after which a reader loses its share of the memory.
 const READER_IDLE: Duration = Duration::from_secs(10);
-/// The most blocks in memory, which bounds the scans below. Smaller blocks are charged as this fraction of the memory.
+/// The most blocks in memory, which bounds the scans below. Smaller blocks are charged as this
+/// fraction of the memory.
 const BLOCKS_MAX: usize = 512;
 
 /// The key of a block in the cache.
@@ -79,8 +82,8 @@ impl Entry {
 
     /// Returns whether the block may be evicted for a reader that last fetched at `requested_at`.
     ///
-    /// The holds are measured up to that time and not up to `now`. Otherwise, while a consumer pauses, its queued downloads
-    /// would evict its completed ones.
+    /// The holds are measured up to that time and not up to `now`. Otherwise, while a consumer
+    /// pauses, its queued downloads would evict its completed ones.
     fn yields_to(&self, requested_at: Instant, now: Instant) -> bool {
         if self.block.is_none() {
             return false;
@@ -98,7 +101,8 @@ impl Entry {
 
 /// The blocks of one shard.
 ///
-/// Invariant: the offset ranges of a log's entries do not overlap. Only its download removes an entry without a block.
+/// Invariant: the offset ranges of a log's entries do not overlap. Only its download removes an
+/// entry without a block.
 pub(super) struct BlockCache {
     entries: BTreeMap<BlockKey, Entry>,
     bytes_max: usize,
@@ -163,7 +167,8 @@ impl BlockCache {
         key
     }
 
-    /// Stores a downloaded block. Its batch table is charged only now, and the next reservation makes room for it.
+    /// Stores a downloaded block. Its batch table is charged only now, and the next reservation
+    /// makes room for it.
     pub(super) fn fill(&mut self, key: BlockKey, block: Block, now: Instant) {
         self.charge(key, block.memory_bytes());
         let entry = self.loading(key);
@@ -178,8 +183,8 @@ impl BlockCache {
         }
     }
 
-    /// Marks the finished blocks directly before `offset` as passed, because a fetch now reads from there. Returns whether
-    /// there were any.
+    /// Marks the finished blocks directly before `offset` as passed, because a fetch now reads from
+    /// there. Returns whether there were any.
     pub(super) fn pass(&mut self, log: u64, offset: i64) -> bool {
         let before = self.entries.range_mut(ending_by(log, offset)).rev();
         let mut has_passed = false;
@@ -190,7 +195,8 @@ impl BlockCache {
         has_passed
     }
 
-    /// Returns the memory for one reader's blocks, in bytes. `waiting_readers` is the number of readers without a block.
+    /// Returns the memory for one reader's blocks, in bytes. `waiting_readers` is the number of
+    /// readers without a block.
     pub(super) fn reader_share(&self, waiting_readers: usize, now: Instant) -> usize {
         let is_current = |entry: &&Entry| {
             entry.block.is_some()
@@ -210,7 +216,8 @@ impl BlockCache {
         })
     }
 
-    /// Reserves memory for read-ahead, which evicts only unused blocks and leaves room for new readers.
+    /// Reserves memory for read-ahead, which evicts only unused blocks and leaves room for new
+    /// readers.
     pub(super) fn reserve_ahead(&mut self, key: BlockKey, bytes: usize, now: Instant) -> bool {
         self.reserve_within(key, bytes, self.read_ahead_bytes_max(), |entry| {
             entry.is_unused(now)

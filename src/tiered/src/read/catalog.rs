@@ -16,7 +16,8 @@ use super::block::Block;
 use super::object_cache::ObjectCache;
 use crate::{Bucket, Manifest, PageRef, RemoteError, RemoteSegment, SegmentIndex};
 
-/// The location of a block. It starts and ends at index entries, so its offsets are known before it is downloaded.
+/// The location of a block. It starts and ends at index entries, so its offsets are known before it
+/// is downloaded.
 pub(super) struct BlockLocation {
     segment: RemoteSegment,
     positions: Range<u64>,
@@ -25,8 +26,8 @@ pub(super) struct BlockLocation {
 }
 
 impl BlockLocation {
-    /// Locates the block that contains `offset`, which is in `segment`. It has at most `bytes_max` bytes and does not
-    /// extend past the offset `upto`, as far as the index entries allow.
+    /// Locates the block that contains `offset`, which is in `segment`. It has at most `bytes_max`
+    /// bytes and does not extend past the offset `upto`, as far as the index entries allow.
     pub(super) fn new(
         segment: RemoteSegment,
         index: &SegmentIndex,
@@ -43,8 +44,9 @@ impl BlockLocation {
             None => (segment.base_offset, 0),
         };
 
-        // It ends at one of the later entries: the last that fits in `bytes_max`, or the first that reaches `upto`,
-        // whichever comes first. An index past the last entry stands for the end of the segment.
+        // It ends at one of the later entries: the last that fits in `bytes_max`, or the first that
+        // reaches `upto`, whichever comes first. An index past the last entry stands for the end of
+        // the segment.
         let end_max = start + bytes_max as u64;
         let last_fitting = if segment.bytes <= end_max {
             after.len()
@@ -76,7 +78,8 @@ impl BlockLocation {
     }
 }
 
-/// The key of a cached manifest. It changes whenever the log learns of a new manifest or finds the cached one stale.
+/// The key of a cached manifest. It changes whenever the log learns of a new manifest or finds the
+/// cached one stale.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ManifestKey {
     log_id: u64,
@@ -145,8 +148,9 @@ impl Catalog {
         found.ok_or_else(|| missing_offset(log, offset))
     }
 
-    /// Returns the first segment that overlaps `offsets` and has a timestamp of at least `timestamp`. Fails if the
-    /// manifest does not cover `offsets`, because a reader would otherwise skip records.
+    /// Returns the first segment that overlaps `offsets` and has a timestamp of at least
+    /// `timestamp`. Fails if the manifest does not cover `offsets`, because a reader would
+    /// otherwise skip records.
     pub(super) async fn find_segment(
         &self,
         log: &RemoteLog,
@@ -203,8 +207,8 @@ impl Catalog {
         self.indexes.get((tp, segment), load).await
     }
 
-    /// Loads a block, and checks that it belongs to the log's history. `head` is the part of the segment's start that
-    /// has been downloaded already.
+    /// Loads a block, and checks that it belongs to the log's history. `head` is the part of the
+    /// segment's start that has been downloaded already.
     pub(super) async fn load_block(
         &self,
         log: &RemoteLog,

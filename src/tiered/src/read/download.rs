@@ -18,12 +18,14 @@ use super::catalog::BlockLocation;
 use super::{RemoteLog, RemoteReader};
 use crate::{RemoteError, RemoteSegment, SegmentIndex};
 
-/// The most cache misses that a shard serves at once. Further ones are ignored until their fetch is repeated.
+/// The most cache misses that a shard serves at once. Further ones are ignored until their fetch is
+/// repeated.
 const MISSES_MAX: usize = 1024;
 /// The number of blocks to read ahead after a cache miss. It doubles while the reader continues.
 const READ_AHEAD_BLOCKS_MIN: usize = 2;
 const READ_AHEAD_BLOCKS_MAX: usize = 16;
-/// The interval at which a download that waits for memory checks whether a block has become evictable.
+/// The interval at which a download that waits for memory checks whether a block has become
+/// evictable.
 const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A cache miss whose block is being loaded, or whose retry is being delayed.
@@ -103,7 +105,8 @@ impl Downloader {
             .retry_if_stale(async || self.load_at(offset).await)
             .await
         {
-            // Report the error to one fetch. The miss stays registered during the pause, so that no fetch starts a retry.
+            // Report the error to one fetch. The miss stays registered during the pause, so that no
+            // fetch starts a retry.
             misses
                 .borrow_mut()
                 .insert((log.id, offset), Miss { error: Some(error) });
@@ -115,7 +118,8 @@ impl Downloader {
         log.owner.wake_fetches();
     }
 
-    /// Loads the block that contains `offset`, unless another task does, or its reader goes away first.
+    /// Loads the block that contains `offset`, unless another task does, or its reader goes away
+    /// first.
     async fn load_at(&self, offset: i64) -> Result<(), RemoteError> {
         let reader = &self.reader;
         let catalog = &self.reader.catalog;
@@ -125,7 +129,8 @@ impl Downloader {
         // The first block is small, because a fetch waits for it.
         let bytes_max = self.sizes().block_bytes.min(reader.block_bytes_max / 4);
 
-        // Load the index. The start of a segment can be downloaded at the same time, which saves a round trip.
+        // Load the index. The start of a segment can be downloaded at the same time, which saves a
+        // round trip.
         let is_at_start =
             offset == segment.base_offset && segment.bytes > 0 && !catalog.has_index(tp, segment);
         let early_download = if is_at_start {
@@ -219,7 +224,8 @@ impl Downloader {
         }
     }
 
-    /// Divides the memory between the current readers. A share holds three blocks, within the limits on the block size.
+    /// Divides the memory between the current readers. A share holds three blocks, within the
+    /// limits on the block size.
     fn sizes(&self) -> ReaderSizes {
         let reader = &self.reader;
         let waiting_readers = reader.misses.borrow().len();
@@ -272,8 +278,9 @@ impl Downloader {
         };
         self.skip_cached(&mut window);
 
-        // Load the indexes of all segments in the window at once, or small segments would take a round trip each. Without
-        // an index, the bytes that remain in a segment can only be estimated from its offsets.
+        // Load the indexes of all segments in the window at once, or small segments would take a
+        // round trip each. Without an index, the bytes that remain in a segment can only be
+        // estimated from its offsets.
         let mut indexes = FuturesOrdered::new();
         let mut estimate = window.clone();
         while estimate.has_room() {
@@ -297,7 +304,8 @@ impl Downloader {
         Ok(())
     }
 
-    /// Starts the downloads of the window's part in `segment`. Returns whether the window continues after it.
+    /// Starts the downloads of the window's part in `segment`. Returns whether the window continues
+    /// after it.
     fn read_ahead_in(
         &self,
         segment: RemoteSegment,
@@ -305,8 +313,8 @@ impl Downloader {
         window: &mut Window,
     ) -> bool {
         loop {
-            // Stop if a fetch is waiting for memory, because it has priority. Each round also skips the block that the
-            // previous round has added.
+            // Stop if a fetch is waiting for memory, because it has priority. Each round also skips
+            // the block that the previous round has added.
             self.skip_cached(window);
             let is_fetch_waiting = self.reader.memory_queue.available() == 0;
             if !window.has_room() || is_fetch_waiting {
@@ -340,7 +348,8 @@ impl Downloader {
         }
     }
 
-    /// Advances the window past the blocks that are cached or loading, and keeps them from being evicted.
+    /// Advances the window past the blocks that are cached or loading, and keeps them from being
+    /// evicted.
     fn skip_cached(&self, window: &mut Window) {
         let mut blocks = self.reader.blocks.borrow_mut();
         while window.has_room()

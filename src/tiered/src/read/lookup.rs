@@ -1,5 +1,5 @@
-//! Searches of remote records, for ListOffsets and consumer lag. They download small ranges and bypass the block cache,
-//! so that they neither wait for consumers nor evict their blocks.
+//! Searches of remote records, for ListOffsets and consumer lag. They download small ranges and
+//! bypass the block cache, so that they neither wait for consumers nor evict their blocks.
 
 use std::ops::Range;
 
@@ -31,7 +31,8 @@ impl RemoteReader {
         })
     }
 
-    /// Returns the first record with the largest timestamp in `offsets`. No timestamp exceeds `bound`.
+    /// Returns the first record with the largest timestamp in `offsets`. No timestamp exceeds
+    /// `bound`.
     pub fn max_timestamp<'a>(
         &'a self,
         log: &'a RemoteLog,
@@ -163,8 +164,8 @@ async fn largest_from(header: BatchHeader, slices: Vec<Bytes>, from: i64) -> i64
         return header.max_timestamp;
     }
 
-    // The batch begins before `from`, which only happens at the log start offset. Search for the highest timestamp for
-    // which a record from `from` on still matches.
+    // The batch begins before `from`, which only happens at the log start offset. Search for the
+    // highest timestamp for which a record from `from` on still matches.
     offload(move || {
         let batch = slices.concat();
         let workspace = &mut Workspace::default();
@@ -182,7 +183,8 @@ async fn largest_from(header: BatchHeader, slices: Vec<Bytes>, from: i64) -> i64
     .await
 }
 
-/// A cursor over the batches of an offset range. Most scans end in their first block, so blocks start small and double.
+/// A cursor over the batches of an offset range. Most scans end in their first block, so blocks
+/// start small and double.
 struct BatchScan<'a> {
     reader: &'a RemoteReader,
     log: &'a RemoteLog,
@@ -246,7 +248,8 @@ impl<'a> BatchScan<'a> {
         }
     }
 
-    /// Loads the next block that may have a timestamp of at least `timestamp`. Returns false if there is none.
+    /// Loads the next block that may have a timestamp of at least `timestamp`. Returns false if
+    /// there is none.
     async fn load_next_block(&mut self, timestamp: i64) -> Result<bool, RemoteError> {
         let catalog = &self.reader.catalog;
         let offsets = self.offsets.clone();

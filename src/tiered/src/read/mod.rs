@@ -1,9 +1,10 @@
 //! Reads of remote records for fetches and offset lookups.
 //!
-//! A fetch never waits for the bucket here. [`RemoteReader::try_read`] returns what is in memory, or starts a download
-//! and wakes the partition's fetches when it ends.
+//! A fetch never waits for the bucket here. [`RemoteReader::try_read`] returns what is in memory,
+//! or starts a download and wakes the partition's fetches when it ends.
 //!
-//! - `catalog` finds a segment and its index, through a cache of manifests, pages and indexes (`object_cache`).
+//! - `catalog` finds a segment and its index, through a cache of manifests, pages and indexes
+//!   (`object_cache`).
 //! - `download` loads the block that a fetch needs, and reads ahead.
 //! - `block_cache` holds the blocks and decides which to evict.
 //! - `lookup` finds records by timestamp.
@@ -31,13 +32,16 @@ use self::download::Miss;
 pub use self::remote_log::{RemoteLog, RemoteLogOwner, RemoteLogState};
 use crate::{Bucket, RemoteError};
 
-/// The most block downloads in flight per shard, and the most searches for a block. Further ones wait.
+/// The most block downloads in flight per shard, and the most searches for a block. Further ones
+/// wait.
 const DOWNLOADS_MAX: u64 = 32;
 /// The most offset lookups in progress per shard. Further ones wait.
 const LOOKUPS_MAX: u64 = 16;
-/// The most lookups per shard whose blocks grow beyond the smallest size. Further ones continue with small blocks.
+/// The most lookups per shard whose blocks grow beyond the smallest size. Further ones continue
+/// with small blocks.
 const LONG_SCANS_MAX: u64 = 2;
-/// The most downloads per shard that start before their segment's index has arrived. Further ones wait for the index.
+/// The most downloads per shard that start before their segment's index has arrived. Further ones
+/// wait for the index.
 const EARLY_DOWNLOADS_MAX: u64 = 2;
 
 /// The limits of one read.
@@ -60,7 +64,8 @@ pub struct RemoteRead {
     pub aborted: Vec<AbortedTransaction>,
 }
 
-/// A shard's reader of remote records. Its caches use half of [`RemoteConfig::memory_bytes`](crate::RemoteConfig).
+/// A shard's reader of remote records. Its caches use half of
+/// [`RemoteConfig::memory_bytes`](crate::RemoteConfig).
 pub struct RemoteReader {
     catalog: Catalog,
     /// The size of a block while memory is plentiful.
@@ -104,8 +109,8 @@ impl RemoteReader {
         })
     }
 
-    /// Opens the remote part of a log. It shares no cached records with earlier handles, so an owner opens a new one
-    /// after a truncation.
+    /// Opens the remote part of a log. It shares no cached records with earlier handles, so an
+    /// owner opens a new one after a truncation.
     pub fn open(&self, tp: TopicPartition, owner: Box<dyn RemoteLogOwner>) -> Rc<RemoteLog> {
         self.last_log_id.update(|id| id + 1);
         Rc::new(RemoteLog::new(self.last_log_id.get(), tp, owner))
@@ -117,8 +122,8 @@ impl RemoteReader {
     /// [skipped known gaps](RemoteLog::skip_gaps).
     ///
     /// # Errors
-    /// Returns the error of a failed download once. Reads then return `None` until the retry, so that a fetch with other
-    /// partitions can still wait for them.
+    /// Returns the error of a failed download once. Reads then return `None` until the retry, so
+    /// that a fetch with other partitions can still wait for them.
     pub fn try_read(
         self: &Rc<Self>,
         log: &Rc<RemoteLog>,
@@ -145,7 +150,8 @@ impl RemoteReader {
         {
             entry.used_at = now;
             let Some(block) = &entry.block else {
-                // The block is still being downloaded. If the read begins in it, the download must wake the fetch.
+                // The block is still being downloaded. If the read begins in it, the download must
+                // wake the fetch.
                 if at == offsets.start {
                     entry.usage = Usage::Awaited;
                     return None;

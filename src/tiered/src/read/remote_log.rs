@@ -1,4 +1,5 @@
-//! The state of reads from one partition's remote records, and what they need to know about its local log.
+//! The state of reads from one partition's remote records, and what they need to know about its
+//! local log.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -52,8 +53,8 @@ pub struct RemoteLog {
     pub(super) reloads: Cell<u64>,
     /// The value of [`RemoteLogState::manifest`] when the manifest was last found to be stale.
     pub(super) stale_manifest: Cell<Option<u64>>,
-    /// Offset ranges without records, left by compaction. They outlive the blocks in which they were found, so that a
-    /// reader never needs two blocks at once.
+    /// Offset ranges without records, left by compaction. They outlive the blocks in which they
+    /// were found, so that a reader never needs two blocks at once.
     gaps: RefCell<VecDeque<Range<i64>>>,
     backoff: RefCell<Backoff>,
     warned_at: Cell<Option<Instant>>,
@@ -94,8 +95,8 @@ impl RemoteLog {
         gaps.push_front(gap);
     }
 
-    /// Runs `read`, and runs it again with the latest manifest if a stale one could explain its error. Counts and logs
-    /// a failure.
+    /// Runs `read`, and runs it again with the latest manifest if a stale one could explain its
+    /// error. Counts and logs a failure.
     pub(super) async fn retry_if_stale<T>(
         &self,
         read: impl AsyncFn() -> Result<T, RemoteError>,

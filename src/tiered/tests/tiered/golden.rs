@@ -1,4 +1,5 @@
-//! A stored bucket of format version 2, and its mutation. The `bucket` fuzz target includes this file.
+//! A stored bucket of format version 2, and its mutation. The `bucket` fuzz target includes this
+//! file.
 
 use std::sync::Arc;
 
@@ -37,7 +38,8 @@ pub(crate) fn frame(name: &str, contents: &[u8]) -> Vec<u8> {
     [b"TWOB\x02\x00\xfd\xff", contents, &crc.to_le_bytes()].concat()
 }
 
-/// Replaces one object in a copy of the store, and runs every decoder. Operations may fail, but must not panic.
+/// Replaces one object in a copy of the store, and runs every decoder. Operations may fail, but
+/// must not panic.
 pub(crate) async fn exercise(store: &SimObjectStore, name: &str, stored: Vec<u8>) -> BucketReport {
     let store = store.snapshot();
     store.insert(name, stored);

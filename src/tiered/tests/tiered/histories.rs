@@ -1,4 +1,5 @@
-//! Random histories of competing writers that pause and die on a faulty store, and the mutants that they catch.
+//! Random histories of competing writers that pause and die on a faulty store, and the mutants that
+//! they catch.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

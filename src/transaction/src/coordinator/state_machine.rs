@@ -1,4 +1,5 @@
-//! The coordinator runtime's interface to the transaction state machine: log replay, requests and timers.
+//! The coordinator runtime's interface to the transaction state machine: log replay, requests and
+//! timers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

@@ -10,12 +10,14 @@ use crate::error::WireError;
 use crate::fields::{TopicRef, read_nullable_str, read_str, read_topic};
 use crate::prevalidate::decoded_bytes_max;
 
-/// A fetch request. Its strings are slices of the request frame; copy any that must outlive the request.
+/// A fetch request. Its strings are slices of the request frame; copy any that must outlive the
+/// request.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FetchRequest {
     /// The cluster ID that the client expects (version 12+).
     pub cluster_id: Option<StrBytes>,
-    /// The follower's broker ID, or -1 for a consumer. Read from the `replica_state` tagged field in version 15+.
+    /// The follower's broker ID, or -1 for a consumer. Read from the `replica_state` tagged field
+    /// in version 15+.
     pub replica_id: i32,
     /// The replica's broker epoch, -1 for a consumer.
     pub replica_epoch: i64,
@@ -249,7 +251,8 @@ fn fetch_partition(reader: &mut Reader<'_>, layout: Layout) -> Result<FetchParti
         partition_max_bytes: reader.i32()?,
     };
     if version >= 12 {
-        // Skip the tagged fields that only followers send: the replica's directory ID and high watermark.
+        // Skip the tagged fields that only followers send: the replica's directory ID and high
+        // watermark.
         reader.tagged(|reader, tag| match tag {
             0 if version >= 17 => reader.uuid().map(|_| true),
             1 if version >= 18 => reader.i64().map(|_| true),

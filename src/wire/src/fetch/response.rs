@@ -58,9 +58,9 @@ pub struct FetchPartitionResponse {
     pub last_stable_offset: i64,
     /// The log start offset, or -1 if unknown (version 5+).
     pub log_start_offset: i64,
-    /// The aborted transactions whose records a read_committed consumer must discard; `None` is encoded as null. Kafka
-    /// 4.3.0 sends null under read_uncommitted and when a read fails, and an empty list under read_committed and for an
-    /// unknown topic.
+    /// The aborted transactions whose records a read_committed consumer must discard; `None` is
+    /// encoded as null. Kafka 4.3.0 sends null under read_uncommitted and when a read fails, and an
+    /// empty list under read_committed and for an unknown topic.
     pub aborted: Option<Vec<AbortedTransaction>>,
     /// The replica that the consumer should fetch from, or -1 for this broker (version 11+).
     pub preferred_read_replica: i32,
@@ -108,8 +108,9 @@ pub struct DivergingEpoch {
     pub end_offset: i64,
 }
 
-/// The maximum number of record bytes in one response; encoding fails above it. A frame length has 31 bits, and this
-/// value leaves space for the other fields. The broker's own fetch limits are far lower.
+/// The maximum number of record bytes in one response; encoding fails above it. A frame length has
+/// 31 bits, and this value leaves space for the other fields. The broker's own fetch limits are far
+/// lower.
 pub const RECORD_BYTES_MAX: usize = 1 << 30;
 
 /// The maximum encoded size of a partition's fixed and tagged fields, in bytes.
@@ -118,8 +119,8 @@ const PARTITION_BYTES: usize = 112;
 /// The buffer space reserved for the response header, and for each topic with its name, in bytes.
 const TOPIC_BYTES: usize = 64;
 
-/// A streaming encoder for a fetch response. Everything except records is written to one buffer, which is split at the
-/// positions where record slices belong.
+/// A streaming encoder for a fetch response. Everything except records is written to one buffer,
+/// which is split at the positions where record slices belong.
 #[derive(Debug)]
 pub struct FetchResponseWriter {
     header: RequestHeader,
@@ -128,7 +129,8 @@ pub struct FetchResponseWriter {
 }
 
 impl FetchResponseWriter {
-    /// Starts the response to the request with this `header`. `topics` is the number of topics that will follow.
+    /// Starts the response to the request with this `header`. `topics` is the number of topics that
+    /// will follow.
     pub fn new(
         header: &RequestHeader,
         throttle_time_ms: i32,
@@ -155,7 +157,8 @@ impl FetchResponseWriter {
         }
     }
 
-    /// Appends a topic and its partition results. The version determines whether `topic` must be a name or an ID.
+    /// Appends a topic and its partition results. The version determines whether `topic` must be a
+    /// name or an ID.
     pub fn topic(
         &mut self,
         topic: BorrowedTopicRef<'_>,
@@ -173,7 +176,8 @@ impl FetchResponseWriter {
         self.out.buffer.put_no_tags(lengths);
     }
 
-    /// Finishes the response, appending the endpoints of the brokers referenced by `current_leader` (version 16+).
+    /// Finishes the response, appending the endpoints of the brokers referenced by `current_leader`
+    /// (version 16+).
     ///
     /// # Errors
     /// The response has more than [`RECORD_BYTES_MAX`] bytes of records.
@@ -244,7 +248,8 @@ impl FetchPartitionResponse {
             buffer.put_i32(self.preferred_read_replica);
         }
 
-        // Clamp the length here; `FetchResponseWriter::end` reports an oversized response as an error.
+        // Clamp the length here; `FetchResponseWriter::end` reports an oversized response as an
+        // error.
         let bytes: usize = self.records.iter().map(Bytes::len).sum();
         buffer.put_count(lengths, bytes.min(RECORD_BYTES_MAX));
         out.put_records(self.records);
@@ -275,7 +280,8 @@ fn put_tags(
     }
 }
 
-/// The buffer for all non-record bytes of a response, and the record slices with their insertion positions.
+/// The buffer for all non-record bytes of a response, and the record slices with their insertion
+/// positions.
 #[derive(Debug, Default)]
 struct Pieces {
     buffer: BytesMut,

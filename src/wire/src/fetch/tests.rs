@@ -92,7 +92,8 @@ fn decoding_matches_kafka_protocol_in_every_version() {
     }
 }
 
-/// Returns record slices that share one allocation, so that a test can distinguish a slice from a copy.
+/// Returns record slices that share one allocation, so that a test can distinguish a slice from a
+/// copy.
 fn records(index: i32) -> Vec<Bytes> {
     let batches = Bytes::from(vec![index as u8; 1000]);
     match index {

@@ -1,7 +1,9 @@
-//! Estimates the memory that handling a request takes, from its encoded body and without allocating.
+//! Estimates the memory that handling a request takes, from its encoded body and without
+//! allocating.
 //!
-//! An array element of one byte on the wire becomes a decoded structure, an entry in the handler's work lists and
-//! a result in the response. The estimate covers all of these, and is also a measure of CPU time.
+//! An array element of one byte on the wire becomes a decoded structure, an entry in the handler's
+//! work lists and a result in the response. The estimate covers all of these, and is also a measure
+//! of CPU time.
 
 use tailwater_codec::kafka::Reader;
 use tailwater_codec::{DecodeError, MalformedReason};
@@ -17,15 +19,16 @@ const ELEMENT_BYTES: usize = 512;
 /// Copies of a string that can exist at once: in the work list, an error message and the response.
 const STRING_COPIES: usize = 4;
 
-/// Handlers may repeat a string, such as a topic name, for each array element nested below it. [`ELEMENT_BYTES`]
-/// already covers this many bytes of such a string.
+/// Handlers may repeat a string, such as a topic name, for each array element nested below it.
+/// [`ELEMENT_BYTES`] already covers this many bytes of such a string.
 const INHERITED_STRING_BYTES_FREE: usize = 128;
 
 /// Returns the estimated working memory of a request in bytes, not counting the frame itself.
 ///
 /// # Errors
-/// [`WireError::RequestTooLarge`] as soon as the estimate exceeds `bytes_max`, so the time taken is proportional
-/// to `bytes_max` at most. [`WireError::Malformed`] if a length or count exceeds the body.
+/// [`WireError::RequestTooLarge`] as soon as the estimate exceeds `bytes_max`, so the time taken is
+/// proportional to `bytes_max` at most. [`WireError::Malformed`] if a length or count exceeds the
+/// body.
 pub fn working_bytes(
     api: ApiKey,
     version: i16,
@@ -48,9 +51,10 @@ pub fn working_bytes(
 
 /// Charges the estimated memory of one field to `reader`.
 ///
-/// Handlers repeat the strings of the enclosing structures for each array element (a topic name in each partition's
-/// error, a group ID in each offset record), so each element also costs `inherited` bytes. Returns the bytes that this
-/// field adds to `inherited` for the following fields.
+/// Handlers repeat the strings of the enclosing structures for each array element (a topic name in
+/// each partition's error, a group ID in each offset record), so each element also costs
+/// `inherited` bytes. Returns the bytes that this field adds to `inherited` for the following
+/// fields.
 fn walk(
     api: ApiKey,
     schema: &Schema,

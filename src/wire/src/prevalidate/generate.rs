@@ -18,8 +18,8 @@ pub(crate) fn request_body(api: ApiKey, version: i16, rng: &mut TestRng) -> Vec<
     )
 }
 
-/// Generates a random canonical body for `schema`, with small counts and ASCII strings. Fixed-size fields contain only
-/// the bytes 0 and 1, so that booleans round-trip.
+/// Generates a random canonical body for `schema`, with small counts and ASCII strings. Fixed-size
+/// fields contain only the bytes 0 and 1, so that booleans round-trip.
 pub(super) fn body(schema: &Schema, rng: &mut TestRng) -> Vec<u8> {
     let mut out = BytesMut::new();
     put(schema, rng, &mut out);

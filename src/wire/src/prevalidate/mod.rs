@@ -1,17 +1,21 @@
-//! Prevalidation: checks a message body against its schema before the `kafka-protocol` crate decodes it.
+//! Prevalidation: checks a message body against its schema before the `kafka-protocol` crate
+//! decodes it.
 //!
-//! `kafka-protocol` allocates whatever an array count declares, so a four-byte body could abort the process.
-//! Prevalidation traverses the body using the schema of its API and version, and accepts it only if:
-//! - every length fits in the remaining bytes, as does every count multiplied by the minimum element size;
+//! `kafka-protocol` allocates whatever an array count declares, so a four-byte body could abort the
+//! process. Prevalidation traverses the body using the schema of its API and version, and accepts
+//! it only if:
+//! - every length fits in the remaining bytes, as does every count multiplied by the minimum
+//!   element size;
 //! - no non-nullable field is null;
 //! - the decoded size is within [`decoded_bytes_max`].
 //!
-//! Kafka tolerates some input that `kafka-protocol` rejects or handles expensively: invalid UTF-8, negative lengths
-//! other than -1, presence markers other than 1 and -1, and unknown tagged fields. Such a body is rewritten in
-//! canonical form, so `kafka-protocol` sees only canonical bodies. As in Kafka, trailing bytes are ignored.
+//! Kafka tolerates some input that `kafka-protocol` rejects or handles expensively: invalid UTF-8,
+//! negative lengths other than -1, presence markers other than 1 and -1, and unknown tagged fields.
+//! Such a body is rewritten in canonical form, so `kafka-protocol` sees only canonical bodies. As
+//! in Kafka, trailing bytes are ignored.
 //!
-//! The request schemas are in `messages.txt`; a test checks that they cover exactly the API table. No schema is
-//! recursive, which limits the nesting depth.
+//! The request schemas are in `messages.txt`; a test checks that they cover exactly the API table.
+//! No schema is recursive, which limits the nesting depth.
 
 mod cost;
 mod parse;
@@ -35,8 +39,9 @@ use crate::error::WireError;
 pub use cost::working_bytes;
 use schema::{Schema, SchemaTable};
 
-/// The maximum ratio of a body's decoded size to its encoded size. Without empty names, the highest ratio is 24: in a
-/// Metadata request with one-letter topic names, each 3-byte name decodes into a 72-byte struct.
+/// The maximum ratio of a body's decoded size to its encoded size. Without empty names, the highest
+/// ratio is 24: in a Metadata request with one-letter topic names, each 3-byte name decodes into a
+/// 72-byte struct.
 pub const DECODED_FACTOR: usize = 32;
 
 /// The decoded size in bytes that is allowed for any body, however short.
@@ -54,7 +59,8 @@ static REQUEST_SCHEMAS: LazyLock<SchemaTable> = LazyLock::new(|| {
         .expect("built-in schemas are valid (checked by a test)")
 });
 
-/// Prevalidates a request body and returns its canonical form (usually the same bytes), which is safe to decode.
+/// Prevalidates a request body and returns its canonical form (usually the same bytes), which is
+/// safe to decode.
 pub fn check(api: ApiKey, version: i16, body: Bytes) -> Result<Bytes, WireError> {
     let schema = REQUEST_SCHEMAS
         .schema(api, version)

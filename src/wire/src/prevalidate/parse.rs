@@ -29,7 +29,8 @@ pub(super) struct ParseError {
     pub(super) what: &'static str,
 }
 
-/// A function that returns the in-memory size of an array's element struct, given the API and the array's field path.
+/// A function that returns the in-memory size of an array's element struct, given the API and the
+/// array's field path.
 type ElementBytes = fn(ApiKey, &str) -> Option<usize>;
 
 impl SchemaTable {
@@ -38,7 +39,8 @@ impl SchemaTable {
         SchemaTable::parse_with(text, element_bytes)
     }
 
-    /// Parses schemas from `text`, taking the in-memory sizes of array elements from `element_bytes`.
+    /// Parses schemas from `text`, taking the in-memory sizes of array elements from
+    /// `element_bytes`.
     pub(super) fn parse_with(
         text: &str,
         element_bytes: ElementBytes,

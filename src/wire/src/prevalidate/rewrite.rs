@@ -1,8 +1,8 @@
 //! Rewrites a validated message body in canonical form.
 //!
-//! Strings become valid UTF-8, every null gets the encoding that `kafka-protocol` expects, and unknown tagged fields
-//! are dropped. The result is at most three times the size of the input. Only bodies from newer or non-conforming
-//! clients need rewriting.
+//! Strings become valid UTF-8, every null gets the encoding that `kafka-protocol` expects, and
+//! unknown tagged fields are dropped. The result is at most three times the size of the input. Only
+//! bodies from newer or non-conforming clients need rewriting.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use tailwater_codec::kafka::{Reader, Write, truncate_str};

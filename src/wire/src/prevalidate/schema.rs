@@ -126,8 +126,8 @@ macro_rules! elements {
     ($($api:ident $path:pat => $element:ty;)*) => {
         /// Returns the in-memory size of the element struct of the array with this field path.
         ///
-        /// Sizes are listed per path instead of derived from the schema, because each `kafka-protocol` struct holds the
-        /// fields of all versions plus a map of tagged fields.
+        /// Sizes are listed per path instead of derived from the schema, because each
+        /// `kafka-protocol` struct holds the fields of all versions plus a map of tagged fields.
         pub(super) fn element_bytes(api: ApiKey, path: &str) -> Option<usize> {
             match (api, path) {
                 $((ApiKey::$api, $path) => Some(size_of::<$element>()),)*

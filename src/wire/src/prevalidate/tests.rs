@@ -1,4 +1,5 @@
-//! Tests prevalidation against the API table, `kafka-protocol` and the observed behaviour of Kafka 4.3.0.
+//! Tests prevalidation against the API table, `kafka-protocol` and the observed behaviour of Kafka
+//! 4.3.0.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;

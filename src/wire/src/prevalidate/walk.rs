@@ -22,7 +22,8 @@ const PRIVATE_TAGS: [u16; 5] = [
 /// The memory charged for a private field, which `kafka-protocol` keeps in a node of a `BTreeMap`.
 const MAP_NODE_BYTES: usize = 512;
 
-/// Validates a body. Returns false if it is valid but must be canonicalized before `kafka-protocol` decodes it.
+/// Validates a body. Returns false if it is valid but must be canonicalized before `kafka-protocol`
+/// decodes it.
 pub(super) fn is_canonical(schema: &Schema, reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
     match schema {
         Schema::Fixed(bytes) => reader.take(*bytes).map(|_| true),
@@ -52,8 +53,8 @@ fn str_is_canonical(
         Some(bytes) => {
             let canonical = std::str::from_utf8(bytes).is_ok();
             if !canonical {
-                // Each invalid byte may expand to a three-byte replacement character, and the buffer may be
-                // reallocated.
+                // Each invalid byte may expand to a three-byte replacement character, and the
+                // buffer may be reallocated.
                 reader.charge(8 * bytes.len())?;
             }
             Ok(canonical)
@@ -63,8 +64,8 @@ fn str_is_canonical(
     }
 }
 
-/// Returns whether the null at the start of `bytes` has the encoding that `kafka-protocol` expects. `length_bytes` is
-/// the width of a non-compact length.
+/// Returns whether the null at the start of `bytes` has the encoding that `kafka-protocol` expects.
+/// `length_bytes` is the width of a non-compact length.
 fn null_is_canonical(bytes: &[u8], lengths: LengthEncoding, length_bytes: usize) -> bool {
     match lengths {
         LengthEncoding::Fixed => bytes.iter().take(length_bytes).all(|byte| *byte == 0xff),

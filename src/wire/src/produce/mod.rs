@@ -1,4 +1,5 @@
-//! Hand-written Produce request decoder and response encoder. Record bytes remain slices of the request frame.
+//! Hand-written Produce request decoder and response encoder. Record bytes remain slices of the
+//! request frame.
 
 mod request;
 mod response;

@@ -9,8 +9,8 @@ use crate::error::WireError;
 use crate::fields::{TopicRef, read_nullable_str, read_topic};
 use crate::prevalidate::decoded_bytes_max;
 
-/// A produce request. Topic names and records are slices of the request frame and keep it alive. The common case of one
-/// topic with one partition needs no heap allocation.
+/// A produce request. Topic names and records are slices of the request frame and keep it alive.
+/// The common case of one topic with one partition needs no heap allocation.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ProduceRequest {
     /// The transactional id, if the producer has one.
@@ -41,9 +41,10 @@ pub struct ProducePartition {
     pub records: Option<Bytes>,
 }
 
-/// A type whose size is charged against the decoded-size limit for each partition. The charge covers the partition's
-/// struct and its result, which is held until the response is sent. A request whose partitions all contain a batch
-/// never reaches the limit; one with about 50 empty partitions does.
+/// A type whose size is charged against the decoded-size limit for each partition. The charge
+/// covers the partition's struct and its result, which is held until the response is sent. A
+/// request whose partitions all contain a batch never reaches the limit; one with about 50 empty
+/// partitions does.
 pub(crate) type PartitionCost = [u8; 512];
 
 /// The first Produce version that identifies topics by ID.
@@ -82,7 +83,8 @@ impl ProduceRequest {
         let mut topics = SmallVec::with_capacity(count);
         for at in 0..count {
             let topic = read_topic(&mut reader, lengths, by_id, body)?;
-            // Fill the topic in place: it stores its first partition inline, which makes it expensive to move.
+            // Fill the topic in place: it stores its first partition inline, which makes it
+            // expensive to move.
             topics.push(ProduceTopic {
                 topic,
                 partitions: SmallVec::new(),

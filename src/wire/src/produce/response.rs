@@ -86,7 +86,8 @@ pub struct CurrentLeader {
     pub leader_epoch: i32,
 }
 
-/// The buffer space reserved for a single-partition response, so that a new buffer rarely has to grow.
+/// The buffer space reserved for a single-partition response, so that a new buffer rarely has to
+/// grow.
 const TYPICAL_RESPONSE_BYTES: usize = 128;
 
 /// A streaming encoder for a produce response.
@@ -100,8 +101,8 @@ pub struct ProduceResponseWriter<'a> {
 }
 
 impl<'a> ProduceResponseWriter<'a> {
-    /// Starts the response to the request with this `header`, appending to `buffer`. `topics` is the number of topics
-    /// that will follow.
+    /// Starts the response to the request with this `header`, appending to `buffer`. `topics` is
+    /// the number of topics that will follow.
     #[inline]
     pub fn new(buffer: &'a mut BytesMut, header: &RequestHeader, topics: usize) -> Self {
         let begin = buffer.len();
@@ -138,7 +139,8 @@ impl<'a> ProduceResponseWriter<'a> {
         buffer.put_no_tags(lengths);
     }
 
-    /// Finishes the response, appending the endpoints of the brokers referenced by `current_leader` (version 10+).
+    /// Finishes the response, appending the endpoints of the brokers referenced by `current_leader`
+    /// (version 10+).
     #[inline]
     pub fn end(self, throttle_time_ms: i32, node_endpoints: &[NodeEndpoint]) {
         self.buffer.put_i32(throttle_time_ms);

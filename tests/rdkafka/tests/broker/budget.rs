@@ -1,6 +1,6 @@
-//! Memory limits of the built broker under overload. Resident memory must stay within `--memory` plus the overhead
-//! documented in `docs/decisions/flags.md`, backpressure must show in the counters, and well-behaved clients must not
-//! be rejected.
+//! Memory limits of the built broker under overload. Resident memory must stay within `--memory`
+//! plus the overhead documented in `docs/decisions/flags.md`, backpressure must show in the
+//! counters, and well-behaved clients must not be rejected.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -24,7 +24,8 @@ const MEMORY_BYTES: u64 = 64 * MIB;
 
 /// The allowed memory per idle connection.
 const IDLE_CONNECTION_BYTES: u64 = 8 * 1024;
-/// The allowed memory per active connection: a partial small frame, read-ahead, a small response and its task.
+/// The allowed memory per active connection: a partial small frame, read-ahead, a small response
+/// and its task.
 const CONNECTION_BYTES: u64 = 48 * 1024;
 /// The allowed memory per non-empty partition.
 const PARTITION_BYTES: u64 = 4 * 1024;
@@ -72,8 +73,9 @@ impl Target {
             .unwrap_or(0)
     }
 
-    /// Opens a connection on which the kernel buffers few unread bytes. With loopback's segment size it would buffer
-    /// megabytes, which the broker has to generate before a response stays in its own memory.
+    /// Opens a connection on which the kernel buffers few unread bytes. With loopback's segment
+    /// size it would buffer megabytes, which the broker has to generate before a response stays in
+    /// its own memory.
     fn connect_with_small_buffers(&self) -> TcpStream {
         let address = self.broker.addr;
         let socket =
@@ -94,8 +96,8 @@ impl Target {
         assert_eq!(raw::produce_error(&response, topic), 0);
     }
 
-    /// Asserts that the peak resident memory `peak` exceeds the resident memory at startup by at most `--memory` plus
-    /// `more` bytes.
+    /// Asserts that the peak resident memory `peak` exceeds the resident memory at startup by at
+    /// most `--memory` plus `more` bytes.
     fn bounded(&self, what: &str, peak: u64, more: u64) {
         let bound = self.at_start + MEMORY_BYTES + more;
         let peak = peak / MIB;
@@ -115,7 +117,8 @@ fn fast_producers_get_backpressure_and_all_acks() {
     let watched = PeakMemoryMonitor::new(&target.broker);
     const PRODUCERS: usize = 24;
     const EACH: usize = 12;
-    // Each producer pipelines 12 MB without waiting for responses: 288 MB in total, against 16 MB of request memory.
+    // Each producer pipelines 12 MB without waiting for responses: 288 MB in total, against 16 MB
+    // of request memory.
     let produce = |number: usize| {
         let mut stream = target.broker.connect();
         thread::spawn(move || {
@@ -265,7 +268,8 @@ fn large_metadata_responses_stay_within_budget() {
     for _ in 0..20 {
         target.serves("wide-0");
     }
-    // Small requests have priority, so the Metadata requests may not have reached the memory limit yet.
+    // Small requests have priority, so the Metadata requests may not have reached the memory limit
+    // yet.
     eventually("responses wait for memory", || {
         (target.counted("backpressure_waits_response_memory") > 0).then_some(())
     });
@@ -383,8 +387,9 @@ fn flood(mut streams: Vec<TcpStream>, stop: &AtomicBool) {
     }
 }
 
-/// Regression test. The executor polls for I/O when its tasks are idle, or else every 100 ms. A connection task that
-/// kept waking itself used to delay every I/O step of all other clients by 100 ms.
+/// Regression test. The executor polls for I/O when its tasks are idle, or else every 100 ms. A
+/// connection task that kept waking itself used to delay every I/O step of all other clients by 100
+/// ms.
 #[test]
 fn request_flood_does_not_starve_io_polling() {
     let target = Target::new(|options| options);
@@ -411,8 +416,8 @@ fn request_flood_does_not_starve_io_polling() {
         "fastest, median, slowest: {:?}, {:?}, {:?}",
         times[0], times[15], times[29]
     );
-    // A produce needs several I/O polls, so when polling was starved even the fastest produce took at least 300 ms on
-    // an idle machine.
+    // A produce needs several I/O polls, so when polling was starved even the fastest produce took
+    // at least 300 ms on an idle machine.
     assert!(times[0] < Duration::from_millis(100), "{times:?}");
     target.broker.stop_cleanly();
 }
@@ -442,7 +447,8 @@ fn connections_cannot_exhaust_descriptors_reserved_for_logs() {
     );
     assert!(rejected >= 150);
     assert!(target.broker.descriptors() < 300);
-    // Accepted connections are served while others are rejected, and closing some frees their slots.
+    // Accepted connections are served while others are rejected, and closing some frees their
+    // slots.
     let produce = raw::produce("t", 0, -1, &raw::batch(b"a value"));
     let response = raw::call(&mut open[0], &produce).expect("a response");
     assert_eq!(raw::produce_error(&response, "t"), 0);

@@ -1,5 +1,5 @@
-//! Tests the built binary with librdkafka: common client operations on two shards, across shutdowns, kills and
-//! configuration changes.
+//! Tests the built binary with librdkafka: common client operations on two shards, across
+//! shutdowns, kills and configuration changes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -187,15 +187,15 @@ fn a_parked_fetch_is_woken_by_the_record_it_waits_for() {
     }
 }
 
-/// Returns a consumer of one partition of `t` with a fetch in flight. With several partitions, librdkafka's first fetch
-/// might cover only some of them.
+/// Returns a consumer of one partition of `t` with a fetch in flight. With several partitions,
+/// librdkafka's first fetch might cover only some of them.
 fn parked_consumer(bootstrap: &str, partition: i32) -> BaseConsumer<FetchInFlight> {
     let consumer: BaseConsumer<FetchInFlight> = ClientConfig::new()
         .set("bootstrap.servers", bootstrap)
         .set("group.id", "unused")
         .set("enable.auto.commit", "false")
-        // The fetch wait is longer than any test timeout, so the record arrives in time only if the append wakes the
-        // fetch.
+        // The fetch wait is longer than any test timeout, so the record arrives in time only if the
+        // append wakes the fetch.
         .set("fetch.wait.max.ms", "250000")
         .set("socket.timeout.ms", "300000")
         .set("statistics.interval.ms", "5")
@@ -472,8 +472,8 @@ fn changing_wal_size_keeps_every_record() {
     keeps_every_record(&[("--wal-size", "32MiB"), ("--wal-size", "128MiB")]);
 }
 
-/// Restarts the broker with each flag in turn, alternating kills and clean shutdowns, and checks that no record is
-/// lost.
+/// Restarts the broker with each flag in turn, alternating kills and clean shutdowns, and checks
+/// that no record is lost.
 fn keeps_every_record(starts: &[(&str, &str)]) {
     let dir = scratch();
     let options = Options::new(dir.path());

@@ -1,4 +1,5 @@
-//! Encryption at rest in the real binary: what reaches the disk, the key sources, and `tailwater keys`.
+//! Encryption at rest in the real binary: what reaches the disk, the key sources, and
+//! `tailwater keys`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -105,7 +106,8 @@ fn record(number: usize) -> Record {
     }
 }
 
-/// Puts the marker in a topic name, records, a group name, and enough offset commits to cause a snapshot.
+/// Puts the marker in a topic name, records, a group name, and enough offset commits to cause a
+/// snapshot.
 fn write_marker(bootstrap: &str) {
     let configs = [("cleanup.policy", "compact"), ("segment.bytes", "1048576")];
     Admin::new(bootstrap).create(MARKER, 1, &configs);
@@ -129,7 +131,8 @@ fn write_marker(bootstrap: &str) {
     producer.send_all(MARKER, 1, &Vec::from_iter((0..RECORDS).map(record)));
 }
 
-/// Returns the kinds of files that contain the marker after a kill, or after recovery, compaction and another kill.
+/// Returns the kinds of files that contain the marker after a kill, or after recovery, compaction
+/// and another kill.
 fn files_with_marker(is_encrypted: bool, is_cluster_node: bool) -> BTreeSet<String> {
     let host = Host(scratch());
     let key = is_encrypted.then(|| host.generate_key("key"));

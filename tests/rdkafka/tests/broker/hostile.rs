@@ -1,5 +1,5 @@
-//! Malformed and hostile input. Each case must get Kafka's error code or a closed connection, use little memory, and
-//! leave other clients unaffected.
+//! Malformed and hostile input. Each case must get Kafka's error code or a closed connection, use
+//! little memory, and leave other clients unaffected.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -60,7 +60,8 @@ impl HealthyClient {
     }
 }
 
-/// A broker under attack, a well-behaved client, and the broker's resident memory before the attack.
+/// A broker under attack, a well-behaved client, and the broker's resident memory before the
+/// attack.
 struct Target {
     _dir: tempfile::TempDir,
     broker: Broker,
@@ -86,7 +87,8 @@ impl Target {
         }
     }
 
-    /// Asserts that the well-behaved client is served and that resident memory has grown by at most `grown_max` bytes.
+    /// Asserts that the well-behaved client is served and that resident memory has grown by at most
+    /// `grown_max` bytes.
     fn assert_healthy(&mut self, grown_max: u64) {
         self.healthy_client.is_served();
         let grown = self
@@ -148,7 +150,8 @@ fn unsupported_request_closes_connection_except_api_versions() {
             (raw::correlation(&response), error),
             (77, raw::UNSUPPORTED_VERSION)
         );
-        // The response lists the supported versions, and the client can retry on the same connection.
+        // The response lists the supported versions, and the client can retry on the same
+        // connection.
         assert!(
             apis.iter().any(|(api, ..)| *api == raw::API_VERSIONS),
             "{apis:?}"
@@ -358,7 +361,8 @@ fn unread_responses_use_bounded_memory() {
 fn rejects_compression_bomb_with_bounded_memory() {
     let mut target = Target::new();
     Admin::new(&target.broker.bootstrap()).create("t", 2, &[]);
-    // Two payloads: one record with a value of 256 MiB of zeros, and raw zeros that are not records.
+    // Two payloads: one record with a value of 256 MiB of zeros, and raw zeros that are not
+    // records.
     let value = 256usize << 20;
     let record = zigzag_record(value);
     let zeros = vec![0; value];
@@ -535,8 +539,8 @@ fn closes_idle_connections_but_not_waiting_fetches() {
     for mut idle in [broker.connect(), half] {
         assert_eq!(raw::read_to_close(&mut idle), b"");
     }
-    // The connection with the waiting fetch is older than the idle connections that were closed, and must still be
-    // open.
+    // The connection with the waiting fetch is older than the idle connections that were closed,
+    // and must still be open.
     let mut stream = broker.connect();
     let request = raw::produce("t", 0, -1, &raw::batch(b"a value"));
     raw::call(&mut stream, &request).expect("acknowledged");

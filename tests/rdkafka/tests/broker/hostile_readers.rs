@@ -1,5 +1,6 @@
-//! A thousand clients send requests and never read the responses. The broker's resident memory must stay within
-//! `--memory` plus a small overhead per connection, and a normal consumer must keep making progress.
+//! A thousand clients send requests and never read the responses. The broker's resident memory must
+//! stay within `--memory` plus a small overhead per connection, and a normal consumer must keep
+//! making progress.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -73,7 +74,8 @@ impl Reader {
     }
 }
 
-/// Opens connections that pipeline fetches from offsets across the topic, far more than fits in memory, and never read.
+/// Opens connections that pipeline fetches from offsets across the topic, far more than fits in
+/// memory, and never read.
 fn never_read(broker: &Broker, topic: &str) -> Vec<TcpStream> {
     let connect = |number: usize| {
         let mut stream = broker.connect();
@@ -172,7 +174,8 @@ fn unread_metadata_stays_within_budget_without_starving_clients() {
         assert!(response.len() > TOPICS * 240, "{} bytes", response.len());
     }
     let peak = watched.peak();
-    // Allow a quarter of `--memory`, two in-flight responses per shard, and the per-connection overhead.
+    // Allow a quarter of `--memory`, two in-flight responses per shard, and the per-connection
+    // overhead.
     let bound = before + MEMORY_BYTES / 4 + 8 * MIB + 500 * CONNECTION_BYTES;
     println!(
         "resident: {} MiB before, {} at most under attack (limit {})",

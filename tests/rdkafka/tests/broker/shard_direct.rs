@@ -1,6 +1,6 @@
-//! Tests shard-direct routing, in which each shard is advertised as a separate broker on its own port. librdkafka
-//! clients must reach the right shard by themselves, also across restarts with a different shard count. Also covers
-//! invalid shard-direct settings.
+//! Tests shard-direct routing, in which each shard is advertised as a separate broker on its own
+//! port. librdkafka clients must reach the right shard by themselves, also across restarts with a
+//! different shard count. Also covers invalid shard-direct settings.
 
 use std::fs;
 use std::net::TcpListener;
@@ -78,7 +78,8 @@ fn read_in_group(bootstrap: &str, protocol: &str, count: usize) {
         .expect("committed");
 }
 
-/// Produces, then consumes by assignment and in groups. Returns a lookup function for the broker's counters.
+/// Produces, then consumes by assignment and in groups. Returns a lookup function for the broker's
+/// counters.
 fn counted_after_use(options: Options, dir: &Path) -> impl Fn(&str) -> Option<u64> {
     let log = dir.join("log");
     let broker = options.log(&log, "tailwater::counters=info").start();

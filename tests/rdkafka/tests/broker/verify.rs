@@ -1,5 +1,5 @@
-//! `tailwater verify` must report the file and position of every flipped bit in data that is still in use, and find no
-//! problems after a clean shutdown or a kill.
+//! `tailwater verify` must report the file and position of every flipped bit in data that is still
+//! in use, and find no problems after a clean shutdown or a kill.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use crate::common::clients::{Admin, Producer, Record};
 use crate::common::{self, Options, disk, run_verify, scratch, verify};
 
-/// Fills a data directory with segments, indexes, checkpoints and a WAL that holds the most recent records.
+/// Fills a data directory with segments, indexes, checkpoints and a WAL that holds the most recent
+/// records.
 fn filled(data: &Path, killed: bool) {
     let broker = Options::new(data).start();
     let bootstrap = broker.bootstrap();
@@ -48,7 +49,8 @@ fn is_found(data: &Path, file: &Path, position: usize) {
             .ok()
     });
     let named = named.unwrap_or_else(|| panic!("no position: {line}"));
-    // The reported position is the start of the enclosing header, WAL batch, record batch, or WAL or index entry.
+    // The reported position is the start of the enclosing header, WAL batch, record batch, or WAL
+    // or index entry.
     assert!(
         named <= position,
         "byte {position} was reported at {named}: {line}"
@@ -140,8 +142,8 @@ fn reports_bit_flips_in_non_final_checkpoint() {
     let long: Vec<_> = long.collect();
     assert!(!long.is_empty(), "several checkpoints in a file");
     for checkpoint in long {
-        // Corrupt the first checkpoint's header and body. Corruption in the last checkpoint would look like a torn
-        // write.
+        // Corrupt the first checkpoint's header and body. Corruption in the last checkpoint would
+        // look like a torn write.
         is_found(data, checkpoint, 4_100);
         is_found(data, checkpoint, 4_200);
     }

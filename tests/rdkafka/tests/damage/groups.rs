@@ -1,4 +1,5 @@
-//! Bit flips in a group coordinator snapshot. They may slow down loading but must never change a committed offset.
+//! Bit flips in a group coordinator snapshot. They may slow down loading but must never change a
+//! committed offset.
 
 use std::fs;
 use std::net::TcpStream;
@@ -13,7 +14,8 @@ use crate::{Flip, FlipCounts, flip};
 const TOPIC: &str = "t";
 const PARTITIONS: i32 = 4;
 const GROUPS: usize = 40;
-/// The number of offset commits: enough to trigger a group snapshot, with some commits after the snapshot.
+/// The number of offset commits: enough to trigger a group snapshot, with some commits after the
+/// snapshot.
 const COMMITS: usize = 90;
 /// The size of each committed offset's metadata, just below the broker's limit of 4,096 bytes.
 const METADATA_BYTES: usize = 4_000;
@@ -41,8 +43,8 @@ fn committed(number: usize) -> Vec<i64> {
         .collect()
 }
 
-/// Fills a data directory with a group snapshot followed by more offset commits, then kills the broker. Returns the
-/// snapshot's path.
+/// Fills a data directory with a group snapshot followed by more offset commits, then kills the
+/// broker. Returns the snapshot's path.
 pub(crate) fn fill(data: &Path) -> PathBuf {
     let broker = options(data).start();
     Admin::new(&broker.bootstrap()).create(TOPIC, PARTITIONS, &[]);

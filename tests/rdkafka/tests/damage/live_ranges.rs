@@ -1,7 +1,9 @@
-//! Locates the live bytes in a killed broker's data directory: those whose corruption must be detected.
+//! Locates the live bytes in a killed broker's data directory: those whose corruption must be
+//! detected.
 //!
-//! The following are not live: padding; WAL files and batches from before the last checkpoint; active segments; and any
-//! WAL batch or checkpoint not proven durable, because its corruption is indistinguishable from a torn write.
+//! The following are not live: padding; WAL files and batches from before the last checkpoint;
+//! active segments; and any WAL batch or checkpoint not proven durable, because its corruption is
+//! indistinguishable from a torn write.
 
 use std::fs;
 use std::ops::Range;
@@ -28,8 +30,8 @@ fn range(begin: usize, end: usize) -> Range<u64> {
     begin as u64..end as u64
 }
 
-/// A WAL batch whose header LSN matches its position in the file, so it is not left over from before the file was
-/// recycled.
+/// A WAL batch whose header LSN matches its position in the file, so it is not left over from
+/// before the file was recycled.
 struct WalBatch {
     file: PathBuf,
     at: usize,
@@ -70,7 +72,8 @@ fn wal_batches(file: &Path) -> Vec<WalBatch> {
     found
 }
 
-/// Returns a checkpoint file's counter, and the byte range and replay LSN of each checkpoint record in it.
+/// Returns a checkpoint file's counter, and the byte range and replay LSN of each checkpoint record
+/// in it.
 fn groups(file: &Path) -> (u64, Vec<(Range<u64>, u64)>) {
     let bytes = read_plaintext(file);
     let counter = u64_at(&bytes, 50);
@@ -85,8 +88,9 @@ fn groups(file: &Path) -> (u64, Vec<(Range<u64>, u64)>) {
     (counter, found)
 }
 
-/// Returns the live ranges for each type of file. Includes only the segments that belong to `indexes`. The broker had
-/// one shard, so the last file name in sort order identifies the latest broker run (generation).
+/// Returns the live ranges for each type of file. Includes only the segments that belong to
+/// `indexes`. The broker had one shard, so the last file name in sort order identifies the latest
+/// broker run (generation).
 pub(crate) fn live(data: &Path, indexes: &[PathBuf]) -> Vec<(&'static str, Live)> {
     let in_dir = |dir: &str| -> Vec<PathBuf> {
         let all: Vec<PathBuf> = disk::files(data)

@@ -1,15 +1,16 @@
-//! Flips bits in every type of file in a real data directory. Each flip must be detected, reported with its file,
-//! position and partition, contained to the affected data, and never served.
+//! Flips bits in every type of file in a real data directory. Each flip must be detected, reported
+//! with its file, position and partition, contained to the affected data, and never served.
 //!
-//! A broker is killed while in use. For each flip, the test corrupts a copy of its data directory, runs `tailwater
-//! verify`, starts a broker and reads every partition. Each read must return the original bytes or an error.
+//! A broker is killed while in use. For each flip, the test corrupts a copy of its data directory,
+//! runs `tailwater verify`, starts a broker and reads every partition. Each read must return the
+//! original bytes or an error.
 //!
-//! Flips target live bytes, because corruption elsewhere need not be detected. One extra flip per file type hits a
-//! random position: it may have no effect, but any effect must be reported.
+//! Flips target live bytes, because corruption elsewhere need not be detected. One extra flip per
+//! file type hits a random position: it may have no effect, but any effect must be reported.
 //!
-//! `cargo test -p tailwater-rdkafka --test damage -- --flips 60` sets the number of flips per file type, and `--seed` selects other
-//! positions. The default run is short, to keep `cargo test` fast. The test then runs again with encryption at rest,
-//! and a quarter of the flips.
+//! `cargo test -p tailwater-rdkafka --test damage -- --flips 60` sets the number of flips per file
+//! type, and `--seed` selects other positions. The default run is short, to keep `cargo test` fast.
+//! The test then runs again with encryption at rest, and a quarter of the flips.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -113,7 +114,8 @@ struct TestRun {
 }
 
 impl TestRun {
-    /// Flips bits in files of one type, each in a fresh copy of the directory, and prints the outcome counts.
+    /// Flips bits in files of one type, each in a fresh copy of the directory, and prints the
+    /// outcome counts.
     fn inject(
         &mut self,
         data: &Path,
@@ -166,9 +168,9 @@ fn pick<'a, T>(of: &'a [T], numbers: &mut Numbers) -> &'a T {
     &of[usize::try_from(numbers.below(of.len() as u64)).expect("value fits")]
 }
 
-/// Fills a data directory with closed segments and their indexes, several checkpoints, and an active WAL that has
-/// already recycled files. Returns the indexes of the segments that were closed at the last clean shutdown; later data
-/// may also be in the WAL.
+/// Fills a data directory with closed segments and their indexes, several checkpoints, and an
+/// active WAL that has already recycled files. Returns the indexes of the segments that were closed
+/// at the last clean shutdown; later data may also be in the WAL.
 fn fill(data: &Path) -> Vec<PathBuf> {
     let broker = options(data).start();
     Admin::new(&broker.bootstrap()).create(TOPIC, PARTITIONS, &[("segment.bytes", "1048576")]);
@@ -214,8 +216,8 @@ fn served(broker: &common::Broker) -> Served {
             let request = raw::fetch(TOPIC, partition, offset, 0);
             let response = raw::call(&mut stream, &request).expect("a response");
             let error = raw::fetch_error(&response, TOPIC);
-            // The error code is followed by the high watermark, last stable offset, aborted transactions and records
-            // length.
+            // The error code is followed by the high watermark, last stable offset, aborted
+            // transactions and records length.
             let at = 4 + 4 + 4 + 2 + TOPIC.len() + 4 + 4 + 2 + 8 + 8 + 4 + 4;
             let records = response.get(at..).unwrap_or_default();
             if error != 0 || records.is_empty() {
@@ -313,8 +315,8 @@ impl Flip<'_> {
             }
         }
         tally.named += 1;
-        // Each produce had its own WAL batch, so corruption of a record batch, a WAL batch or an entry in a WAL batch
-        // affects at most one partition.
+        // Each produce had its own WAL batch, so corruption of a record batch, a WAL batch or an
+        // entry in a WAL batch affects at most one partition.
         let most = match kind {
             "root" | "checkpoint" => usize::try_from(PARTITIONS).expect("value fits"),
             "index" | "key" => 0,
@@ -329,9 +331,9 @@ impl Flip<'_> {
         Ok(())
     }
 
-    /// Returns whether the output names the corrupted file and a position that is at or before the flip and less than
-    /// `reach` bytes from it. That position is the start of the enclosing WAL batch, record batch, WAL or index entry,
-    /// or checkpoint record.
+    /// Returns whether the output names the corrupted file and a position that is at or before the
+    /// flip and less than `reach` bytes from it. That position is the start of the enclosing WAL
+    /// batch, record batch, WAL or index entry, or checkpoint record.
     fn is_reported(&self, output: &str, damaged: &Path, reach: u64) -> bool {
         let name = format!("{} is corrupt at byte ", damaged.display());
         output.match_indices(&name).any(|(at, name)| {
@@ -358,8 +360,8 @@ fn flip(file: &Path, position: u64, mask: u8) {
         .expect("flipped");
 }
 
-/// Starts a broker, reads everything and kills it. Returns the fetched data (`None` if startup failed) and the broker's
-/// output.
+/// Starts a broker, reads everything and kills it. Returns the fetched data (`None` if startup
+/// failed) and the broker's output.
 fn start(data: &Path) -> (Option<Served>, String) {
     let log: PathBuf = data.with_extension("said");
     let options = options(data).log(&log, "warn");

@@ -1,7 +1,8 @@
 //! The properties of a bucket's contents.
 //!
-//! The checks read a copy of the store in a simulation of their own. They therefore see a single moment, are
-//! unaffected by injected faults, and take neither time nor randomness from the simulation under test.
+//! The checks read a copy of the store in a simulation of their own. They therefore see a single
+//! moment, are unaffected by injected faults, and take neither time nor randomness from the
+//! simulation under test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -56,7 +57,8 @@ fn difference<'a>(names: &'a [String], others: &'a [String]) -> impl Iterator<It
     })
 }
 
-/// Returns the segments of the newest manifest, after reading all objects of those that are not in `complete`.
+/// Returns the segments of the newest manifest, after reading all objects of those that are not in
+/// `complete`.
 async fn read_segments(
     bucket: Bucket,
     tp: TopicPartition,
@@ -118,9 +120,9 @@ impl SimBucket {
         self.checked.borrow_mut().allows_missing_objects = true;
     }
 
-    /// Checks what must hold at all times, for the objects that were added or removed since the last call: the newest
-    /// manifest of a partition names only objects that exist, unless its topic is being deleted, and an encrypted bucket
-    /// has no record in plaintext.
+    /// Checks what must hold at all times, for the objects that were added or removed since the
+    /// last call: the newest manifest of a partition names only objects that exist, unless its
+    /// topic is being deleted, and an encrypted bucket has no record in plaintext.
     ///
     /// # Errors
     /// The violation.
@@ -175,15 +177,16 @@ impl SimBucket {
                         "the newest manifest names only existing objects: {error}"
                     ));
                 }
-                // Tests corrupt objects and replace keys on purpose. `check_clean` reports those errors.
+                // Tests corrupt objects and replace keys on purpose. `check_clean` reports those
+                // errors.
                 Err(_) => {}
             }
         }
         Ok(())
     }
 
-    /// Checks what must hold some time after the last fault: the bucket verifies, has no orphans, and has only topics
-    /// that exist in `image`.
+    /// Checks what must hold some time after the last fault: the bucket verifies, has no orphans,
+    /// and has only topics that exist in `image`.
     ///
     /// # Errors
     /// The violation.

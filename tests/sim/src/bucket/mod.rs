@@ -1,4 +1,5 @@
-//! The bucket of simulated brokers: its configuration, its faults and the properties of its contents.
+//! The bucket of simulated brokers: its configuration, its faults and the properties of its
+//! contents.
 
 mod checks;
 mod stats;
@@ -22,7 +23,8 @@ use crate::encryption::master_keys;
 
 /// The interval of the tiered storage tasks of whole servers.
 pub(crate) const SERVER_TASK_INTERVAL_MS: u64 = 50;
-/// The round-trip time of a healthy bucket. It is close to the disk's, so that their operations interleave.
+/// The round-trip time of a healthy bucket. It is close to the disk's, so that their operations
+/// interleave.
 const LATENCY: Range<Duration> = Duration::from_micros(100)..Duration::from_millis(1);
 
 /// A fault of the object store.
@@ -36,13 +38,14 @@ pub enum BucketFault {
     Full,
     /// The credentials are rejected.
     Denied,
-    /// Some requests fail. A failed write may have taken effect, or may do so up to this much later.
+    /// Some requests fail. A failed write may have taken effect, or may do so up to this much
+    /// later.
     Flaky(Duration),
 }
 
 impl BucketFault {
-    /// Chooses a fault for brokers with the given task interval. Writes take effect within a sweep interval, which is as
-    /// long as the prefix of a deleted topic is watched.
+    /// Chooses a fault for brokers with the given task interval. Writes take effect within a sweep
+    /// interval, which is as long as the prefix of a deleted topic is watched.
     pub(crate) fn choose(rng: &mut Rng, task_interval_ms: u64) -> Self {
         let delay = Duration::from_millis(task_interval_ms * rng.pick(&[1, 4, 16]));
         match rng.below(9) {
@@ -86,9 +89,9 @@ impl SimBucket {
         self.keys.replace(Some(keys));
     }
 
-    /// Returns a configuration with sizes so small that a few records fill several pieces, reads and manifest pages.
-    /// Segments are rolled after 6 task intervals, backups written after 20, and orphans swept after 40. Whole servers
-    /// have a task interval of 50 ms.
+    /// Returns a configuration with sizes so small that a few records fill several pieces, reads
+    /// and manifest pages. Segments are rolled after 6 task intervals, backups written after 20,
+    /// and orphans swept after 40. Whole servers have a task interval of 50 ms.
     pub fn config(&self, task_interval_ms: u64) -> RemoteConfig {
         RemoteConfig {
             keys: self.keys.borrow().clone(),

@@ -1,4 +1,5 @@
-//! Counts of what tiered storage did in a history, which show that the properties were not met vacuously.
+//! Counts of what tiered storage did in a history, which show that the properties were not met
+//! vacuously.
 
 use std::ops::AddAssign;
 
@@ -9,7 +10,8 @@ use tailwater_shards::{Counter, Counters};
 pub struct TieringStats {
     /// Segments uploaded.
     pub uploads: u64,
-    /// Record bytes fetched from the bucket. Only records whose local copy is deleted are read there.
+    /// Record bytes fetched from the bucket. Only records whose local copy is deleted are read
+    /// there.
     pub remote_fetch_bytes: u64,
     /// Logs replaced by an empty one at the end of the remote data.
     pub attaches: u64,

@@ -119,8 +119,8 @@ fn wanted(client: &Client, fetch: &Fetch, topic: &Topic) -> Vec<(Tp, i64, i32)> 
     places.map(want).collect()
 }
 
-/// Returns the bytes of memory that the fetched records keep allocated. A slice of one of this shard's buffers counts
-/// as the whole buffer.
+/// Returns the bytes of memory that the fetched records keep allocated. A slice of one of this
+/// shard's buffers counts as the whole buffer.
 fn kept_bytes(outcome: &FetchOutcome) -> usize {
     let slices = outcome.partitions.iter().flat_map(|part| &part.records);
     let mut buffers = BTreeMap::new();
@@ -226,8 +226,8 @@ fn to_fetched(
     })
 }
 
-/// Parses fetched data and matches each batch to the one that a client sent. Compares all bytes except those that the
-/// broker rewrites because of the topic's configuration.
+/// Parses fetched data and matches each batch to the one that a client sent. Compares all bytes
+/// except those that the broker rewrites because of the topic's configuration.
 pub(crate) fn parse(model: &Model, tp: Tp, records: &[Bytes]) -> Result<Vec<FetchedBatch>, String> {
     let bytes: Bytes = match records {
         [] => return Ok(Vec::new()),

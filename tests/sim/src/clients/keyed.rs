@@ -1,4 +1,5 @@
-//! Clients of the compacted topic. Each record has a unique ID in a header, so that tombstones can be distinguished.
+//! Clients of the compacted topic. Each record has a unique ID in a header, so that tombstones can
+//! be distinguished.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -80,8 +81,8 @@ pub(super) async fn read(broker: &Broker, client: &Rc<Client>, read: &ReadKeyed)
     }
 }
 
-/// Reads a partition from `from` to its end. Returns `None` if the fetched data is invalid, after reporting it to the
-/// model.
+/// Reads a partition from `from` to its end. Returns `None` if the fetched data is invalid, after
+/// reporting it to the model.
 pub(crate) async fn scan(
     broker: &Broker,
     world: &World,

@@ -1,4 +1,5 @@
-//! Simulated group members. Like real consumers, they keep their membership state across broker restarts.
+//! Simulated group members. Like real consumers, they keep their membership state across broker
+//! restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -63,8 +64,8 @@ pub(super) async fn execute(broker: &Broker, client: &Rc<Client>, step: GroupSte
         GroupAction::Heartbeat => turn.heartbeat_consumer().await,
         GroupAction::Commit => turn.commit(0).await,
         GroupAction::CommitLate if step.protocol == Protocol::Classic => turn.commit(1).await,
-        // Stale commits are not tested with KIP-848, which accepts an older member epoch for partitions that the member
-        // has owned since that epoch.
+        // Stale commits are not tested with KIP-848, which accepts an older member epoch for
+        // partitions that the member has owned since that epoch.
         GroupAction::CommitLate => {}
         GroupAction::Read => drop(read_offsets(broker, &client.world(), step.protocol).await),
         GroupAction::Leave => turn.leave().await,
@@ -282,7 +283,8 @@ impl StepRunner<'_> {
         }
     }
 
-    /// Commits the next offset for one owned partition, using the current group generation minus `late`.
+    /// Commits the next offset for one owned partition, using the current group generation minus
+    /// `late`.
     async fn commit(&self, late: i32) {
         let member = self.has();
         let epoch = member.epoch - late;

@@ -1,4 +1,5 @@
-//! The simulated clients. Each runs commands sequentially on one connection and keeps its state across broker restarts.
+//! The simulated clients. Each runs commands sequentially on one connection and keeps its state
+//! across broker restarts.
 
 mod admin;
 mod consumer;
@@ -45,7 +46,8 @@ impl ResponseOrder {
         self.asked.replace(self.asked.get() + 1)
     }
 
-    /// Waits until all requests before `turn` have been answered. Returns false if the connection has closed.
+    /// Waits until all requests before `turn` have been answered. Returns false if the connection
+    /// has closed.
     async fn turn(&self, turn: u64, is_over: impl Fn() -> bool) -> bool {
         loop {
             let woken_up = self.wakeup.notified();
@@ -88,7 +90,8 @@ pub(crate) struct Client {
     /// Per partition, the next offset to fetch and the leader epoch of the previous record.
     positions: RefCell<BTreeMap<Tp, (i64, i32)>>,
     session: RefCell<Session>,
-    /// The highest high watermark that this client has seen for each partition of the compacted topic.
+    /// The highest high watermark that this client has seen for each partition of the compacted
+    /// topic.
     keyed_end: RefCell<BTreeMap<Tp, i64>>,
     memberships: RefCell<member::Memberships>,
     transactional: RefCell<transactional::Producers>,
@@ -149,7 +152,8 @@ impl Client {
         }
     }
 
-    /// Breaks the connection. The broker keeps processing in-flight requests, but their responses are lost.
+    /// Breaks the connection. The broker keeps processing in-flight requests, but their responses
+    /// are lost.
     pub(crate) fn disconnected(&self) {
         self.connection.set(self.connection.get() + 1);
         self.hops.set(self.hops.get() + 1);
@@ -208,7 +212,8 @@ impl Client {
         )
     }
 
-    /// Looks up the topic with index `slot` in this shard's metadata image and reports the topic to the model.
+    /// Looks up the topic with index `slot` in this shard's metadata image and reports the topic to
+    /// the model.
     fn topic(&self, broker: &Broker, slot: u8) -> Option<Arc<Topic>> {
         let topic = broker.image().topic(&name(slot)).cloned()?;
         self.world().report(Event::TopicSeen(topic.clone()));
@@ -245,8 +250,8 @@ fn sends_request(broker: &Broker, command: &Command) -> bool {
     broker.image().topic(&name(slot)).is_some()
 }
 
-/// Runs a client's commands in order on one connection. After a produce, the next command starts as soon as the broker
-/// has fixed the append order, without waiting for the response.
+/// Runs a client's commands in order on one connection. After a produce, the next command starts as
+/// soon as the broker has fixed the append order, without waiting for the response.
 pub(crate) async fn serve(broker: Broker, client: Rc<Client>) {
     let connection = client.connection.get();
     loop {

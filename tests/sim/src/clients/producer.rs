@@ -1,7 +1,7 @@
-//! Simulated producers. A non-idempotent producer sends each batch once. An idempotent producer keeps up to five
-//! unacknowledged batches per partition and resends them in order, like the Java client. It bumps its producer epoch if
-//! the broker has lost earlier sequences, which happens when a power loss discards the unflushed records of a topic
-//! with `write.caching`.
+//! Simulated producers. A non-idempotent producer sends each batch once. An idempotent producer
+//! keeps up to five unacknowledged batches per partition and resends them in order, like the Java
+//! client. It bumps its producer epoch if the broker has lost earlier sequences, which happens when
+//! a power loss discards the unflushed records of a topic with `write.caching`.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -40,15 +40,16 @@ pub(super) struct Stream {
     next_sequence: i32,
     /// Unacknowledged batches, in sequence order.
     pending: VecDeque<Pending>,
-    /// The most recently acknowledged batches of this producer epoch, in order, as (batch, sequence, offset). Together
-    /// with the pending batches, these are the batches that the broker deduplicates; the test resends them on purpose.
+    /// The most recently acknowledged batches of this producer epoch, in order, as (batch,
+    /// sequence, offset). Together with the pending batches, these are the batches that the broker
+    /// deduplicates; the test resends them on purpose.
     acknowledged: VecDeque<(BatchId, i32, i64)>,
     in_flight: usize,
     /// The number of batches sent on broken connections that the broker is still processing.
     orphaned: usize,
     failed: bool,
-    /// Whether to bump the producer epoch and restart sequences. The bump waits until no pending batch can be in the
-    /// log, because a batch resent with a new sequence would be duplicated.
+    /// Whether to bump the producer epoch and restart sequences. The bump waits until no pending
+    /// batch can be in the log, because a batch resent with a new sequence would be duplicated.
     raise_epoch: bool,
 }
 
@@ -78,7 +79,8 @@ impl Stream {
         self.needs_retry()
     }
 
-    /// Marks the in-flight batches as orphaned: the broker still processes them, but their responses are lost.
+    /// Marks the in-flight batches as orphaned: the broker still processes them, but their
+    /// responses are lost.
     pub(super) fn abandon_in_flight(&mut self) {
         self.orphaned += self.in_flight;
         self.in_flight = 0;
@@ -90,7 +92,8 @@ impl Stream {
         self.orphaned = 0;
     }
 
-    /// Clears the failure flag if the partition is idle. Returns whether batches need resending and none are in flight.
+    /// Clears the failure flag if the partition is idle. Returns whether batches need resending and
+    /// none are in flight.
     fn needs_retry(&mut self) -> bool {
         if self.is_idle() {
             self.failed = false;
@@ -98,8 +101,8 @@ impl Stream {
         self.failed && self.in_flight == 0
     }
 
-    /// Bumps the producer epoch and renumbers the pending batches, if a bump was requested and no pending batch can be
-    /// in the log.
+    /// Bumps the producer epoch and renumbers the pending batches, if a bump was requested and no
+    /// pending batch can be in the log.
     fn renew(&mut self, records: impl Fn(BatchId) -> usize) {
         let any_in_flight = self.in_flight + self.orphaned > 0;
         let unsure = any_in_flight || self.pending.iter().any(|pending| pending.unsure);
@@ -123,8 +126,8 @@ struct Part {
     sequence: Option<(i64, i16, i32)>,
     /// Whether the batch counts as in flight, so that its response updates the pending batches.
     counted: bool,
-    /// For a deliberate duplicate, the offset at which the original was acknowledged. The broker must return the same
-    /// offset again.
+    /// For a deliberate duplicate, the offset at which the original was acknowledged. The broker
+    /// must return the same offset again.
     remembered_at: Option<i64>,
 }
 
@@ -348,8 +351,9 @@ fn complete_orphaned(client: &Client, parts: &[Part]) {
     }
 }
 
-/// Reports a produce result to the model as soon as the broker has it, regardless of response order. A duplicate from a
-/// closed connection is not checked, because it may arrive after it has left the deduplication window.
+/// Reports a produce result to the model as soon as the broker has it, regardless of response
+/// order. A duplicate from a closed connection is not checked, because it may arrive after it has
+/// left the deduplication window.
 fn report(client: &Client, part: &Part, result: Result<i64, i16>, orphaned: bool) {
     let batch = part.batch;
     client.world().report(Event::Answered { batch, result });
@@ -389,7 +393,8 @@ fn responded(client: &Client, part: &Part, result: Result<i64, i16>) -> Option<T
         }
         (Err(code::DUPLICATE_SEQUENCE_NUMBER), Some(at)) => {
             stream.pending.remove(at);
-            // The batch was appended at an unknown offset, so the contents of the deduplication window are unknown.
+            // The batch was appended at an unknown offset, so the contents of the deduplication
+            // window are unknown.
             stream.acknowledged.clear();
         }
         (Err(code::UNKNOWN_TOPIC_OR_PARTITION | code::UNKNOWN_TOPIC_ID), _) => {
@@ -413,8 +418,8 @@ fn responded(client: &Client, part: &Part, result: Result<i64, i16>) -> Option<T
         (Err(code::OUT_OF_ORDER_SEQUENCE_NUMBER), Some(at)) => {
             stream.pending[at].unsure = false;
             stream.failed = true;
-            // If this is the oldest pending batch, all earlier ones were acknowledged or abandoned, so the broker lacks
-            // their sequences.
+            // If this is the oldest pending batch, all earlier ones were acknowledged or abandoned,
+            // so the broker lacks their sequences.
             stream.raise_epoch |= at == 0;
         }
         (Err(_), Some(at)) => {
@@ -461,7 +466,8 @@ pub(super) async fn retry(broker: &Broker, client: &Rc<Client>, tp: Tp) {
     }
 }
 
-/// Resends each partition's deduplication window: the last five batches that the broker may have appended.
+/// Resends each partition's deduplication window: the last five batches that the broker may have
+/// appended.
 pub(super) async fn send_again(broker: &Broker, client: &Rc<Client>) {
     let connection = client.connection.get();
     let parts: Vec<Part> = {
@@ -470,9 +476,9 @@ pub(super) async fn send_again(broker: &Broker, client: &Rc<Client>) {
         let model = world.model.borrow();
         let mut parts = Vec::new();
         for (tp, stream) in streams.iter_mut() {
-            // Skip partitions that may have lost unflushed records under write caching. The broker would append a lost
-            // batch again, possibly after rejecting the next batch but before receiving the duplicate of that next
-            // batch sent here.
+            // Skip partitions that may have lost unflushed records under write caching. The broker
+            // would append a lost batch again, possibly after rejecting the next batch but before
+            // receiving the duplicate of that next batch sent here.
             if stream.raise_epoch || model.may_have_lost_data(*tp) {
                 continue;
             }
@@ -501,8 +507,8 @@ pub(super) async fn send_again(broker: &Broker, client: &Rc<Client>) {
     }
 }
 
-/// Sends a batch that skips a sequence number. Does so only when nothing is in flight, because the outcome would
-/// otherwise depend on timing.
+/// Sends a batch that skips a sequence number. Does so only when nothing is in flight, because the
+/// outcome would otherwise depend on timing.
 pub(super) async fn leave_gap(broker: &Broker, client: &Rc<Client>, topic: u8, partition: u8) {
     let Some(topic) = client.topic(broker, topic) else {
         return;
@@ -510,7 +516,8 @@ pub(super) async fn leave_gap(broker: &Broker, client: &Rc<Client>, topic: u8, p
     let tp = tp_of(&topic, partition);
     let sequence = {
         let streams = client.streams.borrow();
-        // If write-cached data was lost, the broker may not know the producer and would accept any sequence.
+        // If write-cached data was lost, the broker may not know the producer and would accept any
+        // sequence.
         let lossy = client.world().model.borrow().may_have_lost_data(tp);
         let ready = |s: &&Stream| {
             s.is_idle() && s.orphaned == 0 && !s.raise_epoch && !s.acknowledged.is_empty() && !lossy

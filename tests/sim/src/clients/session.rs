@@ -24,15 +24,17 @@ pub(super) struct Session {
     gone: Vec<Tp>,
 }
 
-/// A session fetch request and all partitions that it covers, including those that it does not list.
+/// A session fetch request and all partitions that it covers, including those that it does not
+/// list.
 pub(super) struct SessionRequest {
     pub(super) request: FetchRequest,
     pub(super) wants: Vec<(Tp, i64, i32)>,
 }
 
 impl Session {
-    /// Turns `request` into an incremental fetch, or into a full fetch that creates a session. The result covers all
-    /// partitions in the session. If `forgets` is set, one partition not in `wants` is removed from the session.
+    /// Turns `request` into an incremental fetch, or into a full fetch that creates a session. The
+    /// result covers all partitions in the session. If `forgets` is set, one partition not in
+    /// `wants` is removed from the session.
     pub(super) fn ask(
         &mut self,
         mut request: FetchRequest,
@@ -88,7 +90,8 @@ impl Session {
         }
     }
 
-    /// Updates the session from a response. Returns the error code if the broker lost the session without restarting.
+    /// Updates the session from a response. Returns the error code if the broker lost the session
+    /// without restarting.
     pub(super) fn responded(&mut self, outcome: &FetchOutcome, generation: u64) -> Result<(), i16> {
         if let Some(error) = &outcome.error {
             let lost = std::mem::take(self);

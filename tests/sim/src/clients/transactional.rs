@@ -1,5 +1,5 @@
-//! Simulated transactional producers. Like real clients, they keep their state across broker restarts and continue an
-//! open transaction unless a response was lost.
+//! Simulated transactional producers. Like real clients, they keep their state across broker
+//! restarts and continue an open transaction unless a response was lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -21,8 +21,8 @@ use crate::transactions::{TIMEOUT_MS, TOPIC, Transact, TxnAction, group_of, id_o
 
 const PRODUCE_TIMEOUT: Duration = Duration::from_millis(500);
 const BACKOFF: Duration = Duration::from_millis(2);
-/// The time limit for retrying EndTxn. The coordinator stays unavailable forever if a partition of the previous
-/// transaction is offline due to corruption.
+/// The time limit for retrying EndTxn. The coordinator stays unavailable forever if a partition of
+/// the previous transaction is offline due to corruption.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A producer's state for one transactional ID.
@@ -96,7 +96,8 @@ impl StepRunner<'_> {
         self.id == 0
     }
 
-    /// Runs `change` on the producer's state. Returns `None` if this client has not initialized the transactional ID.
+    /// Runs `change` on the producer's state. Returns `None` if this client has not initialized the
+    /// transactional ID.
     fn with<T>(&self, change: impl FnOnce(&mut Producer) -> T) -> Option<T> {
         let mut producers = self.client.transactional.borrow_mut();
         producers.get_mut(&self.id).map(change)
@@ -342,8 +343,8 @@ impl StepRunner<'_> {
         }
     }
 
-    /// Sends EndTxn, retrying on retriable errors. Returns the producer ID and epoch, or `None` if the producer cannot
-    /// continue.
+    /// Sends EndTxn, retrying on retriable errors. Returns the producer ID and epoch, or `None` if
+    /// the producer cannot continue.
     async fn end_with_retries(&self, ending: EndRequest) -> Option<(i64, i16)> {
         let until = now() + WAIT_MAX;
         while now() < until {
@@ -363,7 +364,8 @@ impl StepRunner<'_> {
 
     fn ended(&self, given: (i64, i16)) {
         let is_lost = self.with(|producer| {
-            // Without a producer epoch bump, the producer can only continue if it knows each partition's next sequence.
+            // Without a producer epoch bump, the producer can only continue if it knows each
+            // partition's next sequence.
             let is_lost = !self.uses_txn_v2() && (producer.must_abort || producer.unanswered > 0);
             if self.uses_txn_v2() {
                 producer.given = given;

@@ -233,7 +233,8 @@ impl SimCluster {
         result.unwrap_or_else(|error| self.fail(&format!("cannot {what}: {error:?}")))
     }
 
-    /// Creates a topic, and waits until each partition has a leader. `assignment` lists the replicas of each partition.
+    /// Creates a topic, and waits until each partition has a leader. `assignment` lists the
+    /// replicas of each partition.
     pub fn create_topic(&mut self, topic: &str, assignment: &[&[i32]], configs: &[(&str, &str)]) {
         let request = create_request(topic, assignment, configs);
         self.retry(

@@ -91,8 +91,8 @@ impl Batch {
     }
 }
 
-/// Adds records with the given keys and values to `builder`, which has the producer fields, and encodes the batch. Must
-/// be called in a client task.
+/// Adds records with the given keys and values to `builder`, which has the producer fields, and
+/// encodes the batch. Must be called in a client task.
 pub fn build_batch<K: AsRef<[u8]>, V: AsRef<[u8]>>(
     mut builder: BatchBuilder,
     records: impl IntoIterator<Item = (K, V)>,

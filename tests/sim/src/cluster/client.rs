@@ -1,4 +1,5 @@
-//! A minimal Kafka client for tests: any request, at any version, to any node. It never retries by itself.
+//! A minimal Kafka client for tests: any request, at any version, to any node. It never retries by
+//! itself.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -25,7 +26,8 @@ pub(super) type Addresses = Rc<RefCell<BTreeMap<i32, SocketAddr>>>;
 /// The reason why a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestError {
-    /// The connection failed or the response did not arrive in time. The request may have taken effect.
+    /// The connection failed or the response did not arrive in time. The request may have taken
+    /// effect.
     Network(std::io::ErrorKind),
     /// The response has an error code.
     Code(ResponseError),
@@ -70,7 +72,8 @@ pub fn text<T: From<StrBytes>>(text: &str) -> T {
     StrBytes::from_string(text.to_owned()).into()
 }
 
-/// A client with one connection to each node that it has used. Its methods must be called in a client task.
+/// A client with one connection to each node that it has used. Its methods must be called in a
+/// client task.
 pub struct KafkaClient {
     /// The time after which a request fails and its connection is closed. The default is 5 s.
     pub timeout: Duration,
@@ -140,7 +143,8 @@ impl KafkaClient {
 
     async fn exchange(&mut self, node: i32, frame: Bytes) -> std::io::Result<Bytes> {
         let address = self.addresses.borrow()[&node];
-        // The connection is put back only after a whole response, so a failed or cancelled call closes it.
+        // The connection is put back only after a whole response, so a failed or cancelled call
+        // closes it.
         let open = self.connections.remove(&node);
         let exchange = async {
             let stream = match open {

@@ -123,7 +123,8 @@ impl SimCluster {
         self.sim.network().split(self.party(from), self.party(to));
     }
 
-    /// Holds back the traffic of the connections that one node opens to another, but not of the opposite ones.
+    /// Holds back the traffic of the connections that one node opens to another, but not of the
+    /// opposite ones.
     pub fn block_connections(&mut self, from: i32, to: i32) {
         self.note(format!("block the connections of {from} to {to}"));
         let server = self.machine(to).id();
@@ -170,7 +171,8 @@ impl SimCluster {
         }
     }
 
-    /// Returns a node's machine as a party of the simulated [network](tailwater_shards::sim::Network).
+    /// Returns a node's machine as a party of the simulated
+    /// [network](tailwater_shards::sim::Network).
     pub fn party(&self, node: i32) -> Party {
         self.machine(node).party()
     }

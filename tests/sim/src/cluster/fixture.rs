@@ -28,7 +28,8 @@ pub const WAIT_MAX: Duration = Duration::from_secs(60);
 pub struct ClusterSpec {
     /// The number of shards of each node. Node IDs are counted from 1.
     pub shards: Vec<u16>,
-    /// The number of voters, which are the first nodes. With none, each node is a standalone broker.
+    /// The number of voters, which are the first nodes. With none, each node is a standalone
+    /// broker.
     pub voters: usize,
     /// The racks, which are assigned to the nodes in turn. May be empty.
     pub racks: Vec<&'static str>,
@@ -37,8 +38,9 @@ pub struct ClusterSpec {
 }
 
 impl ClusterSpec {
-    /// Describes `nodes` nodes with one shard each, of which up to three vote. `min.insync.replicas` is 2, the internal
-    /// topics have two partitions, and topics are not created automatically.
+    /// Describes `nodes` nodes with one shard each, of which up to three vote.
+    /// `min.insync.replicas` is 2, the internal topics have two partitions, and topics are not
+    /// created automatically.
     pub fn new(nodes: usize) -> Self {
         let spec = Self {
             shards: vec![1; nodes],
@@ -53,7 +55,8 @@ impl ClusterSpec {
             .with("group.initial.rebalance.delay.ms", "0")
     }
 
-    /// Describes one standalone broker with one shard. It has no [replicas](SimCluster::replicas) or partition states.
+    /// Describes one standalone broker with one shard. It has no [replicas](SimCluster::replicas)
+    /// or partition states.
     pub fn standalone() -> Self {
         let spec = Self {
             voters: 0,
@@ -72,13 +75,15 @@ impl ClusterSpec {
 
 /// Whole servers on simulated machines. See the [module documentation](super) for an example.
 ///
-/// Time passes only in `run_for`, `run` and the `wait` methods, which check the replication invariants every
-/// [`check_interval`](Self::check_interval). A failure panics with the seed, the events and every node's partitions.
+/// Time passes only in `run_for`, `run` and the `wait` methods, which check the replication
+/// invariants every [`check_interval`](Self::check_interval). A failure panics with the seed, the
+/// events and every node's partitions.
 pub struct SimCluster {
-    /// The simulation, for controls that the fixture does not wrap. Running it directly skips the checks.
+    /// The simulation, for controls that the fixture does not wrap. Running it directly skips the
+    /// checks.
     pub sim: Simulation,
-    /// The virtual time between two checks of the invariants and of a wait's condition. The default is 2 ms; long or
-    /// large tests should raise it.
+    /// The virtual time between two checks of the invariants and of a wait's condition. The default
+    /// is 2 ms; long or large tests should raise it.
     pub check_interval: Duration,
     pub(super) nodes: Vec<Node>,
     pub(super) monitor: Monitor,
@@ -183,8 +188,8 @@ impl SimCluster {
         &self.node(node).machine
     }
 
-    /// Returns the configuration of a node's next startup. The fixture keeps its number for the node even if
-    /// `node_id` is changed, for example to a duplicate.
+    /// Returns the configuration of a node's next startup. The fixture keeps its number for the
+    /// node even if `node_id` is changed, for example to a duplicate.
     pub fn config_mut(&mut self, node: i32) -> &mut ServerConfig {
         &mut self.node_mut(node).config
     }
@@ -239,12 +244,14 @@ impl SimCluster {
         self.node(node).failure(&self.sim)
     }
 
-    /// Sets whether a node may exit by itself, for example with a startup error. By default that fails the test.
+    /// Sets whether a node may exit by itself, for example with a startup error. By default that
+    /// fails the test.
     pub fn allow_exit(&mut self, node: i32, is_allowed: bool) {
         self.node_mut(node).may_exit = is_allowed;
     }
 
-    /// Calls `visit` for the broker of each of a node's shards, in that shard's context. It may `spawn` tasks there.
+    /// Calls `visit` for the broker of each of a node's shards, in that shard's context. It may
+    /// `spawn` tasks there.
     pub fn for_each_broker(&self, node: i32, visit: impl FnMut(&Broker)) {
         self.node(node).for_each_broker(&self.sim, visit);
     }
@@ -344,7 +351,8 @@ impl SimCluster {
         )
     }
 
-    /// Waits until the bucket, if there is one, passes [`SimBucket::check_clean`]. A node must be running.
+    /// Waits until the bucket, if there is one, passes [`SimBucket::check_clean`]. A node must be
+    /// running.
     pub fn wait_for_clean_bucket(&mut self) {
         let Some(bucket) = self.bucket.clone() else {
             return;

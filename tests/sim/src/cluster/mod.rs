@@ -1,4 +1,5 @@
-//! Simulation of a replicated cluster: whole servers, with the real controller, on simulated machines.
+//! Simulation of a replicated cluster: whole servers, with the real controller, on simulated
+//! machines.
 //!
 //! [`SimCluster`] is the fixture for tests of one scenario:
 //!

@@ -27,7 +27,8 @@ pub(super) struct Monitor {
     partitions: BTreeMap<TopicPartition, Observed>,
     /// The topics that may lose committed records.
     pub(super) lossy_topics: BTreeSet<String>,
-    /// Whether any machine has lost power, after which `write.caching` topics may have lost records.
+    /// Whether any machine has lost power, after which `write.caching` topics may have lost
+    /// records.
     pub(super) has_lost_power: bool,
     /// The number of times that a partition was led by another process than before.
     pub(super) leader_changes: u64,
@@ -102,9 +103,9 @@ impl Monitor {
 
     /// Checks that a member of the ISR or ELR has stored every committed record.
     ///
-    /// The newest observed state may be stale, but it is never older than the state under which a leader advanced an
-    /// observed high watermark. A node with a destroyed disk needs no exception: it must have left both sets before it
-    /// opens a replica.
+    /// The newest observed state may be stale, but it is never older than the state under which a
+    /// leader advanced an observed high watermark. A node with a destroyed disk needs no exception:
+    /// it must have left both sets before it opens a replica.
     fn check_holds_committed(&self, replica: &ReplicaView) -> Result<(), String> {
         let Observed {
             newest, committed, ..

@@ -59,7 +59,8 @@ impl SimCluster {
             .collect()
     }
 
-    /// Stops all nodes and gives them the disks of [`Self::snapshot_all`]. The invariants forget what happened since.
+    /// Stops all nodes and gives them the disks of [`Self::snapshot_all`]. The invariants forget
+    /// what happened since.
     pub fn restore_all(&mut self, disks: &[DiskBackup]) {
         self.power_off_all();
         self.note("restore all disks");
@@ -90,7 +91,8 @@ impl SimCluster {
         }
     }
 
-    /// Delays the traffic between a node and all others, in each direction. `None` removes the delay.
+    /// Delays the traffic between a node and all others, in each direction. `None` removes the
+    /// delay.
     pub fn delay_links(&mut self, node: i32, delay: Option<std::ops::Range<Duration>>) {
         for other in self.node_ids().filter(|other| *other != node) {
             for (from, to) in [(node, other), (other, node)] {

@@ -162,7 +162,8 @@ impl SimCluster {
         self.newest_image()?.topic(topic)?.state(partition).cloned()
     }
 
-    /// Returns a partition's leader in the newest metadata, if that node is running and has taken the role.
+    /// Returns a partition's leader in the newest metadata, if that node is running and has taken
+    /// the role.
     pub fn leader(&self, topic: &str, partition: i32) -> Option<i32> {
         let state = self
             .partition_state(topic, partition)
@@ -172,7 +173,8 @@ impl SimCluster {
             .then_some(state.leader)
     }
 
-    /// Waits until a partition has a [leader](Self::leader) that is not in `except`, and returns it.
+    /// Waits until a partition has a [leader](Self::leader) that is not in `except`, and returns
+    /// it.
     pub fn wait_for_leader(&mut self, topic: &str, partition: i32, except: &[i32]) -> i32 {
         let leader = |cluster: &Self| {
             cluster
@@ -200,8 +202,8 @@ impl SimCluster {
         )
     }
 
-    /// Returns whether all running nodes are ready, and every partition has a leader, a full ISR of running nodes and
-    /// no reassignment.
+    /// Returns whether all running nodes are ready, and every partition has a leader, a full ISR of
+    /// running nodes and no reassignment.
     pub fn is_in_sync(&self) -> bool {
         let Some(image) = self.newest_image().filter(|_| self.are_all_ready()) else {
             return false;
@@ -228,12 +230,14 @@ impl SimCluster {
         self.wait_until("full ISRs", WAIT_MAX, Self::is_in_sync)
     }
 
-    /// Stops checking that a topic's ISR and ELR hold all committed records, for tests that lose records on purpose.
+    /// Stops checking that a topic's ISR and ELR hold all committed records, for tests that lose
+    /// records on purpose.
     pub fn allow_data_loss(&mut self, topic: &str) {
         self.monitor.lossy_topics.insert(topic.to_owned());
     }
 
-    /// Reads a replica's batches from its local log start offset to its high watermark, without using the network.
+    /// Reads a replica's batches from its local log start offset to its high watermark, without
+    /// using the network.
     ///
     /// # Errors
     /// The node has no such replica, or a read failed.
@@ -271,7 +275,8 @@ impl SimCluster {
 
     /// Returns the node and the log of each replica of a partition that was in sync in `state`.
     ///
-    /// Reading runs the simulation, so the balancer can move the partition meanwhile. Its new replicas are then read.
+    /// Reading runs the simulation, so the balancer can move the partition meanwhile. Its new
+    /// replicas are then read.
     fn read_replicas(
         &mut self,
         topic: &str,
@@ -301,8 +306,8 @@ impl SimCluster {
         self.fail(&format!("{topic}-{partition} keeps moving"))
     }
 
-    /// Waits until the cluster is in sync and has committed everything, and then checks that the replicas of each
-    /// partition are equal batch by batch. Clients must have stopped writing.
+    /// Waits until the cluster is in sync and has committed everything, and then checks that the
+    /// replicas of each partition are equal batch by batch. Clients must have stopped writing.
     pub fn check_replicas_agree(&mut self) {
         self.wait_until_all_committed();
         let image = self.newest_image().expect("a node is running");
@@ -325,8 +330,8 @@ impl SimCluster {
     }
 }
 
-/// Compares two logs in the offset range that both have. Each replica compacts at its own pace, so compacted logs are
-/// compared only in the batches and records that both have.
+/// Compares two logs in the offset range that both have. Each replica compacts at its own pace, so
+/// compacted logs are compared only in the batches and records that both have.
 fn first_difference(a: &[Batch], b: &[Batch], is_compacted: bool) -> Option<String> {
     let one_way = |a: &[Batch], b: &[Batch]| {
         let common = b.first()?.header.base_offset..b.last()?.header.next_offset();

@@ -1,5 +1,5 @@
-//! Single requests for records, offsets and transactions. Each method sends one request to one node, and converts its
-//! error code to a [`RequestError`].
+//! Single requests for records, offsets and transactions. Each method sends one request to one
+//! node, and converts its error code to a [`RequestError`].
 #![allow(clippy::missing_errors_doc, reason = "see the module documentation")]
 
 use bytes::Bytes;
@@ -82,7 +82,8 @@ impl FetchFrom {
 pub struct Fetched {
     /// All batches, including markers and aborted ones.
     pub batches: Vec<Batch>,
-    /// The records that a consumer would return: those from the fetch offset that are not listed as aborted.
+    /// The records that a consumer would return: those from the fetch offset that are not listed as
+    /// aborted.
     pub records: Vec<Record>,
     /// The offset for the next fetch.
     pub next_offset: i64,
@@ -90,11 +91,13 @@ pub struct Fetched {
     pub high_watermark: i64,
     /// The last stable offset.
     pub last_stable_offset: i64,
-    /// If the log diverges from what the consumer has read, the end offset of their last common epoch.
+    /// If the log diverges from what the consumer has read, the end offset of their last common
+    /// epoch.
     pub diverges_at: Option<i64>,
 }
 
-/// Filters out aborted records as Kafka's consumer does. `aborted` has producer IDs and first offsets.
+/// Filters out aborted records as Kafka's consumer does. `aborted` has producer IDs and first
+/// offsets.
 fn visible_records(batches: &[Batch], from: i64, mut aborted: Vec<(i64, i64)>) -> Vec<Record> {
     let mut records = Vec::new();
     let mut aborting = std::collections::BTreeSet::new();
@@ -118,7 +121,8 @@ fn isolation_level(isolation: Isolation) -> i8 {
 }
 
 impl KafkaClient {
-    /// Produces one batch, and returns its base offset. The broker's timeout is half of the client's.
+    /// Produces one batch, and returns its base offset. The broker's timeout is half of the
+    /// client's.
     pub async fn produce(
         &mut self,
         node: i32,
@@ -201,8 +205,8 @@ impl KafkaClient {
         })
     }
 
-    /// Returns the offset for `timestamp`: -1 for the latest offset, -2 for the earliest, -4 for the earliest local
-    /// one and -5 for the latest tiered one.
+    /// Returns the offset for `timestamp`: -1 for the latest offset, -2 for the earliest, -4 for
+    /// the earliest local one and -5 for the latest tiered one.
     pub async fn list_offset(
         &mut self,
         leader: Leader,
@@ -227,7 +231,8 @@ impl KafkaClient {
         RequestError::check(response.error_code).map(|()| response.offset)
     }
 
-    /// Commits an offset. `member` is a member ID and its generation or epoch; `("", -1)` is no member.
+    /// Commits an offset. `member` is a member ID and its generation or epoch; `("", -1)` is no
+    /// member.
     pub async fn commit_offset(
         &mut self,
         node: i32,
@@ -250,7 +255,8 @@ impl KafkaClient {
         RequestError::check(self.call(node, 9, &request).await?.topics[0].partitions[0].error_code)
     }
 
-    /// Returns a committed offset, or -1 if there is none. Fails while a transaction has an offset pending.
+    /// Returns a committed offset, or -1 if there is none. Fails while a transaction has an offset
+    /// pending.
     pub async fn fetch_offset(
         &mut self,
         node: i32,
@@ -270,7 +276,8 @@ impl KafkaClient {
         RequestError::check(response.error_code).map(|()| response.committed_offset)
     }
 
-    /// Starts a producer session, with a transaction timeout of 10 s. This aborts the ID's open transaction.
+    /// Starts a producer session, with a transaction timeout of 10 s. This aborts the ID's open
+    /// transaction.
     pub async fn init_producer(
         &mut self,
         node: i32,
@@ -352,8 +359,8 @@ impl KafkaClient {
         RequestError::check(response.topics[0].partitions[0].error_code)
     }
 
-    /// Commits or aborts the transaction. Returns the session for the next one: with `transaction.version` 2 it has a
-    /// new epoch, and its sequence numbers start at 0.
+    /// Commits or aborts the transaction. Returns the session for the next one: with
+    /// `transaction.version` 2 it has a new epoch, and its sequence numbers start at 0.
     pub async fn end_txn(
         &mut self,
         node: i32,

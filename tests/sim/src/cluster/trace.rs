@@ -36,7 +36,8 @@ pub(super) fn seconds(time: Duration) -> String {
     format!("{:10.6}", time.as_secs_f64())
 }
 
-/// Sends this thread's log messages to standard error until the guard is dropped, if [`LOG_VARIABLE`] is set.
+/// Sends this thread's log messages to standard error until the guard is dropped, if
+/// [`LOG_VARIABLE`] is set.
 pub(crate) fn enable_from_environment(start: Instant) -> Option<DefaultGuard> {
     let filter = std::env::var(LOG_VARIABLE).ok()?;
     let filter: Targets = filter

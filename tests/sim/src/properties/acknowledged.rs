@@ -1,6 +1,7 @@
-//! Property: acknowledged batches stay at their offsets. All of them survive a kill; those acknowledged with acks=all
-//! on a topic without `write.caching` also survive a power loss. A partition reported as corrupt may fail reads but
-//! never loses records silently. While the broker runs, an offset is never reassigned to another batch.
+//! Property: acknowledged batches stay at their offsets. All of them survive a kill; those
+//! acknowledged with acks=all on a topic without `write.caching` also survive a power loss. A
+//! partition reported as corrupt may fail reads but never loses records silently. While the broker
+//! runs, an offset is never reassigned to another batch.
 
 use super::Property;
 use crate::event::{BatchId, Event, Tp};
@@ -56,8 +57,8 @@ impl Property for Acknowledged {
             return Ok(());
         }
         if let Some(code) = read.error {
-            // When recovery reports an unknown amount of lost data, a deleted topic can reappear although its files no
-            // longer exist.
+            // When recovery reports an unknown amount of lost data, a deleted topic can reappear
+            // although its files no longer exist.
             let excused = model.failing || partition.maybe_offline || model.unknown_losses;
             return if excused {
                 Ok(())

@@ -1,6 +1,6 @@
-//! Property: a compacted topic keeps the latest durable record of each key across all crashes, and the mapping between
-//! records and offsets never changes. A tombstone stays for at least `delete.retention.ms`, and the records that it
-//! deleted do not reappear after it is removed.
+//! Property: a compacted topic keeps the latest durable record of each key across all crashes, and
+//! the mapping between records and offsets never changes. A tombstone stays for at least
+//! `delete.retention.ms`, and the records that it deleted do not reappear after it is removed.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,8 @@ struct Partition {
 }
 
 impl Partition {
-    /// Returns the minimum end offset that the log must have, given the crashes since the last full read.
+    /// Returns the minimum end offset that the log must have, given the crashes since the last full
+    /// read.
     fn promised(&self) -> i64 {
         match self.since {
             CrashSinceRead::PowerCut => self.power_end,
@@ -114,16 +115,17 @@ impl Compacted {
         self.newest_are_there(model, read)
     }
 
-    /// Forgets the non-durable records at the end of a partition that is unreadable after startup because of a read
-    /// error or corruption. A crash may have discarded those records, so their offsets may be reused. Durable records
-    /// are still checked.
+    /// Forgets the non-durable records at the end of a partition that is unreadable after startup
+    /// because of a read error or corruption. A crash may have discarded those records, so their
+    /// offsets may be reused. Durable records are still checked.
     fn forget_non_durable_tail(&mut self, tp: Tp) {
         let partition = self.partitions.entry(tp).or_default();
         let promised = partition.promised();
         partition.placed.split_off(&promised);
     }
 
-    /// Checks the first full read after a startup, and removes from the model the records that did not survive.
+    /// Checks the first full read after a startup, and removes from the model the records that did
+    /// not survive.
     fn read_after_start(&mut self, read: &KeyedRead) -> Result<(), String> {
         let tp = read.tp;
         let high = read.high_watermark;
@@ -146,7 +148,8 @@ impl Compacted {
         Ok(())
     }
 
-    /// Returns an upper bound on the record's age in ms, over all wall-clock times since it was sent.
+    /// Returns an upper bound on the record's age in ms, over all wall-clock times since it was
+    /// sent.
     fn age_ms_max(&self, sent: &Sent, read: &KeyedRead) -> i64 {
         let times = &self.clocks[sent.clocks.saturating_sub(1)..];
         let earliest = times.iter().min().copied().unwrap_or(read.wall_ms);
@@ -154,8 +157,8 @@ impl Compacted {
         latest - earliest
     }
 
-    /// Returns whether the record may have been deleted by a later, unacknowledged tombstone for the same key that has
-    /// since expired.
+    /// Returns whether the record may have been deleted by a later, unacknowledged tombstone for
+    /// the same key that has since expired.
     fn may_be_superseded(&self, read: &KeyedRead, id: u64, stays_ms: i64) -> bool {
         let key = &self.sent[&id].record.key;
         let mut later = self.sent.range(id + 1..).map(|(_, later)| later);

@@ -1,10 +1,11 @@
-//! Property: corruption is reported and contained. A startup that fails or finds corruption names the corrupted file.
-//! One flipped bit takes at most one partition offline, and none if it is in a snapshot. Other properties check that
-//! corrupt data is never served and that nothing else is lost.
+//! Property: corruption is reported and contained. A startup that fails or finds corruption names
+//! the corrupted file. One flipped bit takes at most one partition offline, and none if it is in a
+//! snapshot. Other properties check that corrupt data is never served and that nothing else is
+//! lost.
 //!
-//! When recovery reports an unknown amount of lost data, a deleted topic can reappear without its files. The missing
-//! files are only discovered when a partition of that topic is read. Later startups may then report missing files in
-//! that partition's directory.
+//! When recovery reports an unknown amount of lost data, a deleted topic can reappear without its
+//! files. The missing files are only discovered when a partition of that topic is read. Later
+//! startups may then report missing files in that partition's directory.
 
 use std::collections::BTreeSet;
 
@@ -123,8 +124,8 @@ mod tests {
         }))
     }
 
-    /// Simulates corruption of the WAL batch that recorded a topic's deletion, so that the topic reappears. The second
-    /// startup after the corruption reports the topic's missing files.
+    /// Simulates corruption of the WAL batch that recorded a topic's deletion, so that the topic
+    /// reappears. The second startup after the corruption reports the topic's missing files.
     #[test]
     fn allows_missing_files_only_for_resurrected_topic() {
         let sim = Simulation::new(1);

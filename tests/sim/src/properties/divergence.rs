@@ -1,6 +1,7 @@
-//! Property: records that a consumer has fetched never disappear unnoticed. On a topic with `write.caching`, a power
-//! loss may discard such records. A fetch that includes the consumer's last fetched epoch must then report a diverging
-//! epoch, unless the consumer's copy and the broker's log still agree at the fetch offset.
+//! Property: records that a consumer has fetched never disappear unnoticed. On a topic with
+//! `write.caching`, a power loss may discard such records. A fetch that includes the consumer's
+//! last fetched epoch must then report a diverging epoch, unless the consumer's copy and the
+//! broker's log still agree at the fetch offset.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ type Log = BTreeMap<i64, (BatchId, i64, i32)>;
 #[derive(Default)]
 pub(crate) struct Divergence {
     logs: BTreeMap<(u8, Tp), Log>,
-    /// Each partition's batches in the last full read after a startup, which are those that survived the crash.
+    /// Each partition's batches in the last full read after a startup, which are those that
+    /// survived the crash.
     left: BTreeMap<Tp, BTreeMap<i64, BatchId>>,
     ends: BTreeMap<Tp, (i64, i64)>,
 }
@@ -29,7 +31,8 @@ impl Divergence {
         if fetched.error.is_some() || fetched.last_epoch < 0 {
             return Ok(());
         }
-        // The broker reported no divergence, so the consumer's last batch must match the broker's log as of startup.
+        // The broker reported no divergence, so the consumer's last batch must match the broker's
+        // log as of startup.
         if let Some(left) = self.left.get(&fetched.tp)
             && let Some((start, end)) = self.ends.get(&fetched.tp)
         {
@@ -50,7 +53,8 @@ impl Divergence {
             }
         }
         for found in &fetched.batches {
-            // Stored batches that overlap the newly fetched one have since been truncated from the log, so drop them.
+            // Stored batches that overlap the newly fetched one have since been truncated from the
+            // log, so drop them.
             log.retain(|base, (_, upto, _)| *upto <= found.base || *base >= found.end);
             log.insert(found.base, (found.batch, found.end, found.epoch));
         }

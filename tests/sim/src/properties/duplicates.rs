@@ -1,5 +1,5 @@
-//! Property: a producer's last five batches are deduplicated across all restarts. Resending an acknowledged batch
-//! returns its original offset and never a sequence error.
+//! Property: a producer's last five batches are deduplicated across all restarts. Resending an
+//! acknowledged batch returns its original offset and never a sequence error.
 
 use tailwater_metadata::error_code as code;
 
@@ -28,8 +28,8 @@ impl Property for Duplicates {
             return Ok(());
         };
         let tp = model.batches[*batch].tp;
-        // Skip batches that may have been lost, either in a power loss with write caching or when recovery reported an
-        // unknown amount of lost data.
+        // Skip batches that may have been lost, either in a power loss with write caching or when
+        // recovery reported an unknown amount of lost data.
         let expires = model.wall_ms_max - model.wall_ms_min >= EXPIRATION_MS;
         if model.may_have_lost_data(tp) || !model.lives(tp) || expires {
             return Ok(());

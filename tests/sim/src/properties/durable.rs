@@ -1,6 +1,6 @@
-//! Property: records acknowledged with acks=all, or exposed by the high watermark, are durable at the moment of the
-//! response. The check inspects the simulated disk and bucket directly. It cannot search an encrypted disk, where only
-//! the reads after a power loss check durability.
+//! Property: records acknowledged with acks=all, or exposed by the high watermark, are durable at
+//! the moment of the response. The check inspects the simulated disk and bucket directly. It cannot
+//! search an encrypted disk, where only the reads after a power loss check durability.
 
 use memchr::memmem;
 use tailwater_shards::BLOCK_BYTES;
@@ -28,7 +28,8 @@ impl Durable {
 fn is_durable(model: &Model, batch: &[u8]) -> bool {
     // The broker assigns the offset and leader epoch; the bytes from the checksum on are unchanged.
     let sent = batch.get(17..).unwrap_or_default();
-    // Ignore trailing zeros: a record without headers ends in a zero, and the disk search skips all-zero blocks.
+    // Ignore trailing zeros: a record without headers ends in a zero, and the disk search skips
+    // all-zero blocks.
     let upto = sent
         .iter()
         .rposition(|byte| *byte != 0)
@@ -48,8 +49,9 @@ fn is_on_disk(model: &Model, bytes: &[u8]) -> bool {
     model.disk.any_run(|run| finder.find(run).is_some())
 }
 
-/// Returns whether a durable range ends with the start of `sent`, and the rest, at most one block, is durable elsewhere.
-/// That is the state of a batch that bypassed the WAL while the last block of its segment is written again.
+/// Returns whether a durable range ends with the start of `sent`, and the rest, at most one block,
+/// is durable elsewhere. That is the state of a batch that bypassed the WAL while the last block of
+/// its segment is written again.
 fn is_on_disk_in_two_parts(model: &Model, sent: &[u8]) -> bool {
     let splits = sent.len().saturating_sub(BLOCK_BYTES).max(1)..sent.len();
     let mut found = Vec::new();

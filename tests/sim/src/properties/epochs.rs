@@ -1,5 +1,5 @@
-//! Property: leader epochs never decrease along the log and increase with each restart, and the reported epoch end
-//! offsets match the log.
+//! Property: leader epochs never decrease along the log and increase with each restart, and the
+//! reported epoch end offsets match the log.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,8 @@ use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct Epochs {
-    /// Per partition, the last observed leader epoch and the generation (startup counter) of the broker process that
-    /// reported it.
+    /// Per partition, the last observed leader epoch and the generation (startup counter) of the
+    /// broker process that reported it.
     current: BTreeMap<Tp, (i32, u64)>,
 }
 

@@ -1,5 +1,5 @@
-//! Property: a long-polling fetch completes soon after a matching record is acknowledged with acks=all, and never long
-//! after its maximum wait time.
+//! Property: a long-polling fetch completes soon after a matching record is acknowledged with
+//! acks=all, and never long after its maximum wait time.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,8 @@ use super::Property;
 use crate::event::{Event, Tp};
 use crate::model::Model;
 
-/// The allowed response delay without disk faults. Includes waiting for slow readers that hold response memory.
+/// The allowed response delay without disk faults. Includes waiting for slow readers that hold
+/// response memory.
 const SLACK_NS: u64 = 100_000_000;
 
 struct Parked {
@@ -85,8 +86,8 @@ impl Property for FetchWakeup {
                     ));
                 }
             }
-            // Extend the waiting fetches' deadlines by the scan's duration: after a restart, a full partition scan
-            // takes hundreds of WAL reads and may hold all response memory.
+            // Extend the waiting fetches' deadlines by the scan's duration: after a restart, a full
+            // partition scan takes hundreds of WAL reads and may hold all response memory.
             Event::PartitionScanned { took_ns } => {
                 for parked in self.parked.values_mut() {
                     parked.due_ns += took_ns;

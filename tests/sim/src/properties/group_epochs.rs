@@ -1,6 +1,6 @@
-//! Property: group generations and epochs never decrease. A response never has a lower epoch than any member had
-//! received before the request. An existing KIP-848 member may lag behind other members, but not behind its own
-//! previous epoch.
+//! Property: group generations and epochs never decrease. A response never has a lower epoch than
+//! any member had received before the request. An existing KIP-848 member may lag behind other
+//! members, but not behind its own previous epoch.
 
 use super::Property;
 use crate::event::Event;

@@ -1,5 +1,5 @@
-//! Property: committed offsets that were acknowledged or fetched are never lost and never regress, every fetched offset
-//! was sent in a commit, and commits with a stale generation are rejected.
+//! Property: committed offsets that were acknowledged or fetched are never lost and never regress,
+//! every fetched offset was sent in a commit, and commits with a stale generation are rejected.
 
 use super::Property;
 use crate::event::Event;

@@ -1,6 +1,6 @@
-//! Property: a partition is assigned to at most one member at a time. In the classic protocol this holds per
-//! generation. With KIP-848, a partition is reassigned only after its previous owner has released it or that owner's
-//! session has expired.
+//! Property: a partition is assigned to at most one member at a time. In the classic protocol this
+//! holds per generation. With KIP-848, a partition is reassigned only after its previous owner has
+//! released it or that owner's session has expired.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Property: fetched data is byte for byte what a client produced to that partition, apart from rewriting required by
-//! the topic's configuration.
+//! Property: fetched data is byte for byte what a client produced to that partition, apart from
+//! rewriting required by the topic's configuration.
 
 use super::Property;
 use crate::event::Event;

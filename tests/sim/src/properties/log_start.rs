@@ -1,5 +1,5 @@
-//! Property: the log start offset never decreases, is durable once acknowledged, and only advances past records deleted
-//! by DeleteRecords or retention.
+//! Property: the log start offset never decreases, is durable once acknowledged, and only advances
+//! past records deleted by DeleteRecords or retention.
 
 use super::Property;
 use crate::event::{Event, Tp};

@@ -1,6 +1,7 @@
-//! Property: each shard stays within its memory limits. Caches hold at most their budget plus the data being written to
-//! disk. Pending appends hold at most their limit plus one request. The buffers that fetched records keep allocated do
-//! not exceed the response memory reserved for the fetch.
+//! Property: each shard stays within its memory limits. Caches hold at most their budget plus the
+//! data being written to disk. Pending appends hold at most their limit plus one request. The
+//! buffers that fetched records keep allocated do not exceed the response memory reserved for the
+//! fetch.
 
 use super::Property;
 use crate::event::Event;

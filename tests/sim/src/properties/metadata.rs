@@ -1,5 +1,5 @@
-//! Property: acknowledged topic changes survive every restart. Created topics keep their partitions and configuration,
-//! deleted topics stay deleted, and topic IDs are never reused.
+//! Property: acknowledged topic changes survive every restart. Created topics keep their partitions
+//! and configuration, deleted topics stay deleted, and topic IDs are never reused.
 
 use super::Property;
 use crate::event::Event;

@@ -1,5 +1,5 @@
-//! Property: a fetch does not return empty if records were visible at its offset when it began. Remote records
-//! may still be downloading; the checker, which waits for them, must find them.
+//! Property: a fetch does not return empty if records were visible at its offset when it began.
+//! Remote records may still be downloading; the checker, which waits for them, must find them.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,8 @@ use crate::model::Model;
 
 #[derive(Default)]
 pub(crate) struct NothingMissed {
-    /// For each in-flight fetch that has returned no records yet, the readable offset range of each partition.
+    /// For each in-flight fetch that has returned no records yet, the readable offset range of each
+    /// partition.
     missed: BTreeMap<u64, BTreeMap<Tp, (i64, i64)>>,
 }
 

@@ -1,5 +1,5 @@
-//! Property: each batch appears in its partition at most once, and each client's batches appear in send order. A batch
-//! that skips a sequence number is always rejected.
+//! Property: each batch appears in its partition at most once, and each client's batches appear in
+//! send order. A batch that skips a sequence number is always rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! Property: within one leader epoch, fetches of an offset always return the same batch. On a topic that never used
-//! write caching, this also holds across leader epochs.
+//! Property: within one leader epoch, fetches of an offset always return the same batch. On a topic
+//! that never used write caching, this also holds across leader epochs.
 
 use std::collections::BTreeMap;
 

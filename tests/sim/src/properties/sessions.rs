@@ -1,5 +1,5 @@
-//! Property: a fetch session lasts as long as the broker process, and its responses contain only partitions in the
-//! session.
+//! Property: a fetch session lasts as long as the broker process, and its responses contain only
+//! partitions in the session.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,6 @@
-//! Property: startup fails only after an injected disk error, a full disk or injected corruption. The process aborts
-//! only after a disk error or a full disk. Corruption is reported only after a disk error or injected corruption. The
-//! broker's generation (startup counter) always increases.
+//! Property: startup fails only after an injected disk error, a full disk or injected corruption.
+//! The process aborts only after a disk error or a full disk. Corruption is reported only after a
+//! disk error or injected corruption. The broker's generation (startup counter) always increases.
 
 use super::Property;
 use crate::event::{Ended, Event};

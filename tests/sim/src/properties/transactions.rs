@@ -1,5 +1,6 @@
-//! Property: transactions are atomic, including their offset commit. A transaction is visible only if its producer
-//! requested the commit before being fenced, and no transaction blocks the last stable offset forever.
+//! Property: transactions are atomic, including their offset commit. A transaction is visible only
+//! if its producer requested the commit before being fenced, and no transaction blocks the last
+//! stable offset forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,7 +69,8 @@ impl Property for Transactions {
                 self.known.entry(*transaction).or_default().is_committed = true;
             }
             Event::TransactionalIdInitialized { id, given } => {
-                // Responses can be reordered, so use the producer ID and epoch to decide which producer is newer.
+                // Responses can be reordered, so use the producer ID and epoch to decide which
+                // producer is newer.
                 let own = self.known.values_mut().filter(|known| known.id == *id);
                 for known in own.filter(|known| known.given < *given) {
                     known.is_fenced = true;
@@ -112,7 +114,8 @@ impl Transactions {
         self.check_offsets(read, &visible)
     }
 
-    /// Checks that each transactional ID's group has the offset of the last committed transaction that included one.
+    /// Checks that each transactional ID's group has the offset of the last committed transaction
+    /// that included one.
     fn check_offsets(
         &self,
         read: &TransactionsRead,

@@ -1,5 +1,5 @@
-//! Property: offline verification finds no problems in the files of existing topics, unless corruption or a disk error
-//! was injected.
+//! Property: offline verification finds no problems in the files of existing topics, unless
+//! corruption or a disk error was injected.
 
 use super::Property;
 use crate::event::Event;

@@ -1,5 +1,6 @@
-//! Property: the high watermark is at least the last stable offset, covers everything acknowledged with acks=all, and
-//! only decreases when a power loss discards the unflushed records of a topic with `write.caching`.
+//! Property: the high watermark is at least the last stable offset, covers everything acknowledged
+//! with acks=all, and only decreases when a power loss discards the unflushed records of a topic
+//! with `write.caching`.
 
 use std::collections::BTreeMap;
 

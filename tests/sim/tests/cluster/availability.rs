@@ -1,5 +1,5 @@
-//! The time for which acks=all is unavailable after a failure, in virtual time. It includes timers, the network and
-//! the disks, but no CPU time.
+//! The time for which acks=all is unavailable after a failure, in virtual time. It includes timers,
+//! the network and the disks, but no CPU time.
 
 use std::time::Duration;
 

@@ -241,7 +241,8 @@ fn offset_fetch_after_a_failover_returns_the_offset_of_a_committed_transaction()
     assert_eq!(cluster.retry("fetch the offset", committed_offset), 5);
 }
 
-/// Jepsen's analysis of Bufstream: lost transaction writes, and records hidden by the fetch size limit.
+/// Jepsen's analysis of Bufstream: lost transaction writes, and records hidden by the fetch size
+/// limit.
 #[test]
 fn commit_is_not_taken_for_an_earlier_abort_and_small_fetches_skip_nothing() {
     let mut cluster = start_with_coordinators();

@@ -13,8 +13,8 @@ use tailwater_sim::cluster::{
 use crate::nodes::{start_and_fail, wait_for_voters};
 use crate::scenario::*;
 
-/// Waits until the partition has no leader because A has reported its replica as lost, in leader epoch `epoch_min` or
-/// later. Returns that epoch.
+/// Waits until the partition has no leader because A has reported its replica as lost, in leader
+/// epoch `epoch_min` or later. Returns that epoch.
 fn wait_for_report_of_a(cluster: &mut SimCluster, epoch_min: i32) -> i32 {
     let state = |cluster: &SimCluster| cluster.partition_state(TOPIC, 0).unwrap();
     cluster.wait_until("A to stop leading", WAIT_MAX, |cluster| {
@@ -26,7 +26,8 @@ fn wait_for_report_of_a(cluster: &mut SimCluster, epoch_min: i32) -> i32 {
     state(cluster).leader_epoch
 }
 
-/// Safety rule 10. A corrupt replica that remained the leader would keep the intact ones from being elected.
+/// Safety rule 10. A corrupt replica that remained the leader would keep the intact ones from being
+/// elected.
 #[test]
 fn unclean_election_does_not_leave_a_corrupt_replica_as_the_leader() {
     let mut cluster = start_with(spec(), &[("unclean.leader.election.enable", "true")]);
@@ -49,7 +50,8 @@ fn unclean_election_does_not_leave_a_corrupt_replica_as_the_leader() {
     assert!(read.is_err(), "{read:?}");
     let epoch = wait_for_report_of_a(&mut cluster, 0);
 
-    // A is elected as the only running replica, and must repeat its report. Each step raises the leader epoch.
+    // A is elected as the only running replica, and must repeat its report. Each step raises the
+    // leader epoch.
     cluster.elect(TOPIC, 0, Election::Unclean);
     wait_for_report_of_a(&mut cluster, epoch + 2);
 
@@ -69,7 +71,8 @@ fn back_up(cluster: &mut SimCluster, node: i32) -> DiskBackup {
     backup
 }
 
-/// With its old vote, the restored node and a lagging voter would be a majority that lacks a committed entry.
+/// With its old vote, the restored node and a lagging voter would be a majority that lacks a
+/// committed entry.
 #[test]
 pub(crate) fn node_restored_from_a_backup_votes_only_with_a_new_identity() {
     let mut cluster = SimCluster::started(seed(), ClusterSpec::new(3));
@@ -188,7 +191,8 @@ fn put(cluster: &mut SimCluster, key: &'static str, value: Option<&'static str>)
     });
 }
 
-/// Gives the cleaner, which is due every 15 s, enough passes to remove expired tombstones and markers.
+/// Gives the cleaner, which is due every 15 s, enough passes to remove expired tombstones and
+/// markers.
 fn compact(cluster: &mut SimCluster) {
     for _ in 0..4 {
         put(cluster, "filler", Some("x"));

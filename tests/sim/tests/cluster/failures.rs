@@ -260,7 +260,8 @@ fn clocks_that_differ_and_jump_affect_neither_sessions_nor_failover() {
     const DAY_MS: i64 = 86_400_000;
     let (mut cluster, producer) = start_three();
     let version = cluster.newest_image().unwrap().version();
-    // Records more than an hour in a leader's future are rejected, so no clock is that far behind the producer's.
+    // Records more than an hour in a leader's future are rejected, so no clock is that far behind
+    // the producer's.
     for offsets_ms in [[DAY_MS / 2, 0, -3_000_000], [-3_000_000, DAY_MS / 2, 0]] {
         for (node, offset_ms) in (1..).zip(offsets_ms) {
             cluster.set_clock_offset_ms(node, offset_ms);

@@ -1,5 +1,6 @@
-//! An idempotent producer whose first batch is rejected by a follower. A leader that does not know a producer accepts
-//! any sequence number, so the follower must remember the rejection for as long as the batch is missing.
+//! An idempotent producer whose first batch is rejected by a follower. A leader that does not know
+//! a producer accepts any sequence number, so the follower must remember the rejection for as long
+//! as the batch is missing.
 
 use tailwater_sim::cluster::{
     ProducerSession, RequestError, ResponseError, SimCluster, build_batch,

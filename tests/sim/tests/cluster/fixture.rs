@@ -79,7 +79,8 @@ fn follower_with_a_stalled_or_full_disk_leaves_the_isr_and_returns() {
     check_has_both_records(&mut cluster);
 }
 
-/// The checks of the invariants must allow the loss, although none of them has seen a machine without power.
+/// The checks of the invariants must allow the loss, although none of them has seen a machine
+/// without power.
 #[test]
 fn cached_records_may_be_lost_if_power_returns_at_once() {
     let mut cluster = SimCluster::started(1, ClusterSpec::new(3));

@@ -65,7 +65,8 @@ pub(crate) fn follower_at_a_new_leaders_stale_high_watermark_stays_out_of_the_is
 pub(crate) fn high_watermark_waits_for_a_member_whose_addition_was_committed_unnoticed() {
     let mut cluster = start();
     cluster.restart_c_outside_isr();
-    // The stall holds the AlterPartition request in the controller until its response can no longer be delivered.
+    // The stall holds the AlterPartition request in the controller until its response can no longer
+    // be delivered.
     cluster.stall_disk(CONTROLLER, None);
     cluster.heal();
     wait_for_proposal(&mut cluster);
@@ -164,7 +165,8 @@ fn delay_alter_partition_across(loss: fn(&mut SimCluster, i32), configs: &[(&str
     wait_for_proposal(&mut cluster);
     cluster.partition(A, C);
     loss(&mut cluster, C);
-    // A new data directory can register only after the controller has noticed that the old process is gone.
+    // A new data directory can register only after the controller has noticed that the old process
+    // is gone.
     cluster.run_for(ms(200));
     register_again(&mut cluster, C);
     cluster.wait_until("C to be ready", WAIT_MAX, |cluster| cluster.is_ready(C));
@@ -237,7 +239,8 @@ pub(crate) fn second_crash_after_damage_does_not_claim_a_clean_shutdown() {
     cluster.heal_link(A, CONTROLLER);
     register_again(&mut cluster, A);
     require_a_is_not_eligible(&mut cluster);
-    // If A is elected, it reports its corrupt log and resigns, possibly between two checks. That takes two epochs.
+    // If A is elected, it reports its corrupt log and resigns, possibly between two checks. That
+    // takes two epochs.
     let epoch = cluster.partition_state(TOPIC, 0).unwrap().leader_epoch;
     cluster.require(
         epoch < before.leader_epoch + 2,

@@ -9,7 +9,8 @@ use crate::scenario::*;
 
 const COMMITTED: Isolation = Isolation::ReadCommitted;
 
-/// Kills A after it has committed offset 1. B is elected before it knows of that commit, and cannot reach C.
+/// Kills A after it has committed offset 1. B is elected before it knows of that commit, and cannot
+/// reach C.
 fn elect_b_with_stale_high_watermark(cluster: &mut SimCluster) {
     assert_eq!(cluster.view(A).high_watermark, 2);
     cluster.partition(B, C);
@@ -186,8 +187,8 @@ fn append_that_is_later_truncated_is_neither_acknowledged_nor_shown() {
     assert!(shown.iter().all(|of| of.value == "second"), "{shown:?}");
 }
 
-/// Jepsen's analysis of Bufstream: consumers that were stuck behind a cached high watermark. With several shards, most
-/// consumers are connected to one that does not own the partition.
+/// Jepsen's analysis of Bufstream: consumers that were stuck behind a cached high watermark. With
+/// several shards, most consumers are connected to one that does not own the partition.
 #[test]
 fn waiting_consumers_follow_the_high_watermark_across_role_changes() {
     let wait_on = |cluster: &mut SimCluster, node, offset| {

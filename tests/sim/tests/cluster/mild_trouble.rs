@@ -1,4 +1,5 @@
-//! Brief stalls, as on a noisy cloud, must not leave a cluster with default settings under-replicated.
+//! Brief stalls, as on a noisy cloud, must not leave a cluster with default settings
+//! under-replicated.
 
 use tailwater_shards::sim::{IoKind, Matching};
 use tailwater_sim::cluster::{CLUSTER_PORT, ClusterSpec, SimCluster};
@@ -9,7 +10,8 @@ use crate::steady_producer::{ProducerOptions, SteadyProducer};
 const TICK_MS: u64 = 50;
 const TICKS: u64 = 800;
 
-/// Starts three voters and a producer. Returns them with a follower, which is the controller or not.
+/// Starts three voters and a producer. Returns them with a follower, which is the controller or
+/// not.
 fn start_with_follower(is_controller: bool) -> (SimCluster, SteadyProducer, i32) {
     let mut cluster = SimCluster::started(seed(), ClusterSpec::new(3));
     cluster.check_interval = ms(TICK_MS);
@@ -34,7 +36,8 @@ fn start_with_follower(is_controller: bool) -> (SimCluster, SteadyProducer, i32)
     (cluster, producer, follower)
 }
 
-/// Calls `disturb` with the elapsed milliseconds at every tick. Returns the percentage of ticks without a full ISR.
+/// Calls `disturb` with the elapsed milliseconds at every tick. Returns the percentage of ticks
+/// without a full ISR.
 fn under_replicated_percent(
     cluster: &mut SimCluster,
     disturb: impl Fn(&mut SimCluster, u64),

@@ -285,7 +285,8 @@ fn node_of_another_cluster_exits_and_keeps_its_data() {
     assert_eq!(cluster.values(PARTITION), ["first"]);
 }
 
-/// Returns a stopped node with a record and a committed offset in a standalone data directory, set to convert it.
+/// Returns a stopped node with a record and a committed offset in a standalone data directory, set
+/// to convert it.
 fn standalone_node(seed: u64) -> SimCluster {
     let spec = ClusterSpec::new(1).with("min.insync.replicas", "1");
     let mut cluster = SimCluster::new(seed, spec);

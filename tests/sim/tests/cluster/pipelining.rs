@@ -29,7 +29,8 @@ fn start() -> SimCluster {
     cluster
 }
 
-/// Returns the median latency of acks=all for producers that each pause for up to 8 ms between requests.
+/// Returns the median latency of acks=all for producers that each pause for up to 8 ms between
+/// requests.
 fn median_latency(cluster: &mut SimCluster, producers: usize) -> Duration {
     let spawn = |_| {
         cluster.spawn(async |client| {

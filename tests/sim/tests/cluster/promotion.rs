@@ -10,7 +10,8 @@ const MIRROR: i32 = 1;
 /// The machine of the source, and later of the second replica.
 const OTHER: i32 = 2;
 
-/// Sends the first batch of a producer whose ID any Tailwater broker can allocate. Returns its offset.
+/// Sends the first batch of a producer whose ID any Tailwater broker can allocate. Returns its
+/// offset.
 fn send_first_batch(
     cluster: &mut SimCluster,
     node: i32,

@@ -1,4 +1,5 @@
-//! How failover time, metadata and traffic grow with the cluster. Times are virtual, and include no CPU time.
+//! How failover time, metadata and traffic grow with the cluster. Times are virtual, and include no
+//! CPU time.
 
 use tailwater_metadata::{MetadataImage, MetadataRecord};
 use tailwater_sim::cluster::{ClusterSpec, SimCluster};

@@ -34,7 +34,8 @@ pub(crate) fn any_epoch(node: i32) -> Leader {
     Leader { node, epoch: -1 }
 }
 
-/// Describes a controller and three brokers. A follower that is cut off from its leader stays in the ISR for 30 s.
+/// Describes a controller and three brokers. A follower that is cut off from its leader stays in
+/// the ISR for 30 s.
 pub(crate) fn spec() -> ClusterSpec {
     let spec = ClusterSpec {
         voters: 1,
@@ -93,7 +94,8 @@ pub(crate) trait Scenario {
     fn require_for(&mut self, duration: Duration, what: &str, holds: impl Fn(&Self) -> bool);
     /// Ends all faults, and starts all nodes.
     fn end_faults(&mut self);
-    /// Ends all faults, and checks that the replicas agree and that a `read_committed` consumer gets `expected`.
+    /// Ends all faults, and checks that the replicas agree and that a `read_committed` consumer
+    /// gets `expected`.
     fn check_log(&mut self, expected: &[&str]);
     /// Returns the values that a `read_committed` consumer gets.
     fn values(&mut self, partition: PartitionName<'static>) -> Vec<String>;

@@ -1,4 +1,5 @@
-//! Shows that the named scenarios detect a violation of each safety rule of `docs/decisions/replication.md`.
+//! Shows that the named scenarios detect a violation of each safety rule of
+//! `docs/decisions/replication.md`.
 
 use std::panic::catch_unwind;
 
@@ -9,8 +10,8 @@ use crate::{
     write_caching,
 };
 
-/// Requires that a scenario, which passes as a test of its own, fails when `bug` is injected: with `message`, or
-/// because the fixture notices first that a replica lacks committed records.
+/// Requires that a scenario, which passes as a test of its own, fails when `bug` is injected: with
+/// `message`, or because the fixture notices first that a replica lacks committed records.
 fn assert_caught(bug: Mutant, scenario: fn(), message: &str) {
     mutant::set(Some(bug));
     let result = catch_unwind(scenario);

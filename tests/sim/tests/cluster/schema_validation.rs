@@ -1,4 +1,5 @@
-//! Schema ID validation. Node 1 leads the validated topic; in a cluster, `_schemas` is on another node only.
+//! Schema ID validation. Node 1 leads the validated topic; in a cluster, `_schemas` is on another
+//! node only.
 
 use std::time::Duration;
 

@@ -16,7 +16,8 @@ use crate::scenario::*;
 const FIRST_SHARD: ShardId = ShardId(0);
 const SECOND_SHARD: ShardId = ShardId(1);
 
-/// Starts a cluster in which A has two shards. Returns it with a partition that A leads on its second shard.
+/// Starts a cluster in which A has two shards. Returns it with a partition that A leads on its
+/// second shard.
 fn start_with_two_shards() -> (SimCluster, i32) {
     let mut spec = spec();
     spec.shards = vec![1, 2, 1, 1];
@@ -37,7 +38,8 @@ fn is_a_fenced(image: &MetadataImage) -> bool {
     image.cluster().unwrap().broker(A).unwrap().is_fenced
 }
 
-/// Submits `count` produces with acks=all on A's first shard. Returns a list to which each adds whether it succeeded.
+/// Submits `count` produces with acks=all on A's first shard. Returns a list to which each adds
+/// whether it succeeded.
 fn produce_from_first_shard(
     cluster: &SimCluster,
     partition: i32,
@@ -65,7 +67,8 @@ fn produce_from_first_shard(
     results
 }
 
-/// Each produce holds a mesh credit until new metadata removes the follower, so that metadata must not need one.
+/// Each produce holds a mesh credit until new metadata removes the follower, so that metadata must
+/// not need one.
 #[test]
 fn produces_that_wait_for_a_dead_follower_block_neither_heartbeats_nor_metadata() {
     const PRODUCES: usize = 300;

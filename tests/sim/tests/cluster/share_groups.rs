@@ -9,7 +9,8 @@ use tailwater_sim::cluster::{KafkaClient, ShareSession, SimCluster};
 use crate::coordinators::move_coordinators_to_a;
 use crate::scenario::*;
 
-/// Starts a cluster in which A leads a partition with two records, and C is the group's coordinator.
+/// Starts a cluster in which A leads a partition with two records, and C is the group's
+/// coordinator.
 fn start_with_group(session_timeout_ms: &str) -> SimCluster {
     let mut cluster = start_with(
         spec().with("broker.session.timeout.ms", session_timeout_ms),

@@ -1,4 +1,5 @@
-//! An idempotent producer that writes with acks=all throughout a test, and checks its records at the end.
+//! An idempotent producer that writes with acks=all throughout a test, and checks its records at
+//! the end.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -39,7 +40,8 @@ struct Progress {
     is_stopping: Cell<bool>,
 }
 
-/// The only producer of a partition of [`TOPIC`]. It has one record in flight, and retries after a millisecond.
+/// The only producer of a partition of [`TOPIC`]. It has one record in flight, and retries after a
+/// millisecond.
 pub(crate) struct SteadyProducer {
     partition: i32,
     progress: Rc<Progress>,
@@ -117,7 +119,8 @@ impl SteadyProducer {
         self.progress.latency_max.take()
     }
 
-    /// Stops the producer, and checks that the replicas agree and hold each record once, at its acknowledged offset.
+    /// Stops the producer, and checks that the replicas agree and hold each record once, at its
+    /// acknowledged offset.
     pub(crate) fn finish(self, cluster: &mut SimCluster) {
         self.stop(cluster);
         cluster.check_replicas_agree();

@@ -34,7 +34,8 @@ pub(crate) fn transaction_commits_completely_after_its_followers_lose_power() {
     }
     let end = produce_cached(&mut cluster);
 
-    // A killed node is fenced before a silent one, so A, which has all records, is not the last leader.
+    // A killed node is fenced before a silent one, so A, which has all records, is not the last
+    // leader.
     cluster.kill(A);
     cluster.power_off(B);
     cluster.power_off(C);
@@ -54,7 +55,8 @@ pub(crate) fn transaction_commits_completely_after_its_followers_lose_power() {
     }
 }
 
-/// Leaves A, which has two shards, alone in the ISR with unsynced records. Returns their end offset.
+/// Leaves A, which has two shards, alone in the ISR with unsynced records. Returns their end
+/// offset.
 fn start_with_unsynced_last_member() -> (SimCluster, i64) {
     let mut spec = spec();
     spec.shards = vec![1, 2, 1, 1];

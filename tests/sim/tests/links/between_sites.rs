@@ -1,4 +1,5 @@
-//! Scenarios in which a cluster mirrors a Tailwater broker, and the mutant that each of them catches.
+//! Scenarios in which a cluster mirrors a Tailwater broker, and the mutant that each of them
+//! catches.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -194,8 +195,8 @@ fn mutual_links_do_not_bring_back_a_deleted_topic() {
     );
 }
 
-/// Mirrors a second record, and restores the source to before it. The source then gets `new_records` in the same leader
-/// epoch, before the link can connect.
+/// Mirrors a second record, and restores the source to before it. The source then gets
+/// `new_records` in the same leader epoch, before the link can connect.
 fn restored_source(new_records: i64) -> Sites {
     let mut sites = linked();
     sites.cluster.power_off(SOURCE[0]);
@@ -308,7 +309,8 @@ fn mirror_is_tiered_across_restarts_and_its_promotion() {
     }
 }
 
-/// Pauses the link for a leader change and `outage`, during which the source compacts records that the mirror lacks.
+/// Pauses the link for a leader change and `outage`, during which the source compacts records that
+/// the mirror lacks.
 fn compact_during_outage(sites: &mut Sites, producers: std::ops::Range<i64>, outage: Duration) {
     sites.set(MIRROR, "paused", "true");
     sites.restart_leader(MIRROR);
@@ -322,7 +324,8 @@ fn compact_during_outage(sites: &mut Sites, producers: std::ops::Range<i64>, out
 
 #[test]
 fn new_leader_holds_a_compacted_mirror_only_after_a_long_lag() {
-    // The short outage outlasts the interval of compaction, and ends when the mirror is older than the retention.
+    // The short outage outlasts the interval of compaction, and ends when the mirror is older than
+    // the retention.
     let [short, age, retention] = [16, 31, 45].map(Duration::from_secs);
     let mut sites = Sites::new(1, [SOURCE, MIRROR], |_| {});
     sites.on(SOURCE, async |client, node| {
@@ -351,7 +354,8 @@ fn new_leader_holds_a_compacted_mirror_only_after_a_long_lag() {
     );
 }
 
-/// Tries every order of the steps of a switchover and of a cancellation, after an interrupted switchover.
+/// Tries every order of the steps of a switchover and of a cancellation, after an interrupted
+/// switchover.
 #[test]
 fn switchover_and_cancellation_never_leave_both_sides_writable() {
     let old: Site = SOURCE;

@@ -1,5 +1,5 @@
-//! Failure scenarios of a destination, which mirrors a source cluster; one per test. Each failure must be reported in
-//! the mirror's status and must not lose or change records.
+//! Failure scenarios of a destination, which mirrors a source cluster; one per test. Each failure
+//! must be reported in the mirror's status and must not lose or change records.
 
 use tailwater_client::{ConfigChange, Error, NewTopic, Producer, ProducerConfig, Record};
 use tailwater_metadata::link::TopicState;
@@ -18,7 +18,8 @@ fn caught_up() -> Fixture {
     lab
 }
 
-/// Asserts that the status reports a problem containing `says` and that the three records are still served.
+/// Asserts that the status reports a problem containing `says` and that the three records are still
+/// served.
 fn assert_stalled(lab: &mut Fixture, says: &str) {
     lab.wait(10);
     let problem = lab.status().problem.unwrap();
@@ -261,8 +262,8 @@ fn promotion_with_open_transaction_survives_power_loss_at_any_point() {
             let of = &mut source.partitions[0];
             of.elect(0);
             of.produce(2, 8, Some(7));
-            // Make the source cluster use the same producer IDs that the destination would allocate first in each of
-            // its first two runs.
+            // Make the source cluster use the same producer IDs that the destination would allocate
+            // first in each of its first two runs.
             for generation in [1, 2] {
                 let record = NewRecord {
                     timestamp: 1,

@@ -1,4 +1,5 @@
-//! The test fixture: a source cluster, the destination that mirrors it, and a client of the destination.
+//! The test fixture: a source cluster, the destination that mirrors it, and a client of the
+//! destination.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -19,8 +20,8 @@ use crate::source::{FIRST_PORT, Shared, Source, TOPIC, listen};
 const PORT: u16 = 9092;
 const LINK: &str = "link";
 
-/// The time within which the destination must catch up with an idle source cluster, even at its maximum retry
-/// backoff.
+/// The time within which the destination must catch up with an idle source cluster, even at its
+/// maximum retry backoff.
 const CATCH_UP_SECONDS: u32 = 40;
 
 pub struct Fixture {
@@ -149,7 +150,8 @@ impl Fixture {
         self.sim.run_for(Duration::from_secs(seconds));
     }
 
-    /// Modifies the source cluster inside the simulation, so that `change` can use the simulated clock and randomness.
+    /// Modifies the source cluster inside the simulation, so that `change` can use the simulated
+    /// clock and randomness.
     pub fn change(&mut self, change: impl FnOnce(&mut Source) + 'static) {
         let source = Rc::clone(&self.source);
         self.sim

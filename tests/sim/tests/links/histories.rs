@@ -1,6 +1,7 @@
-//! Random histories of a destination that mirrors a source cluster. Whenever the source cluster is idle, the mirror
-//! must converge to the same batches, leader epochs, log start offsets and committed records. The mirror's fetch offset
-//! must not move backwards, except after a truncation or to the log start offset.
+//! Random histories of a destination that mirrors a source cluster. Whenever the source cluster is
+//! idle, the mirror must converge to the same batches, leader epochs, log start offsets and
+//! committed records. The mirror's fetch offset must not move backwards, except after a truncation
+//! or to the log start offset.
 
 use std::time::Duration;
 
@@ -30,7 +31,8 @@ fn step(source: &mut Source) {
         187..191 => source.damages += 1,
         191..198 => source.is_down = below(4) == 0,
         198 => source.partitions.push(Partition::default()),
-        // An old source cluster is fetched by topic name, so the mirror cannot detect that the topic was recreated.
+        // An old source cluster is fetched by topic name, so the mirror cannot detect that the
+        // topic was recreated.
         _ if source.is_old => {}
         _ => {
             (source.topic_id, source.partitions) =

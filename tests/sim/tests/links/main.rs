@@ -1,5 +1,6 @@
-//! Simulates links. `failures` and `histories` run a standalone broker against a model of a source cluster, which changes
-//! leaders and truncates its logs. `between_sites` and `switchovers` link two Tailwater brokers or clusters.
+//! Simulates links. `failures` and `histories` run a standalone broker against a model of a source
+//! cluster, which changes leaders and truncates its logs. `between_sites` and `switchovers` link
+//! two Tailwater brokers or clusters.
 #![allow(
     unreachable_pub,
     clippy::unwrap_used,

@@ -17,7 +17,8 @@ pub struct Partition {
     pub end: i64,
     /// All batches, including those below the log start offset.
     pub batches: Vec<(BatchHeader, Bytes)>,
-    /// The start offset of each leader epoch, where epoch = index + 1. `None` for an epoch that was truncated away.
+    /// The start offset of each leader epoch, where epoch = index + 1. `None` for an epoch that was
+    /// truncated away.
     began: Vec<Option<i64>>,
     /// The highest fetch offset since the last truncation.
     pub asked: i64,
@@ -37,7 +38,8 @@ impl Partition {
         self.batches.push((header, batch.into()));
     }
 
-    /// Appends a batch of `records` records of about `bytes` bytes each. It is transactional if `producer` is set.
+    /// Appends a batch of `records` records of about `bytes` bytes each. It is transactional if
+    /// `producer` is set.
     pub fn produce(&mut self, records: usize, bytes: usize, producer: Option<i64>) {
         let mut batch = BatchBuilder::new();
         if let Some(id) = producer {
@@ -85,8 +87,8 @@ impl Partition {
             .for_each(|began| *began = began.filter(|at| *at < self.end));
         self.began.push(Some(self.end));
         self.leader = below(2) as i32;
-        // Abort transactions that truncation has reopened and that began below the log start offset, because replicas
-        // need not agree about them.
+        // Abort transactions that truncation has reopened and that began below the log start
+        // offset, because replicas need not agree about them.
         for at in 0..self.batches.len() {
             let header = self.batches[at].0;
             if header.base_offset < self.start && self.is_committed(&header).is_none() {

@@ -42,7 +42,8 @@ pub fn topics() -> Vec<String> {
 }
 
 impl Sites {
-    /// Starts both sites, and creates the topic on the first. `configure` runs before the nodes start.
+    /// Starts both sites, and creates the topic on the first. `configure` runs before the nodes
+    /// start.
     pub fn new(seed: u64, sites: [Site; 2], configure: impl FnOnce(&mut SimCluster)) -> Self {
         // With a selector, followers serve consumers too.
         let spec = ClusterSpec::new(sites.concat().len()).with(

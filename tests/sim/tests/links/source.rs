@@ -1,5 +1,5 @@
-//! A mock source cluster on the simulated network: two brokers and one topic. It handles only consumer requests and
-//! panics on any other.
+//! A mock source cluster on the simulated network: two brokers and one topic. It handles only
+//! consumer requests and panics on any other.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -170,7 +170,8 @@ async fn fetch(source: &Shared, node: i32, request: &FetchRequest) -> FetchRespo
             .with_partitions(topic.partitions.iter().map(answer).collect())
     });
     let response = FetchResponse::default().with_responses(topics.collect());
-    // Delay the response, so that the source cluster's state can change while the response is in flight.
+    // Delay the response, so that the source cluster's state can change while the response is in
+    // flight.
     sleep(Duration::from_millis(
         below(if below(20) == 0 { 600 } else { 60 }) as u64,
     ))
@@ -304,8 +305,8 @@ impl Source {
         if !(of.start..=of.end).contains(&offset) {
             return Err(code::OFFSET_OUT_OF_RANGE);
         }
-        // Refetching from the log start offset is allowed: the destination does so after compaction has passed its
-        // fetch position.
+        // Refetching from the log start offset is allowed: the destination does so after compaction
+        // has passed its fetch position.
         assert!(
             offset + i64::from(is_last_batch_check) >= of.asked || offset == of.start,
             "the mirror had fetched from offset {} but went back to {offset}",
@@ -329,7 +330,8 @@ impl Source {
         );
         if first > 0 && self.damages > 0 {
             self.damages -= 1;
-            // Corrupt the base offset, the length, the leader epoch or a byte covered by the checksum.
+            // Corrupt the base offset, the length, the leader epoch or a byte covered by the
+            // checksum.
             records[[3, 11, 13, first - 1][below(4)]] ^= 4;
         }
         Ok(answer.with_records(Some(records.into())))

@@ -1,5 +1,6 @@
-//! Random histories in which two sites switch over and back, with failures during and between the steps. Every replica of
-//! both must have each committed record once, and the group's offset must move with the topic.
+//! Random histories in which two sites switch over and back, with failures during and between the
+//! steps. Every replica of both must have each committed record once, and the group's offset must
+//! move with the topic.
 
 use std::time::Duration;
 

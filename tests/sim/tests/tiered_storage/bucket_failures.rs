@@ -47,7 +47,8 @@ fn assert_retriable(result: Result<Vec<bytes::Bytes>, RequestError>) {
     );
 }
 
-/// Checks that a fault stops uploads but not clients, is counted and logged, and that uploads resume afterwards.
+/// Checks that a fault stops uploads but not clients, is counted and logged, and that uploads
+/// resume afterwards.
 fn survives(fault: BucketFault, counter: Counter, message: &str) {
     let mut tiered = offloaded(false);
     tiered.bucket.inject(fault);
@@ -232,8 +233,8 @@ fn missing_or_corrupt_object_is_a_retriable_error_for_its_segment_only() {
     }
 }
 
-/// Starts a broker with offsets 0 to 14 in the bucket, and removes the manifest page that lists offsets 0 to 8. Also
-/// returns the page's name and contents.
+/// Starts a broker with offsets 0 to 14 in the bucket, and removes the manifest page that lists
+/// offsets 0 to 8. Also returns the page's name and contents.
 fn with_missing_page() -> (Tiered, String, bytes::Bytes) {
     let mut tiered = Tiered::standalone();
     tiered.create(&[WHOLE_SEGMENTS, ("retention.ms", "3600000")]);
@@ -332,7 +333,8 @@ fn copied_data_directory_raises_an_alarm_and_loses_nothing() {
             tiered.run_for(ms(1_000));
         }
         let mut tiered = tiered.started();
-        // Both brokers have the same leader epoch, and write batches of the same size at the same offsets.
+        // Both brokers have the same leader epoch, and write batches of the same size at the same
+        // offsets.
         let mut ends = [(BROKER, 6), (copy, 6)];
         for offset in 6..12 {
             for (node, end) in &mut ends {

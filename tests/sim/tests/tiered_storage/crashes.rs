@@ -9,8 +9,8 @@ use crate::fixture::{BROKER, Tiered, WHOLE_SEGMENTS, ms};
 use crate::pausing_store::PausingStore;
 use crate::replication::{init_producer, produce_as};
 
-/// Starts a broker whose total retention is two and a half segments, and fills it. Each further segment is then uploaded
-/// and deleted locally, and causes the deletion of a remote one.
+/// Starts a broker whose total retention is two and a half segments, and fills it. Each further
+/// segment is then uploaded and deleted locally, and causes the deletion of a remote one.
 fn at_retention_limit(is_encrypted: bool) -> (Tiered, PausingStore) {
     let mut tiered = Tiered::new(ClusterSpec::standalone(), is_encrypted);
     let pausing = PausingStore::install(&mut tiered, BROKER);
@@ -21,7 +21,8 @@ fn at_retention_limit(is_encrypted: bool) -> (Tiered, PausingStore) {
     (tiered, pausing)
 }
 
-/// Restarts the broker, and checks its log both before it can repair anything in the bucket and afterwards.
+/// Restarts the broker, and checks its log both before it can repair anything in the bucket and
+/// afterwards.
 fn check_recovery(tiered: &mut Tiered, pausing: &PausingStore) {
     pausing.hold("/", 0);
     tiered.start(BROKER);
@@ -127,7 +128,8 @@ pub(crate) fn power_fails_while_the_log_start_waits_for_the_disk() {
     check_recovery(&mut tiered, &pausing);
 }
 
-/// A transaction that is open in the log although it has remote records is aborted, so its marker must not be lost.
+/// A transaction that is open in the log although it has remote records is aborted, so its marker
+/// must not be lost.
 #[test]
 fn transaction_with_write_caching_is_uploaded_only_after_its_marker_is_durable() {
     let mut tiered = Tiered::new(ClusterSpec::standalone(), false);

@@ -1,4 +1,5 @@
-//! A standalone broker or a cluster with a simulated bucket, and steps and checks on one tiered partition.
+//! A standalone broker or a cluster with a simulated bucket, and steps and checks on one tiered
+//! partition.
 
 use std::ops::{Deref, DerefMut};
 use std::rc::Rc;
@@ -20,7 +21,8 @@ pub(crate) const PARTITION: PartitionName<'static> = (TOPIC, 0);
 
 /// The node ID of a standalone broker.
 pub(crate) const BROKER: i32 = 1;
-/// The replicas in a cluster, in the order of preference. Node 1 is the only voter and has no replica.
+/// The replicas in a cluster, in the order of preference. Node 1 is the only voter and has no
+/// replica.
 pub(crate) const A: i32 = 2;
 pub(crate) const B: i32 = 3;
 pub(crate) const C: i32 = 4;
@@ -32,7 +34,8 @@ pub(crate) const TIERED: [(&str, &str); 3] = [
     ("local.retention.ms", "1"),
 ];
 
-/// A local retention that is too long to close a segment between the batches of [`Tiered::write_segments`].
+/// A local retention that is too long to close a segment between the batches of
+/// [`Tiered::write_segments`].
 pub(crate) const WHOLE_SEGMENTS: (&str, &str) = ("local.retention.ms", "90");
 
 pub(crate) const fn ms(millis: u64) -> Duration {
@@ -139,7 +142,8 @@ impl Tiered {
         self.bucket.store()
     }
 
-    /// Creates [`TOPIC`] with one partition, and with `configs` in addition to or instead of those of [`TIERED`].
+    /// Creates [`TOPIC`] with one partition, and with `configs` in addition to or instead of those
+    /// of [`TIERED`].
     pub(crate) fn create(&mut self, configs: &[(&str, &str)]) {
         let is_cluster = self.config_mut(1).cluster.is_some();
         self.create_on(if is_cluster { &[A, B, C] } else { &[BROKER] }, configs);
@@ -161,7 +165,8 @@ impl Tiered {
         });
     }
 
-    /// Appends a record of 1,000 bytes with acks=all, exactly once, and adds it to [`Self::written`].
+    /// Appends a record of 1,000 bytes with acks=all, exactly once, and adds it to
+    /// [`Self::written`].
     pub(crate) fn write(&mut self) -> i64 {
         let value = format!(
             "{:.<1000}",
@@ -227,7 +232,8 @@ impl Tiered {
         result
     }
 
-    /// Returns the newest manifest of [`PARTITION`]. Takes no virtual time and is unaffected by injected errors.
+    /// Returns the newest manifest of [`PARTITION`]. Takes no virtual time and is unaffected by
+    /// injected errors.
     pub(crate) fn manifest(&self) -> Option<Rc<Manifest>> {
         self.bucket.manifest(self.tp())
     }
@@ -299,7 +305,8 @@ impl Tiered {
         self.require(self.alarms() == 0, "no node reports a conflict");
     }
 
-    /// Waits until all records are only in the bucket, and then checks the log, the bucket and the alarms.
+    /// Waits until all records are only in the bucket, and then checks the log, the bucket and the
+    /// alarms.
     pub(crate) fn check_offloaded(&mut self) {
         self.wait_until_offloaded();
         self.check_log();

@@ -1,7 +1,7 @@
 //! Records the warnings and errors that simulated nodes log.
 //!
-//! The subscriber is global, because `tracing` caches for all threads whether a callsite is enabled. Each simulation runs
-//! on its test's thread, so the messages are thread-local.
+//! The subscriber is global, because `tracing` caches for all threads whether a callsite is
+//! enabled. Each simulation runs on its test's thread, so the messages are thread-local.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -55,13 +55,14 @@ impl Subscriber for LogCapture {
 pub(crate) fn start() {
     static INSTALL: Once = Once::new();
     INSTALL.call_once(|| tracing::subscriber::set_global_default(LogCapture).unwrap());
-    // A callsite that another thread first reached during the installation may be cached as disabled.
+    // A callsite that another thread first reached during the installation may be cached as
+    // disabled.
     tracing::callsite::rebuild_interest_cache();
     MESSAGES.with_borrow_mut(BTreeSet::clear);
 }
 
-/// Asserts that a warning or error containing `phrase` was logged since [`start`]. Does nothing if [`LOG_VARIABLE`] sends
-/// the messages to standard error instead.
+/// Asserts that a warning or error containing `phrase` was logged since [`start`]. Does nothing if
+/// [`LOG_VARIABLE`] sends the messages to standard error instead.
 #[track_caller]
 pub(crate) fn assert_logged(phrase: &str) {
     let messages = MESSAGES.with_borrow(BTreeSet::clone);

@@ -1,4 +1,5 @@
-//! Tests of tiered storage on whole simulated servers. `fixture` starts them with a simulated bucket.
+//! Tests of tiered storage on whole simulated servers. `fixture` starts them with a simulated
+//! bucket.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod bucket_failures;

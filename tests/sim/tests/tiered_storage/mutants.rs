@@ -1,4 +1,5 @@
-//! Shows that the scenarios detect a violation of each ordering rule of `docs/decisions/tiered-storage.md`.
+//! Shows that the scenarios detect a violation of each ordering rule of
+//! `docs/decisions/tiered-storage.md`.
 
 use std::panic::catch_unwind;
 
@@ -12,7 +13,8 @@ const OBJECTS_EXIST: &str = "the newest manifest names only existing objects";
 const HOLDS_COMMITTED: &str = "hold all committed records";
 const STAY_LOCAL: &str = "records stay local until they are uploaded";
 
-/// Requires that a scenario, which passes as a test of its own, fails with `message` when `bug` is injected.
+/// Requires that a scenario, which passes as a test of its own, fails with `message` when `bug` is
+/// injected.
 fn assert_caught(bug: Mutant, scenario: fn(), message: &str) {
     mutant::set(Some(bug));
     let result = catch_unwind(scenario);

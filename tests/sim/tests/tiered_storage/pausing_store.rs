@@ -19,7 +19,8 @@ struct HoldRule {
     is_holding: bool,
 }
 
-/// One node's connection to the bucket. A held write is sent on release, unless its process has died.
+/// One node's connection to the bucket. A held write is sent on release, unless its process has
+/// died.
 #[derive(Clone, Debug)]
 pub(crate) struct PausingStore {
     store: SimObjectStore,
@@ -39,7 +40,8 @@ impl PausingStore {
         pausing
     }
 
-    /// Holds the puts and deletes whose object name contains `name_part`, except for the first `passes`.
+    /// Holds the puts and deletes whose object name contains `name_part`, except for the first
+    /// `passes`.
     pub(crate) fn hold(&self, name_part: &str, passes: usize) {
         *self.rule.lock().unwrap() = Some(HoldRule {
             name_part: name_part.to_owned(),

@@ -190,12 +190,14 @@ fn read_committed_gets_the_outcome_of_a_transaction_that_is_open_at_the_remote_e
         expected.extend(commits.then(|| "first".to_owned()));
         expected.push("plain".to_owned());
         tiered.run_for(ms(400));
-        // The second transaction holds the last stable offset between the first one's record and its marker.
+        // The second transaction holds the last stable offset between the first one's record and
+        // its marker.
         let second = begin_transaction(&mut tiered, "second");
         end_transaction(&mut tiered, first, commits);
         let reader = start_reader(&mut tiered);
         wait_for_end_offset(&mut tiered, reader, 8);
-        // The reader may hold back the transaction, but must neither skip a committed record nor serve an aborted one.
+        // The reader may hold back the transaction, but must neither skip a committed record nor
+        // serve an aborted one.
         let found = read(&mut tiered, reader, TOPIC).unwrap();
         assert!(
             found.len() >= 6 && expected.starts_with(&found),

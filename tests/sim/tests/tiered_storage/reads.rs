@@ -36,7 +36,8 @@ fn start_of(topic: &'static str, partition: i32) -> Position {
     }
 }
 
-/// Sends one fetch and advances the positions. Panics on a skipped offset or on an error that clients do not retry.
+/// Sends one fetch and advances the positions. Panics on a skipped offset or on an error that
+/// clients do not retry.
 async fn poll(client: &mut KafkaClient, node: i32, positions: &mut [Position], wait_ms: i32) {
     let topics = positions.iter().map(|at| {
         let partition = fetch_request::FetchPartition::default()
@@ -158,7 +159,8 @@ fn download_outlives_its_fetch_and_does_not_delay_local_partitions() {
     });
 }
 
-/// Starts a broker with one shard and a block cache of 896 KiB, and offloads `batches` batches per partition.
+/// Starts a broker with one shard and a block cache of 896 KiB, and offloads `batches` batches per
+/// partition.
 fn with_small_cache(partitions: i32, batches: usize, batch_bytes: usize) -> Tiered {
     let mut tiered = Tiered::new(ClusterSpec::standalone(), false);
     let config = tiered.config_mut(BROKER);
@@ -457,7 +459,8 @@ fn long_timestamp_scan_downloads_growing_blocks() {
         ("local.retention.ms", "-2"),
         ("segment.ms", "5000"),
     ]);
-    // The first record has the largest timestamp, so the index cannot narrow a search once it is deleted.
+    // The first record has the largest timestamp, so the index cannot narrow a search once it is
+    // deleted.
     for timestamp in [1000].into_iter().chain(1..BATCHES) {
         let record = NewRecord {
             timestamp,

@@ -66,8 +66,8 @@ fn tiered_end(tiered: &Tiered) -> i64 {
         .map_or(0, |manifest| manifest.end_offset())
 }
 
-/// Leaves the bucket ending inside a transaction that is aborted later: a second transaction, which is returned, holds
-/// the last stable offset before the marker.
+/// Leaves the bucket ending inside a transaction that is aborted later: a second transaction, which
+/// is returned, holds the last stable offset before the marker.
 fn upload_half_of_an_aborted_transaction(tiered: &mut Tiered) -> ProducerSession {
     let [first, second] = ["first", "second"].map(|id| init_producer(tiered, Some(id)));
     produce_as(tiered, &first, 0, "aborted, remote");
@@ -89,7 +89,8 @@ fn upload_half_of_an_aborted_transaction(tiered: &mut Tiered) -> ProducerSession
 
 #[test]
 pub(crate) fn deposed_leader_is_fenced() {
-    // After five more segments, the manifest whose number the old leader uses has been deleted again.
+    // After five more segments, the manifest whose number the old leader uses has been deleted
+    // again.
     for segments in [0, 5] {
         let mut tiered = Tiered::new(cluster_spec(), false);
         let pausing = PausingStore::install(&mut tiered, A);

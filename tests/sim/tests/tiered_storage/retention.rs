@@ -1,4 +1,5 @@
-//! Total retention, DeleteRecords and the transitions of KIP-950, on a standalone broker and in a cluster.
+//! Total retention, DeleteRecords and the transitions of KIP-950, on a standalone broker and in a
+//! cluster.
 
 use tailwater_partition::Partition;
 use tailwater_sim::BucketFault;
@@ -11,7 +12,8 @@ const DISABLE: [(&str, &str); 2] = [
 ];
 const ENABLE: [(&str, &str); 1] = [("remote.storage.enable", "true")];
 
-/// Runs a scenario on a standalone broker and on a cluster, each with offsets 0 to 23 in eight remote segments.
+/// Runs a scenario on a standalone broker and on a cluster, each with offsets 0 to 23 in eight
+/// remote segments.
 fn on_both(scenario: fn(&mut Tiered)) {
     for start in [Tiered::standalone, Tiered::cluster] {
         let mut tiered = start();

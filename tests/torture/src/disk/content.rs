@@ -1,4 +1,5 @@
-//! A simulated file's contents: the bytes that reads see, the durable bytes, and the unsynced changes between them.
+//! A simulated file's contents: the bytes that reads see, the durable bytes, and the unsynced
+//! changes between them.
 
 use super::SurvivalOdds;
 use crate::rng::Rng;
@@ -63,7 +64,8 @@ impl Content {
         }
     }
 
-    /// Simulates a power cut: any subset of the unsynced changes may survive, regardless of their order.
+    /// Simulates a power cut: any subset of the unsynced changes may survive, regardless of their
+    /// order.
     pub(crate) fn cut(&mut self, rng: &mut Rng, odds: &SurvivalOdds, stats: &mut PowerCutStats) {
         for (_, change) in std::mem::take(&mut self.unsynced) {
             match change {

@@ -36,7 +36,8 @@ impl Change {
         first.0 == directory || second.0 == directory
     }
 
-    /// Returns whether this change depends on `earlier`, because both affect the same inode or directory entry.
+    /// Returns whether this change depends on `earlier`, because both affect the same inode or
+    /// directory entry.
     fn needs(&self, earlier: &Self) -> bool {
         let (a, b) = self.slots();
         let (c, d) = earlier.slots();
@@ -90,8 +91,8 @@ impl DirEntries {
         self.change(number, Change::Rename(from, to, inode));
     }
 
-    /// Makes the changes to `directory` before sequence number `number` durable, along with the changes that they
-    /// depend on.
+    /// Makes the changes to `directory` before sequence number `number` durable, along with the
+    /// changes that they depend on.
     pub(crate) fn sync(&mut self, directory: u64, number: u64) {
         let all = &self.unsynced;
         let mut covered: Vec<bool> = all

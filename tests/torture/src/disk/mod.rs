@@ -1,8 +1,9 @@
-//! A simulated disk with only the minimum durability guarantees: synced changes survive a power cut, and any other
-//! change may be lost, torn or reordered.
+//! A simulated disk with only the minimum durability guarantees: synced changes survive a power
+//! cut, and any other change may be lost, torn or reordered.
 //!
-//! A file's data and size are durable once the file is synced. A new name, rename or unlink is durable once the
-//! directory is synced. A sync covers the changes that arrived before it was requested.
+//! A file's data and size are durable once the file is synced. A new name, rename or unlink is
+//! durable once the directory is synced. A sync covers the changes that arrived before it was
+//! requested.
 
 mod content;
 mod entries;
@@ -18,8 +19,8 @@ use crate::rng::Rng;
 use content::Content;
 use entries::{DirEntries, EntryKey};
 
-/// The probabilities, in percent, that each kind of unsynced change survives or is torn. Chosen randomly for each power
-/// cut.
+/// The probabilities, in percent, that each kind of unsynced change survives or is torn. Chosen
+/// randomly for each power cut.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SurvivalOdds {
     data: u64,
@@ -50,8 +51,8 @@ impl SurvivalOdds {
     }
 }
 
-/// The kind of sync that the simulated disk deliberately acknowledges but skips. This fault mimics a missing fsync in
-/// the broker, to check that the test would detect one.
+/// The kind of sync that the simulated disk deliberately acknowledges but skips. This fault mimics
+/// a missing fsync in the broker, to check that the test would detect one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum InjectedBug {
     /// Skip syncs of WAL files.
@@ -144,8 +145,8 @@ impl Disk {
         self.names.now.values().any(|named| *named == inode)
     }
 
-    /// Writes `bytes` if there is enough free space. Returns whether the bytes were written, or `None` for an unknown
-    /// file.
+    /// Writes `bytes` if there is enough free space. Returns whether the bytes were written, or
+    /// `None` for an unknown file.
     fn write(&mut self, inode: u64, at: usize, bytes: &[u8]) -> Option<bool> {
         let number = self.arrive();
         let length = self.content(inode)?.now.len();
@@ -212,8 +213,8 @@ impl Disk {
         self.inodes.get_mut(&inode)?.content.as_mut()
     }
 
-    /// Starts a sync and returns the sequence number below which it makes changes durable. Returns 0 if the disk is
-    /// configured to skip this kind of sync.
+    /// Starts a sync and returns the sequence number below which it makes changes durable. Returns
+    /// 0 if the disk is configured to skip this kind of sync.
     fn begin_sync(&mut self, inode: u64) -> Option<u64> {
         let requested = self.inodes.get(&inode)?;
         let directory = requested.content.is_none();

@@ -1,4 +1,5 @@
-//! Mounts the simulated disk with FUSE. Kernel caching is disabled, so every operation reaches the disk.
+//! Mounts the simulated disk with FUSE. Kernel caching is disabled, so every operation reaches the
+//! disk.
 
 use std::ffi::OsStr;
 use std::io;
@@ -24,7 +25,8 @@ const SYNC_TIME: Duration = Duration::from_micros(300);
 
 type Shared = Arc<Mutex<Disk>>;
 
-/// Queue of in-flight syncs, processed in order. Each has an inode, a sequence number and a reply handle.
+/// Queue of in-flight syncs, processed in order. Each has an inode, a sequence number and a reply
+/// handle.
 type Syncs = Sender<(u64, u64, ReplyEmpty)>;
 
 struct FuseDisk {
@@ -79,8 +81,8 @@ impl Mount {
         }
     }
 
-    /// Detaches the mount immediately. The kernel may still hold files of a killed process open, but they can no longer
-    /// modify the disk once `Disk::cut` has been called.
+    /// Detaches the mount immediately. The kernel may still hold files of a killed process open,
+    /// but they can no longer modify the disk once `Disk::cut` has been called.
     pub(crate) fn unmount(mut self, at: &Path) -> Result<(), Failure> {
         rustix::mount::unmount(at, rustix::mount::UnmountFlags::DETACH).map_err(io::Error::from)?;
         // The FUSE session's thread exits when the last open file is closed.
@@ -395,8 +397,8 @@ impl Filesystem for FuseDisk {
         _mode: i32,
         reply: ReplyEmpty,
     ) {
-        // `fallocate` is a no-op: the simulated disk need not reserve space, and KEEP_SIZE leaves the file size
-        // unchanged.
+        // `fallocate` is a no-op: the simulated disk need not reserve space, and KEEP_SIZE leaves
+        // the file size unchanged.
         reply.ok();
     }
 }

@@ -1,10 +1,11 @@
 //! A thread pool that opens, reads, writes and syncs a shard's files in the epoll engine.
 //!
-//! Each thread runs one operation at a time. A new thread starts when none is idle, so a slow read never delays a WAL
-//! write. A durable write is one operation: the same thread writes and syncs, and the shard is woken once.
+//! Each thread runs one operation at a time. A new thread starts when none is idle, so a slow read
+//! never delays a WAL write. A durable write is one operation: the same thread writes and syncs,
+//! and the shard is woken once.
 //!
-//! Limits: at most [`THREADS_MAX`] threads; further operations queue in FIFO order. A thread exits after [`IDLE_MAX`]
-//! without work, unless it is the last one.
+//! Limits: at most [`THREADS_MAX`] threads; further operations queue in FIFO order. A thread exits
+//! after [`IDLE_MAX`] without work, unless it is the last one.
 
 use std::collections::VecDeque;
 use std::ffi::{c_char, c_void};
@@ -21,8 +22,8 @@ use crate::engine::native::op::Op;
 use crate::engine::native::queue::RunQueue;
 use crate::engine::{FILE_MODE, host};
 
-/// The maximum number of disk threads per shard. It covers all operations that the I/O class limits admit on one shard,
-/// plus the writes that acknowledgements wait for, so that none has to queue.
+/// The maximum number of disk threads per shard. It covers all operations that the I/O class limits
+/// admit on one shard, plus the writes that acknowledgements wait for, so that none has to queue.
 const THREADS_MAX: usize = 96;
 
 /// How long a thread waits for a job before it exits.
@@ -67,8 +68,8 @@ enum Call {
     },
 }
 
-// SAFETY: the referenced memory is not tied to a thread. It stays valid until the shard takes the completion, which is
-// published after the last access.
+// SAFETY: the referenced memory is not tied to a thread. It stays valid until the shard takes the
+// completion, which is published after the last access.
 unsafe impl Send for Call {}
 
 impl Call {
@@ -175,8 +176,8 @@ fn sync(fd: i32) -> i32 {
     result(unsafe { libc::fdatasync(fd) } as isize)
 }
 
-/// Converts a system call's return value to io_uring's convention. One call transfers less than 2 GiB, so the count
-/// fits.
+/// Converts a system call's return value to io_uring's convention. One call transfers less than 2
+/// GiB, so the count fits.
 fn result(returned: isize) -> i32 {
     if let Ok(value) = i32::try_from(returned)
         && value >= 0
@@ -279,7 +280,8 @@ impl Disk {
             }),
             cpus,
         };
-        // The first thread must start now, so that later operations can queue for it if no other can be spawned.
+        // The first thread must start now, so that later operations can queue for it if no other
+        // can be spawned.
         disk.spawn_thread()?;
         Ok(disk)
     }

@@ -1,11 +1,11 @@
 //! The epoll backend: epoll for sockets, and a thread pool for files.
 //!
-//! A socket is registered on its first wait and stays registered until it is closed. Registration is edge-triggered: an
-//! event is reported again only when more data arrives or a new wait rearms it. So starting a wait costs a system call,
-//! but repeated events of a multishot watch cost none.
+//! A socket is registered on its first wait and stays registered until it is closed. Registration
+//! is edge-triggered: an event is reported again only when more data arrives or a new wait rearms
+//! it. So starting a wait costs a system call, but repeated events of a multishot watch cost none.
 //!
-//! Limits: one interest per socket operation, and [`EVENTS_MAX`] events per poll; further events are returned by the next
-//! poll.
+//! Limits: one interest per socket operation, and [`EVENTS_MAX`] events per poll; further events
+//! are returned by the next poll.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -43,7 +43,8 @@ struct Interest {
 /// A shard's epoll backend.
 pub(in crate::engine::native) struct Epoll {
     epoll: OwnedFd,
-    /// The waiting operations of each socket, indexed by descriptor. Grows to the highest descriptor used.
+    /// The waiting operations of each socket, indexed by descriptor. Grows to the highest
+    /// descriptor used.
     sockets: RefCell<Vec<Vec<Interest>>>,
     /// Socket completions. File completions are held by `disk`.
     completed: RefCell<Vec<Completion>>,
@@ -53,7 +54,8 @@ pub(in crate::engine::native) struct Epoll {
 }
 
 impl Epoll {
-    /// Creates the backend for the shard of `queue`, whose eventfd interrupts waits. The disk threads run on `cpus`.
+    /// Creates the backend for the shard of `queue`, whose eventfd interrupts waits. The disk
+    /// threads run on `cpus`.
     pub(in crate::engine::native) fn new(queue: Arc<RunQueue>, cpus: CpuSet) -> io::Result<Epoll> {
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
         let flags = EventFlags::IN | EventFlags::ET;
@@ -93,8 +95,8 @@ impl Epoll {
         }
     }
 
-    /// Adds an interest and updates the socket's epoll registration. The kernel then reports any events that are
-    /// already pending.
+    /// Adds an interest and updates the socket's epoll registration. The kernel then reports any
+    /// events that are already pending.
     fn add(&self, socket: &OwnedFd, interest: Interest) -> rustix::io::Result<()> {
         let index = index_of(socket);
         let mut sockets = self.sockets.borrow_mut();
@@ -177,8 +179,8 @@ impl Epoll {
         self.events.set(events);
     }
 
-    /// Completes the socket's operations that are interested in `events`. The events may be stale, so waiters must
-    /// recheck.
+    /// Completes the socket's operations that are interested in `events`. The events may be stale,
+    /// so waiters must recheck.
     fn deliver_events(&self, index: usize, events: u32) {
         let mut sockets = self.sockets.borrow_mut();
         let mut completed = self.completed.borrow_mut();

@@ -1,8 +1,9 @@
-//! io_uring provided buffers (Linux 5.19). The kernel picks a buffer when data arrives, so an idle socket needs none.
+//! io_uring provided buffers (Linux 5.19). The kernel picks a buffer when data arrives, so an idle
+//! socket needs none.
 //!
-//! Invariant: the kernel owns each buffer until a completion returns its id. The buffer is then either provided again,
-//! or handed to the reader and replaced under the same id. If no buffer is free, a receive fails with ENOBUFS and the
-//! socket is read with a system call instead.
+//! Invariant: the kernel owns each buffer until a completion returns its id. The buffer is then
+//! either provided again, or handed to the reader and replaced under the same id. If no buffer is
+//! free, a receive fails with ENOBUFS and the socket is read with a system call instead.
 
 use std::io;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -17,7 +18,8 @@ use crate::net::SMALL_BYTES_MAX;
 /// The buffer group id used by receives.
 pub(super) const GROUP: u16 = 0;
 
-/// Number of buffers, and so the most receives that one `io_uring_enter` can complete. Must be a power of two.
+/// Number of buffers, and so the most receives that one `io_uring_enter` can complete. Must be a
+/// power of two.
 const COUNT: u16 = 64;
 const _: () = assert!(COUNT as usize * size_of::<BufRingEntry>() <= BLOCK_BYTES);
 
@@ -56,7 +58,8 @@ impl Provided {
         Ok(provided)
     }
 
-    /// Returns the received bytes: the buffer itself if it is at least half full, and otherwise a copy.
+    /// Returns the received bytes: the buffer itself if it is at least half full, and otherwise a
+    /// copy.
     ///
     /// # Safety
     /// A completion must have just reported `bytes` bytes in buffer `id`.
@@ -84,8 +87,8 @@ impl Provided {
 
         // Fill in the next ring entry.
         let entries = self.page.as_mut_ptr().cast::<BufRingEntry>();
-        // SAFETY: the entry lies within the page. There are as many entries as buffers, so the kernel has already
-        // consumed it.
+        // SAFETY: the entry lies within the page. There are as many entries as buffers, so the
+        // kernel has already consumed it.
         let entry = unsafe { &mut *entries.wrapping_add(usize::from(self.tail % COUNT)) };
         entry.set_addr(buffer.as_mut_ptr() as u64);
         entry.set_len(SMALL_BYTES_MAX as u32);

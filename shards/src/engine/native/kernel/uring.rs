@@ -42,16 +42,17 @@ const WAKE_TOKEN: u64 = u64::MAX;
 /// The `user_data` of cancellations, whose completions are ignored.
 const IGNORED_TOKEN: u64 = u64::MAX - 1;
 
-/// Tags in the top two bits of a socket operation's `user_data`. The remaining bits hold the socket's memory address,
-/// shifted right by two.
+/// Tags in the top two bits of a socket operation's `user_data`. The remaining bits hold the
+/// socket's memory address, shifted right by two.
 const RECEIVE: u64 = 0b10 << 62;
 const SEND: u64 = 0b11 << 62;
 
-/// The maximum sleep after submitting sends. Send completions do not end a sleep, so this limits how late a send to a
-/// full socket is noticed.
+/// The maximum sleep after submitting sends. Send completions do not end a sleep, so this limits
+/// how late a send to a full socket is noticed.
 const SLEEP_AFTER_SENDS_MAX: Duration = Duration::from_millis(10);
 
-/// IORING_RECVSEND_POLL_FIRST: wait for data before trying to receive, because the socket has just been drained.
+/// IORING_RECVSEND_POLL_FIRST: wait for data before trying to receive, because the socket has just
+/// been drained.
 const POLL_FIRST: u16 = 1;
 
 /// The value written to a wakeup eventfd.
@@ -60,10 +61,11 @@ static ONE: [u8; 8] = 1u64.to_ne_bytes();
 /// A shard's io_uring backend.
 pub(in crate::engine::native) struct Ring {
     uring: RefCell<IoUring>,
-    /// The provided buffers. `None` if the kernel rejected them, for example at the locked memory limit.
+    /// The provided buffers. `None` if the kernel rejected them, for example at the locked memory
+    /// limit.
     provided: Option<RefCell<Box<Provided>>>,
-    /// Number of sends and cross-shard wakeups queued since the last `io_uring_enter`. Each completes immediately, so a
-    /// sleep must wait for this many completions plus one.
+    /// Number of sends and cross-shard wakeups queued since the last `io_uring_enter`. Each
+    /// completes immediately, so a sleep must wait for this many completions plus one.
     sends: Cell<usize>,
     /// Number of socket references held by in-flight operations.
     sockets: Cell<usize>,
@@ -74,7 +76,8 @@ pub(in crate::engine::native) struct Ring {
 }
 
 impl Ring {
-    /// Creates the backend. Only the calling shard thread may use it. The eventfd of `queue` interrupts its waits.
+    /// Creates the backend. Only the calling shard thread may use it. The eventfd of `queue`
+    /// interrupts its waits.
     pub(in crate::engine::native) fn new(uring: IoUring, queue: Arc<RunQueue>) -> Ring {
         // SAFETY: the ring is dropped only after all its operations have completed.
         let provided = unsafe { Provided::register(&uring) };
@@ -129,7 +132,8 @@ impl Ring {
         self.push_for(socket, RECEIVE, entry.flags(squeue::Flags::BUFFER_SELECT));
     }
 
-    /// Submits a non-blocking send of as many bytes as fit. The result is passed to [`RingSocket::sent`].
+    /// Submits a non-blocking send of as many bytes as fit. The result is passed to
+    /// [`RingSocket::sent`].
     ///
     /// # Safety
     /// `bytes` must stay valid and unchanged until then.
@@ -165,12 +169,13 @@ impl Ring {
     fn try_push(&self, entry: &squeue::Entry) -> bool {
         let mut uring = self.uring.borrow_mut();
         let mut queue = uring.submission();
-        // SAFETY: the operation table or a socket keeps all memory referenced by the entry alive until it completes.
+        // SAFETY: the operation table or a socket keeps all memory referenced by the entry alive
+        // until it completes.
         unsafe { queue.push(entry) }.is_ok()
     }
 
-    /// Submits entries until the rest of the backlog fits the queue. Returns false if the kernel accepts no more until
-    /// completions are taken.
+    /// Submits entries until the rest of the backlog fits the queue. Returns false if the kernel
+    /// accepts no more until completions are taken.
     #[cold]
     fn submit_backlog(&self) -> bool {
         let mut backlog = self.backlog.borrow_mut();
@@ -186,7 +191,8 @@ impl Ring {
         true
     }
 
-    /// Returns whether there are entries to submit, or deferred kernel work that runs only in `io_uring_enter`.
+    /// Returns whether there are entries to submit, or deferred kernel work that runs only in
+    /// `io_uring_enter`.
     pub(super) fn needs_syscall(&self) -> bool {
         let mut uring = self.uring.borrow_mut();
         let queue = uring.submission();
@@ -211,7 +217,8 @@ impl Ring {
     }
 
     pub(super) fn enter_and_wait(&self, mut timeout: Option<Duration>) {
-        // Submit the whole backlog before sleeping, because it may contain the operation that would end the sleep.
+        // Submit the whole backlog before sleeping, because it may contain the operation that would
+        // end the sleep.
         if !self.backlog.borrow().is_empty() {
             return self.enter_without_waiting();
         }
@@ -240,8 +247,8 @@ impl Ring {
         let entered = call(&self.uring.borrow());
         match entered.map_err(|error| error.raw_os_error()) {
             Ok(_) => {}
-            // A timeout, a signal, a full completion queue or a temporary memory shortage. The next I/O poll submits
-            // the remaining entries.
+            // A timeout, a signal, a full completion queue or a temporary memory shortage. The next
+            // I/O poll submits the remaining entries.
             Err(Some(libc::ETIME | libc::EINTR | libc::EBUSY | libc::EAGAIN)) => {}
             Err(errno) => {
                 let error = errno.map(io::Error::from_raw_os_error);
@@ -250,7 +257,8 @@ impl Ring {
         }
     }
 
-    /// Appends completions to `batch`. Completions of socket sends and receives go directly to their sockets instead.
+    /// Appends completions to `batch`. Completions of socket sends and receives go directly to
+    /// their sockets instead.
     pub(super) fn take_completions(&self, batch: &mut Vec<Completion>) {
         let next = || self.uring.borrow_mut().completion().next();
         while let Some(entry) = next() {
@@ -267,8 +275,8 @@ impl Ring {
                 WAKE_TOKEN | IGNORED_TOKEN => {}
                 number => {
                     self.sockets.update(|sockets| sockets - 1);
-                    // SAFETY: `push_for` encoded an `Rc` into this `user_data`, and each such operation completes
-                    // exactly once.
+                    // SAFETY: `push_for` encoded an `Rc` into this `user_data`, and each such
+                    // operation completes exactly once.
                     let socket = unsafe { Rc::from_raw((number << 2) as *const RingSocket) };
                     if number >= SEND {
                         socket.sent(result);
@@ -295,7 +303,8 @@ impl Ring {
     }
 }
 
-/// Builds the submission queue entry for an operation. The entry points into memory that the operation owns.
+/// Builds the submission queue entry for an operation. The entry points into memory that the
+/// operation owns.
 fn entry_of(op: &mut Op) -> squeue::Entry {
     let socket_fd = |socket: &Rc<OwnedFd>| Fd(socket.as_raw_fd());
     match op {

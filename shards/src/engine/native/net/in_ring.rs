@@ -1,8 +1,8 @@
-//! Small socket messages through io_uring: at most one receive and one send in flight, of up to [`SMALL_BYTES_MAX`]
-//! each.
+//! Small socket messages through io_uring: at most one receive and one send in flight, of up to
+//! [`SMALL_BYTES_MAX`] each.
 //!
-//! The ring holds a reference to the socket for each operation until it completes. Shutting the socket down completes
-//! both. A successful send does not wake the shard.
+//! The ring holds a reference to the socket for each operation until it completes. Shutting the
+//! socket down completes both. A successful send does not wake the shard.
 //!
 //! [`SMALL_BYTES_MAX`]: crate::net::SMALL_BYTES_MAX
 
@@ -72,7 +72,8 @@ impl Direction {
 }
 
 impl RingSocket {
-    /// Creates the state for `socket`, or returns `None` if socket I/O does not go through io_uring.
+    /// Creates the state for `socket`, or returns `None` if socket I/O does not go through
+    /// io_uring.
     pub(super) fn of(socket: &Socket) -> Option<Rc<Self>> {
         socket.operations.kernel().ring_for_sockets()?;
         Some(Rc::new(Self {
@@ -96,8 +97,8 @@ impl RingSocket {
         self.socket.fd.as_raw_fd()
     }
 
-    /// Returns the next received bytes. They are empty at end of stream or if no provided buffer was free; the caller
-    /// then reads the socket directly.
+    /// Returns the next received bytes. They are empty at end of stream or if no provided buffer
+    /// was free; the caller then reads the socket directly.
     #[inline]
     pub(super) fn poll_receive(self: &Rc<Self>, cx: &Context<'_>) -> Poll<io::Result<Vec<u8>>> {
         match self.receive.state.get() {
@@ -129,7 +130,8 @@ impl RingSocket {
         }
     }
 
-    /// Queues a copy of `bufs` to be sent by the next `io_uring_enter`. The previous send must have been flushed.
+    /// Queues a copy of `bufs` to be sent by the next `io_uring_enter`. The previous send must have
+    /// been flushed.
     pub(super) fn send(self: &Rc<Self>, bufs: &[impl Deref<Target = [u8]>], count: usize) {
         assert!(
             self.send.state.replace(DirectionState::Submitted) == DirectionState::Idle,
@@ -150,9 +152,9 @@ impl RingSocket {
         let mut bytes = self.sending.borrow_mut();
         let count = result.max(0) as usize;
         if count < bytes.len() {
-            // Send the rest from a new task. After a failed send, that task hits the error again and handles it.
-            // Waiting for buffer space inside io_uring is not an option: after the peer's FIN, that would block a
-            // kernel worker.
+            // Send the rest from a new task. After a failed send, that task hits the error again
+            // and handles it. Waiting for buffer space inside io_uring is not an option: after the
+            // peer's FIN, that would block a kernel worker.
             self.send.state.set(DirectionState::Stalled);
             let rest = Bytes::from(std::mem::take(&mut *bytes)).slice(count..);
             crate::spawn("send", Rc::clone(&self).send_rest(rest)).detach();

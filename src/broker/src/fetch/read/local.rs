@@ -38,7 +38,8 @@ pub(crate) struct ReadRequest {
     pub(crate) slack_max: usize,
     /// The watch set ID, which identifies the fetch that registers the watches.
     pub(crate) set: u64,
-    /// Whether the fetch has a session, in which case its partition watches stay registered after the response.
+    /// Whether the fetch has a session, in which case its partition watches stay registered after
+    /// the response.
     pub(crate) in_session: bool,
     pub(crate) parts: Parts<ReadPart>,
 }
@@ -51,8 +52,8 @@ pub(crate) struct ReadPart {
     pub(crate) bytes_max: usize,
     /// A watch to register before the partition is read, so that later appends signal the fetch.
     pub(crate) watch: Option<ReadyMarker>,
-    /// Whether the fetch is on another shard and still needs the partition's tail snapshot (a shared copy of its
-    /// offsets and newest batches).
+    /// Whether the fetch is on another shard and still needs the partition's tail snapshot (a
+    /// shared copy of its offsets and newest batches).
     pub(crate) wants_tail_snapshot: bool,
 }
 
@@ -79,7 +80,8 @@ pub(crate) struct ReadOutcome {
     pub(crate) aborted: Vec<AbortedTransaction>,
     /// The size of `records`.
     pub(crate) bytes: usize,
-    /// The memory that `records` keep alive, apart from buffers that an earlier partition's records share.
+    /// The memory that `records` keep alive, apart from buffers that an earlier partition's records
+    /// share.
     pub(crate) retained_bytes: usize,
     /// The offset after `records`. Meaningless if there are none.
     pub(crate) next_offset: i64,
@@ -91,12 +93,13 @@ pub(crate) struct ReadOutcome {
     pub(crate) oversized_batch_bytes: usize,
     /// Whether more data is available that did not fit in the fetch's overall byte limit.
     pub(crate) more: bool,
-    /// Whether nothing was read because [`ReadMode::Prefetched`] found data missing from the read cache.
+    /// Whether nothing was read because [`ReadMode::Prefetched`] found data missing from the read
+    /// cache.
     pub(crate) needs_prefetch: bool,
     /// Whether the records come from tiered storage.
     pub(crate) is_tiered: bool,
-    /// The partition's tail snapshot (a shared copy of its offsets and newest batches), for a fetch on another shard
-    /// that has caught up. Later reads try the snapshot first.
+    /// The partition's tail snapshot (a shared copy of its offsets and newest batches), for a fetch
+    /// on another shard that has caught up. Later reads try the snapshot first.
     pub(crate) tail_snapshot: Option<Arc<TailSnapshotCell>>,
 }
 
@@ -113,7 +116,8 @@ impl ReadOutcome {
         }
     }
 
-    /// Returns whether the client must change its request: it got an error, a divergence or another replica.
+    /// Returns whether the client must change its request: it got an error, a divergence or another
+    /// replica.
     pub(crate) fn is_rejected(&self) -> bool {
         self.error.is_some()
             || self.diverging_epoch.is_some()
@@ -175,7 +179,8 @@ struct Readable {
 }
 
 impl Readable {
-    /// Returns whether the records must be read from tiered storage. That can become true at any await.
+    /// Returns whether the records must be read from tiered storage. That can become true at any
+    /// await.
     #[inline]
     fn is_tiered(&self) -> bool {
         self.partition.is_remote(self.range.start()) && !self.is_follower
@@ -185,7 +190,8 @@ impl Readable {
 /// The results so far and the byte budget for the remaining partitions.
 struct ReadProgress {
     outcomes: Parts<ReadOutcome>,
-    /// The size up to which the next batch may exceed the byte limits. It is 0 once the response has records.
+    /// The size up to which the next batch may exceed the byte limits. It is 0 once the response
+    /// has records.
     first_batch_bytes_max: usize,
     retained: RetainedBuffers,
 }
@@ -244,8 +250,8 @@ impl ReadProgress {
         }
     }
 
-    /// Reads `first`, which is not in the tail cache, and then the other partitions. With [`ReadMode::Prefetched`],
-    /// the disk reads end at the first partition that needs a prefetch.
+    /// Reads `first`, which is not in the tail cache, and then the other partitions. With
+    /// [`ReadMode::Prefetched`], the disk reads end at the first partition that needs a prefetch.
     async fn read_uncached(
         mut self,
         broker: Rc<BrokerShard>,
@@ -280,7 +286,8 @@ impl ReadProgress {
             let read = partition.read(&part.range, bytes_max, self.first_batch_bytes_max);
             let result = read.await;
             if part.is_tiered() {
-                // The segment was deleted locally during the read, perhaps before its transaction index was read.
+                // The segment was deleted locally during the read, perhaps before its transaction
+                // index was read.
                 self.read_tiered(&broker, &part);
                 continue;
             }
@@ -329,8 +336,8 @@ impl ReadProgress {
 pub(crate) type PendingReads =
     Either<Ready<Parts<ReadOutcome>>, LocalBoxFuture<'static, Parts<ReadOutcome>>>;
 
-/// Registers the watches and then reads the partitions in order. Cached data is read before this returns; only disk
-/// reads are awaited.
+/// Registers the watches and then reads the partitions in order. Cached data is read before this
+/// returns; only disk reads are awaited.
 pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingReads {
     let mut progress = ReadProgress {
         outcomes: Parts::with_capacity(request.parts.len()),
@@ -377,7 +384,8 @@ pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingRea
     Either::Left(ready(progress.outcomes))
 }
 
-/// Loads what a read of `bytes_left` bytes needs from segment files, for all partitions concurrently. Has no results.
+/// Loads what a read of `bytes_left` bytes needs from segment files, for all partitions
+/// concurrently. Has no results.
 async fn prefetch(parts: Parts<Validated>, mut bytes_left: usize) -> Parts<ReadOutcome> {
     // Start the prefetches, until they cover the byte limit.
     let mut started = Vec::new();
@@ -506,7 +514,8 @@ fn validate(
     }
 }
 
-/// Returns the result of a read that failed its validation, with what the client needs in order to recover.
+/// Returns the result of a read that failed its validation, with what the client needs in order to
+/// recover.
 fn rejection(error: PartitionError, reader: &Reader) -> ReadOutcome {
     let mut outcome = ReadOutcome::failed(error.clone().into());
     match (error, reader) {

@@ -46,8 +46,9 @@ pub(crate) enum ReadMode {
     Prefetched,
     /// Only loads the read cache, without reserved memory, and returns nothing.
     Prefetch,
-    /// Reads a small amount from the cache, to be copied, without reserved memory. The disk is not read, because even a
-    /// small disk read needs a large buffer and nothing would limit how many run at once.
+    /// Reads a small amount from the cache, to be copied, without reserved memory. The disk is not
+    /// read, because even a small disk read needs a large buffer and nothing would limit how many
+    /// run at once.
     SmallCached,
 }
 
@@ -170,7 +171,8 @@ pub(super) async fn read_partitions(
         return Err(ReadRetryReason::NeedsReservation);
     }
 
-    // Reread the first starved partition alone, so that the fetch makes progress. If that partition has been deleted meanwhile, move on to the next starved one. Each is reread at most once.
+    // Reread the first starved partition alone, so that the fetch makes progress. If that partition
+    // has been deleted meanwhile, move on to the next starved one. Each is reread at most once.
     while has_reservation && let Some(slot_index) = starved_first(&ready, &results) {
         let outcome = match part_of(broker, params, &image, partitions, slot_index, false) {
             Err(rejected) => *rejected,
@@ -243,8 +245,8 @@ fn clear_acknowledgements(partitions: &RefCell<FetchPartitions>, results: &ReadR
     }
 }
 
-/// Groups the reads by owning shard. Reads that fail immediately, or that tail snapshots serve within a total of
-/// `snapshot_bytes_max`, are added to `found` instead.
+/// Groups the reads by owning shard. Reads that fail immediately, or that tail snapshots serve
+/// within a total of `snapshot_bytes_max`, are added to `found` instead.
 fn group_by_shard(
     broker: &BrokerShard,
     partitions: &RefCell<FetchPartitions>,
@@ -314,7 +316,8 @@ async fn read_all(
     request: impl Fn(Parts<ReadPart>) -> ReadRequest,
     found: &mut Parts<(usize, ReadOutcome)>,
 ) {
-    // Send to remote shards first and collect their results last, so that they work in parallel with this shard.
+    // Send to remote shards first and collect their results last, so that they work in parallel
+    // with this shard.
     by_shard.sort_unstable_by_key(|(owner, _)| *owner == broker.shard);
     let is_remote = by_shard
         .first()
@@ -376,8 +379,9 @@ async fn start_read(
     PendingReads::Right(outcomes.boxed_local())
 }
 
-/// Builds one partition's read request for its owning shard, including a new watch if `watch` is set and the partition
-/// has none yet. If the outcome is known without a read, returns that outcome as `Err`.
+/// Builds one partition's read request for its owning shard, including a new watch if `watch` is
+/// set and the partition has none yet. If the outcome is known without a read, returns that outcome
+/// as `Err`.
 fn part_of(
     broker: &BrokerShard,
     params: &FetchParams,
@@ -447,8 +451,8 @@ fn part_of(
     Ok(part)
 }
 
-/// Returns the error for a missing topic. As in Kafka, a topic ID that resolved earlier gives INCONSISTENT_TOPIC_ID if
-/// another topic now has its name.
+/// Returns the error for a missing topic. As in Kafka, a topic ID that resolved earlier gives
+/// INCONSISTENT_TOPIC_ID if another topic now has its name.
 fn missing_topic_error(image: &MetadataImage, slot: &Slot) -> BrokerError {
     let successor = match (&slot.request.topic, &slot.topic_name) {
         (TopicKey::Name(_), _) => None,
@@ -463,7 +467,8 @@ fn missing_topic_error(image: &MetadataImage, slot: &Slot) -> BrokerError {
     }
 }
 
-/// Drops the records of partitions that no longer fit after an oversized first batch. A later fetch reads them.
+/// Drops the records of partitions that no longer fit after an oversized first batch. A later fetch
+/// reads them.
 fn keep_within(ready: &[usize], results: &mut ReadResults, bytes_max: usize) {
     let mut total = 0;
     let mut retained = 0;

@@ -1,4 +1,5 @@
-//! The kind of client that reads a partition, which decides which replicas may serve it and how far it may read.
+//! The kind of client that reads a partition, which decides which replicas may serve it and how far
+//! it may read.
 
 use tailwater_metadata::{BrokerIds, MetadataImage, PartitionState, Topic};
 use tailwater_partition::FollowerFetch;
@@ -35,8 +36,8 @@ pub(crate) enum Reader {
 }
 
 impl Reader {
-    /// Returns the reader of a partition of a cluster. The owning shard checks the replica's role again, because its
-    /// metadata may be newer.
+    /// Returns the reader of a partition of a cluster. The owning shard checks the replica's role
+    /// again, because its metadata may be newer.
     ///
     /// # Errors
     /// Fails if this broker has no replica that may serve the client.
@@ -51,7 +52,8 @@ impl Reader {
         let local_id = broker.broker_id();
         let request = &slot.request;
 
-        // Only the leader serves reads, except to a consumer with a rack or when this replica is a survivor.
+        // Only the leader serves reads, except to a consumer with a rack or when this replica is a
+        // survivor.
         let may_serve = state.leader == local_id
             || (params.rack.is_some() && state.replicas.contains(&local_id))
             || broker.replica_manager.context.is_survivor(state);
@@ -86,7 +88,8 @@ impl Reader {
         })
     }
 
-    /// Returns whether a leader's tail snapshot gives this client the same result as the leader would.
+    /// Returns whether a leader's tail snapshot gives this client the same result as the leader
+    /// would.
     #[inline]
     pub(super) fn may_use_tail_snapshot(&self) -> bool {
         match self {

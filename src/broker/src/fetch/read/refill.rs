@@ -1,7 +1,8 @@
 //! Gives the unused part of a fetch's byte limit to the shards that have more data.
 //!
-//! A read pass splits the limit evenly between the owning shards, so that they can read in parallel. If few of them have
-//! data, or batches are larger than a shard's part, the response would shrink as the shard count grows.
+//! A read pass splits the limit evenly between the owning shards, so that they can read in
+//! parallel. If few of them have data, or batches are larger than a shard's part, the response
+//! would shrink as the shard count grows.
 
 use super::local::{ReadPart, ReadRequest};
 use super::{ReadResults, group_by_shard, read_all};
@@ -44,11 +45,12 @@ pub(super) async fn refill(
             }
         }
 
-        // Read the shard again, within what is bytes_left of both the byte limit and the reserved memory.
+        // Read the shard again, within what is bytes_left of both the byte limit and the reserved
+        // memory.
         let mut found = Parts::new();
         let reads = group_by_shard(broker, partitions, params, &slots, false, 0, &mut found);
-        // Divide what is bytes_left, because the slots have several owners if a topic has been recreated
-        // meanwhile.
+        // Divide what is bytes_left, because the slots have several owners if a topic has been
+        // recreated meanwhile.
         let bytes_left = (bytes_max - total) / reads.len().max(1);
         let memory_left = (bytes_max + SLACK_BYTES).saturating_sub(results.retained_bytes());
         let memory_left = memory_left / reads.len().max(1);
@@ -72,7 +74,8 @@ pub(super) async fn refill(
     }
 }
 
-/// Returns the slots with data of each shard that reached its byte limit. Shards and slots are in serving order.
+/// Returns the slots with data of each shard that reached its byte limit. Shards and slots are in
+/// serving order.
 fn slots_of_limited_shards(
     broker: &BrokerShard,
     partitions: &RefCell<FetchPartitions>,

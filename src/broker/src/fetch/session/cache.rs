@@ -1,9 +1,10 @@
 //! A shard's cache of fetch sessions (KIP-227).
 //!
-//! The cache is limited by the shard's part of `max.incremental.fetch.session.cache.slots` and by the memory of its
-//! sessions' partitions. When it is full, a new session evicts one that has been idle for two minutes, or a smaller one
-//! that is over two minutes old. Otherwise the fetch proceeds without a session, as in Kafka's `FetchSession.java`. A
-//! session that grows too large is closed, and its client starts over. A session lives on shard `id % shards`.
+//! The cache is limited by the shard's part of `max.incremental.fetch.session.cache.slots` and by
+//! the memory of its sessions' partitions. When it is full, a new session evicts one that has been
+//! idle for two minutes, or a smaller one that is over two minutes old. Otherwise the fetch
+//! proceeds without a session, as in Kafka's `FetchSession.java`. A session that grows too large is
+//! closed, and its client starts over. A session lives on shard `id % shards`.
 
 use super::partitions::FetchPartitions;
 use crate::BrokerError;
@@ -37,8 +38,8 @@ pub(crate) struct Session {
     pub(super) partitions: RefCell<FetchPartitions>,
 }
 
-/// Guard for a session that one fetch is using. If it is dropped unfinished, the session cannot be used again, because
-/// a cancelled fetch may have left watches unregistered.
+/// Guard for a session that one fetch is using. If it is dropped unfinished, the session cannot be
+/// used again, because a cancelled fetch may have left watches unregistered.
 pub(crate) struct SessionGuard {
     session: Rc<Session>,
     finished: Cell<bool>,
@@ -129,7 +130,8 @@ impl SessionCache {
         };
 
         let expected = session.epoch.get();
-        // If an earlier fetch is still waiting, the client has abandoned that connection and must create a new session.
+        // If an earlier fetch is still waiting, the client has abandoned that connection and must
+        // create a new session.
         if expected != epoch || session.busy.get() || session.cancelled.get() {
             return Err(BrokerError::InvalidFetchSessionEpoch {
                 got: epoch,
@@ -149,8 +151,8 @@ impl SessionCache {
         })
     }
 
-    /// Creates a session for `partitions`, evicting other sessions if allowed. Returns `partitions` as the error if
-    /// the session does not fit in the cache. `random` is used for the session ID.
+    /// Creates a session for `partitions`, evicting other sessions if allowed. Returns `partitions`
+    /// as the error if the session does not fit in the cache. `random` is used for the session ID.
     pub(super) fn create(
         &mut self,
         partitions: FetchPartitions,
@@ -208,7 +210,8 @@ impl SessionCache {
         true
     }
 
-    /// Evicts one session in favour of a new one with `partitions` partitions. Returns false if none is evictable.
+    /// Evicts one session in favour of a new one with `partitions` partitions. Returns false if
+    /// none is evictable.
     fn evict(&mut self, partitions: usize, now: Instant) -> bool {
         let victim = self
             .longest_idle(now)
@@ -216,7 +219,8 @@ impl SessionCache {
         victim.is_some_and(|id| self.sessions.remove(&id).is_some())
     }
 
-    /// Returns the ID of the least recently used session, if it has been idle for over [`EVICTION_AGE`].
+    /// Returns the ID of the least recently used session, if it has been idle for over
+    /// [`EVICTION_AGE`].
     fn longest_idle(&self, now: Instant) -> Option<i32> {
         let session = self
             .sessions
@@ -226,7 +230,8 @@ impl SessionCache {
         (idle_time > EVICTION_AGE).then_some(session.id)
     }
 
-    /// Returns the ID of the smallest session that is older than [`EVICTION_AGE`], if it has at most `partitions_max` partitions. Among equals, the least recently used session is chosen.
+    /// Returns the ID of the smallest session that is older than [`EVICTION_AGE`], if it has at
+    /// most `partitions_max` partitions. Among equals, the least recently used session is chosen.
     fn smallest_old(&self, partitions_max: usize, now: Instant) -> Option<i32> {
         let size = |session: &Session| session.partitions.borrow().len();
         let session = self

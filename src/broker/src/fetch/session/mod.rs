@@ -42,7 +42,8 @@ impl FetchScope {
     /// Resolves the scope of `request`, taking its partitions.
     ///
     /// # Errors
-    /// Fails if the session is unknown, in use, at another epoch, or has outgrown the session cache's memory.
+    /// Fails if the session is unknown, in use, at another epoch, or has outgrown the session
+    /// cache's memory.
     pub(super) async fn open(
         broker: &Rc<BrokerShard>,
         request: &mut FetchRequest,
@@ -91,7 +92,8 @@ impl FetchScope {
         }
     }
 
-    /// Returns whether the fetch has a session, in which case its partition watches stay registered after the response.
+    /// Returns whether the fetch has a session, in which case its partition watches stay registered
+    /// after the response.
     pub(super) fn is_in_session(&self) -> bool {
         match self {
             Self::Full { wants_session, .. } => *wants_session,
@@ -134,8 +136,8 @@ fn end_session(broker: &Rc<BrokerShard>, id: i32) {
     }
 }
 
-/// Unregisters a session's partition watches in a background task. Otherwise they would stay on each partition until a
-/// later fetch registers a watch there and sweeps the stale ones.
+/// Unregisters a session's partition watches in a background task. Otherwise they would stay on
+/// each partition until a later fetch registers a watch there and sweeps the stale ones.
 fn abandon(broker: &Rc<BrokerShard>, partitions: &FetchPartitions) {
     spawn(
         "unwatch",
@@ -144,8 +146,8 @@ fn abandon(broker: &Rc<BrokerShard>, partitions: &FetchPartitions) {
     .detach();
 }
 
-/// Applies the request's changes to the session. Forgotten partitions are unwatched before any further read is sent,
-/// because a later request may watch them again.
+/// Applies the request's changes to the session. Forgotten partitions are unwatched before any
+/// further read is sent, because a later request may watch them again.
 async fn update(broker: &Rc<BrokerShard>, session: &SessionGuard, request: &FetchRequest) {
     let (set, watched) = {
         let mut partitions = session.partitions.borrow_mut();
@@ -164,8 +166,9 @@ async fn update(broker: &Rc<BrokerShard>, session: &SessionGuard, request: &Fetc
     }
 }
 
-/// Unregisters a session's watches on the owning shards. The removal is ordered before any message sent after this
-/// function returns. Otherwise a new watch of the same session could arrive first and be removed too.
+/// Unregisters a session's watches on the owning shards. The removal is ordered before any message
+/// sent after this function returns. Otherwise a new watch of the same session could arrive first
+/// and be removed too.
 pub(super) async fn unwatch(broker: Rc<BrokerShard>, set: u64, watched: Vec<TopicPartition>) {
     let mut by_shard: BTreeMap<ShardId, Vec<TopicPartition>> = BTreeMap::new();
     for tp in watched {

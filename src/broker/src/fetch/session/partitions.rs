@@ -36,15 +36,17 @@ pub(crate) struct Slot {
     pub(crate) sent_end: Option<i64>,
     /// The partition that this slot watches for new records, if any.
     pub(crate) watched: Option<TopicPartition>,
-    /// The partition epoch at which the watch was registered, or `None` if it must be registered again. A replica can
-    /// be closed and reopened, which drops its watches.
+    /// The partition epoch at which the watch was registered, or `None` if it must be registered
+    /// again. A replica can be closed and reopened, which drops its watches.
     pub(crate) watched_epoch: Option<i32>,
-    /// Whether a follower has sent `request` and the leader has yet to record its offset as an acknowledgement.
+    /// Whether a follower has sent `request` and the leader has yet to record its offset as an
+    /// acknowledgement.
     pub(crate) has_acknowledgement: bool,
-    /// The watched partition's tail snapshot (a shared copy of its offsets and newest batches), if another shard owns
-    /// the partition.
+    /// The watched partition's tail snapshot (a shared copy of its offsets and newest batches), if
+    /// another shard owns the partition.
     pub(crate) tail_snapshot: Option<Arc<TailSnapshotCell>>,
-    /// The topic's name, saved when its ID is first resolved, because a session can outlive the topic.
+    /// The topic's name, saved when its ID is first resolved, because a session can outlive the
+    /// topic.
     pub(crate) topic_name: Option<Arc<str>>,
     /// The ID of the topic in the latest read; nil before the first.
     pub(crate) topic_id: Uuid,
@@ -56,12 +58,13 @@ pub(crate) struct Slot {
 pub(crate) struct FetchPartitions {
     /// The watch set ID, which identifies this fetch's watches on the owning shards.
     pub(crate) id: u64,
-    /// The ready set through which owning shards signal new data. Allocated on the first watch, because most fetches
-    /// find enough data immediately.
+    /// The ready set through which owning shards signal new data. Allocated on the first watch,
+    /// because most fetches find enough data immediately.
     set: Option<Rc<ReadySet>>,
     /// The capacity of the ready set, in slots.
     set_slots: usize,
-    /// One slot per partition. While any partition is watched, the slot count does not exceed the ready set's capacity.
+    /// One slot per partition. While any partition is watched, the slot count does not exceed the
+    /// ready set's capacity.
     slots: Parts<Option<Slot>>,
     /// The indexes of the empty slots.
     free: Vec<usize>,
@@ -78,7 +81,8 @@ pub(crate) type SlotIndexes = SmallVec<[usize; 4]>;
 const LINEAR_SEARCH_MAX: usize = 8;
 
 impl FetchPartitions {
-    /// Creates the set with all partitions ready. As in Kafka, the last entry of a repeated partition wins.
+    /// Creates the set with all partitions ready. As in Kafka, the last entry of a repeated
+    /// partition wins.
     pub(crate) fn new(id: u64, partitions: Parts<FetchPartition>) -> Self {
         let mut all = Self {
             id,
@@ -257,7 +261,8 @@ impl FetchPartitions {
         SmallVec::from_elem(false, self.slots.len())
     }
 
-    /// Moves the served partitions to the end of the order, as Kafka's fetch sessions do for fairness.
+    /// Moves the served partitions to the end of the order, as Kafka's fetch sessions do for
+    /// fairness.
     pub(crate) fn serve_last(&mut self, served: &[usize]) {
         if self.slots.len() == 1 {
             // A single slot has no order to change.
@@ -304,8 +309,8 @@ impl FetchPartitions {
         self.ready.clone()
     }
 
-    /// Returns the `ReadyMarker` with which the owning shard signals new data for this slot, or `None` if the slot
-    /// already watches `tp` at this partition epoch.
+    /// Returns the `ReadyMarker` with which the owning shard signals new data for this slot, or
+    /// `None` if the slot already watches `tp` at this partition epoch.
     pub(crate) fn watch(
         &mut self,
         slot_index: usize,
@@ -323,8 +328,8 @@ impl FetchPartitions {
         Some(self.set().marker(slot_index))
     }
 
-    /// Replaces the fixed-size ready set with a larger one when the slots outgrow it. Watches that signal the old set
-    /// stop working, so all partitions must be watched again.
+    /// Replaces the fixed-size ready set with a larger one when the slots outgrow it. Watches that
+    /// signal the old set stop working, so all partitions must be watched again.
     fn fit_set(&mut self) {
         if self.slots.len() <= self.set_slots {
             return;

@@ -24,7 +24,8 @@ const DIRECTORY: &str = "metadata";
 const FORMAT_VERSION: u8 = 1;
 /// The number of backups that pruning keeps.
 const KEPT_BACKUPS: usize = 5;
-/// The step in which the leader epoch bound rises, so that elections and restarts rarely need a new backup.
+/// The step in which the leader epoch bound rises, so that elections and restarts rarely need a new
+/// backup.
 const EPOCH_STEP: i32 = 1000;
 /// The encoded size of a [`TopicEntry`] and its ID.
 const TOPIC_ENTRY_BYTES: usize = 16 + 4 + 2 + 1;
@@ -59,7 +60,8 @@ pub enum BackupError {
     /// The newest backup is of a metadata version that this node has not reached.
     #[error("the backup is of metadata version {0}, which this node has not reached")]
     AheadOfNode(u64),
-    /// The bucket lacks what this cluster has written, so the named diskless topic would start empty.
+    /// The bucket lacks what this cluster has written, so the named diskless topic would start
+    /// empty.
     #[error(
         "the bucket is empty, but held the diskless topic {0}; check the --remote-storage URL, or give up the records with unclean.leader.election.enable=true"
     )]
@@ -88,8 +90,8 @@ pub fn choose_cluster(
 /// The process that wrote a backup, and the position of its metadata in the cluster's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Provenance {
-    /// The number of the producer ID range in use. It rises when a standalone broker restarts or is converted, and by a
-    /// wide margin in a restore. A cluster raises it only in a recovery.
+    /// The number of the producer ID range in use. It rises when a standalone broker restarts or is
+    /// converted, and by a wide margin in a restore. A cluster raises it only in a recovery.
     pub(crate) generation: u64,
     /// The metadata version, which orders the backups of one generation.
     pub(crate) version: u64,
@@ -102,7 +104,8 @@ pub(crate) struct Provenance {
 pub(crate) struct TopicEntry {
     pub(crate) partitions: i32,
     pub(crate) replication_factor: u16,
-    /// The kind of the topic's manifests, if it is uploaded. That can depend on static settings, which a restore lacks.
+    /// The kind of the topic's manifests, if it is uploaded. That can depend on static settings,
+    /// which a restore lacks.
     pub(crate) kind: Option<ManifestKind>,
 }
 
@@ -120,7 +123,8 @@ pub(crate) fn manifest_kind(topic: &Topic) -> Option<ManifestKind> {
 /// The part of a backup that is compared to decide whether a new backup is needed.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct BackupContents {
-    /// An upper bound of all leader epochs, and of the [generation](Provenance::generation) of all producer IDs.
+    /// An upper bound of all leader epochs, and of the [generation](Provenance::generation) of all
+    /// producer IDs.
     pub(crate) epoch_bound: i32,
     pub(crate) topics: BTreeMap<Uuid, TopicEntry>,
     /// The encoded [`MetadataImage::backup_records`].
@@ -128,7 +132,8 @@ pub(crate) struct BackupContents {
 }
 
 impl BackupContents {
-    /// Returns whether the backup records the deletion of a topic whose objects may still be in the bucket.
+    /// Returns whether the backup records the deletion of a topic whose objects may still be in the
+    /// bucket.
     pub(crate) fn deletes(&self, topic: Uuid) -> bool {
         // Look for the deletion record itself, because a backup from before the topic's creation
         // omits the topic too.
@@ -145,13 +150,15 @@ impl BackupContents {
         self.records.get(index) == Some(&deletion) && !self.topics.contains_key(&topic)
     }
 
-    /// Captures an image. Takes time in proportion to the number of partitions, so call it off the shard.
+    /// Captures an image. Takes time in proportion to the number of partitions, so call it off the
+    /// shard.
     pub(crate) fn capture(image: &MetadataImage, generation: u64) -> Self {
         let mut epoch_max = i32::try_from(generation).unwrap_or(i32::MAX);
         let mut topics = BTreeMap::new();
 
         for topic in image.backup_topics() {
-            // Find the highest leader epoch and replica count. Replicas that a reassignment is adding do not count.
+            // Find the highest leader epoch and replica count. Replicas that a reassignment is
+            // adding do not count.
             let mut replicas = 1;
             for partition in 0..topic.partitions {
                 let derived = PartitionState::unreplicated(topic, partition, generation, 0);
@@ -186,7 +193,8 @@ impl BackupContents {
     }
 }
 
-/// One backup of a cluster's topics, dynamic configuration, ACLs, credentials, quotas and delegation tokens.
+/// One backup of a cluster's topics, dynamic configuration, ACLs, credentials, quotas and
+/// delegation tokens.
 #[derive(Clone)]
 pub struct MetadataBackup {
     /// The backup's number, counted from 1.
@@ -238,7 +246,8 @@ impl MetadataBackup {
         decoded.map_err(|error| invalid(number, &error))
     }
 
-    /// Creates the backup's object, and prunes old ones. Returns `false` if another backup has this or a higher number.
+    /// Creates the backup's object, and prunes old ones. Returns `false` if another backup has this
+    /// or a higher number.
     pub(crate) async fn store(&self, bucket: &Bucket) -> Result<bool, RemoteError> {
         let backup = self.clone();
         let name = object_name(self.number);
@@ -262,7 +271,8 @@ impl MetadataBackup {
         Ok(numbers.last() == Some(&self.number))
     }
 
-    /// Returns an upper bound of the leader epochs in all manifests that were written before the next backup.
+    /// Returns an upper bound of the leader epochs in all manifests that were written before the
+    /// next backup.
     pub fn leader_epoch_bound(&self) -> i32 {
         self.contents.epoch_bound
     }

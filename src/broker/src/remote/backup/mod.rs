@@ -83,14 +83,16 @@ pub(crate) fn is_deletion_backed_up(broker: &BrokerShard, topic: Uuid) -> bool {
     backup.as_ref().is_some_and(|backup| backup.deletes(topic))
 }
 
-/// Makes the backup task check the metadata now, because a diskless partition waits for it. Call it on shard 0.
+/// Makes the backup task check the metadata now, because a diskless partition waits for it. Call it
+/// on shard 0.
 pub(super) fn request(broker: &BrokerShard) {
     if let Some(remote) = &broker.remote {
         remote.backup_due.notify_all();
     }
 }
 
-/// Starts the backup task if this is shard 0. `interval` is the time between two checks for metadata changes.
+/// Starts the backup task if this is shard 0. `interval` is the time between two checks for
+/// metadata changes.
 pub(crate) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
     if broker.shard != ShardId(0) {
         return;
@@ -118,7 +120,8 @@ struct BackupTask {
     latest: Option<MetadataBackup>,
     /// The last metadata version that needed no further backup.
     checked_version: Option<u64>,
-    /// The time of the next listing, which detects a restore or a lost backup even if the metadata does not change.
+    /// The time of the next listing, which detects a restore or a lost backup even if the metadata
+    /// does not change.
     next_refresh: Instant,
     /// Whether a restored or copied cluster wrote the newest backup or holds the claim. The flag
     /// stays set for the generation.
@@ -136,7 +139,8 @@ impl BackupTask {
         let mut next_alarm = now();
         let mut generation = self.broker.bucket_generation();
         while !self.broker.is_stopping() {
-            // Start afresh in a new generation, which a cluster enters when it takes the bucket over.
+            // Start afresh in a new generation, which a cluster enters when it takes the bucket
+            // over.
             if generation != self.broker.bucket_generation() {
                 generation = self.broker.bucket_generation();
                 self.is_fenced = false;
@@ -325,7 +329,8 @@ impl BackupTask {
         Ok(())
     }
 
-    /// Returns the provenance of a backup of `image`, or `None` if this node has not joined its cluster.
+    /// Returns the provenance of a backup of `image`, or `None` if this node has not joined its
+    /// cluster.
     fn provenance(&self, image: &MetadataImage) -> Option<Provenance> {
         let node_id = self.broker.broker_id();
         let incarnation = if self.broker.is_cluster_node {
@@ -435,12 +440,14 @@ impl BackupTask {
         };
 
         if let Some(latest) = &latest {
-            // Check who wrote the backup. A cluster node checks a known backup again, because the node may only now have reached the metadata version at which it can tell.
+            // Check who wrote the backup. A cluster node checks a known backup again, because the
+            // node may only now have reached the metadata version at which it can tell.
             if !is_known || self.broker.is_cluster_node {
                 self.is_fenced = self.is_foreign(latest).await?;
             }
 
-            // Do not adopt a first backup that is ahead of this node's metadata. Publishing it would let a copy of older disks upload.
+            // Do not adopt a first backup that is ahead of this node's metadata. Publishing it
+            // would let a copy of older disks upload.
             let Provenance {
                 generation,
                 version,

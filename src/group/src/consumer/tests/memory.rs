@@ -86,8 +86,8 @@ fn partition_memory_is_checked_before_subscribing() {
     );
     assert!(harness.coordinator.bytes() > 10_000 * 100);
     harness.budget = harness.coordinator.bytes() + 500_000;
-    // Another subscriber of the same topic needs no more memory for partitions. The group is large, so it joins at the
-    // old assignment epoch.
+    // Another subscriber of the same topic needs no more memory for partitions. The group is large,
+    // so it joins at the old assignment epoch.
     assert_eq!(
         heartbeat(&mut harness, "g", "n", 0, subscribe_to(&["wide"])),
         Ok(1)

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Returns a coordinator that offloads every assignment but the first, with `a` as the only member of `g`.
+/// Returns a coordinator that offloads every assignment but the first, with `a` as the only member
+/// of `g`.
 fn offloading() -> Harness {
     let mut harness = Harness::new(GroupConfig {
         inline_assignment_size_max: 0,

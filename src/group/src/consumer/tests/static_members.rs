@@ -9,7 +9,8 @@ fn static_classic_join(member: &str, owned: &[i32]) -> JoinGroup {
     }
 }
 
-/// Creates a stable classic group whose only member is static and owns all four partitions of `alpha`.
+/// Creates a stable classic group whose only member is static and owns all four partitions of
+/// `alpha`.
 fn static_group(harness: &mut Harness) -> (Arc<str>, i32) {
     let to = harness.send(Request::Join(static_classic_join("", &[])));
     harness.advance(0);
@@ -55,7 +56,8 @@ fn static_member_upgrades_and_downgrades_its_group() {
     );
     harness.restart(harness.log.len());
     assert_eq!(harness.kind(), "consumer");
-    // The instance rejoins with the classic protocol. Nothing else has changed, so it keeps its assignment.
+    // The instance rejoins with the classic protocol. Nothing else has changed, so it keeps its
+    // assignment.
     let to = harness.send(Request::Join(static_classic_join("", &[0, 1, 2, 3])));
     harness.advance(0);
     let joined = harness.joined(to);

@@ -15,7 +15,8 @@ fn recreate_alpha(harness: &mut Harness) {
     harness.topics.0.get_mut("alpha").unwrap().id = Uuid::from_u128(99);
 }
 
-/// Commits an offset in a transaction, bypassing the harness's log, which does not support transactions.
+/// Commits an offset in a transaction, bypassing the harness's log, which does not support
+/// transactions.
 fn commit_pending(harness: &mut Harness, group: &str, offset: i64) -> Vec<Record> {
     let commit = CommitOffsets {
         transaction: Some(CommitTransaction {

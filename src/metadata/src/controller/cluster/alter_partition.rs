@@ -49,9 +49,9 @@ impl Controller {
             change.target.isr = isr;
         }
 
-        // Raise the partition epoch even when rejecting the members, so that a delayed copy of this request is never
-        // accepted. The leader stops waiting for the proposed members after any response, so they could lack committed
-        // records by then.
+        // Raise the partition epoch even when rejecting the members, so that a delayed copy of this
+        // request is never accepted. The leader stops waiting for the proposed members after any
+        // response, so they could lack committed records by then.
         change.must_raise_epoch = !is_eligible || change.target.isr != state.isr;
         let Some(new) = change.build() else {
             return Ok(state.clone());
@@ -64,8 +64,8 @@ impl Controller {
         Ok(new)
     }
 
-    /// Returns whether all members are active (KIP-841) and have their current broker epoch (KIP-903). A degraded
-    /// broker may join only an ISR that is below its minimum size.
+    /// Returns whether all members are active (KIP-841) and have their current broker epoch
+    /// (KIP-903). A degraded broker may join only an ISR that is below its minimum size.
     fn are_members_eligible(
         &self,
         proposal: &IsrChange,

@@ -10,7 +10,8 @@ use crate::config::{BrokerScope, LEADER_RACK_CONFIG, Overrides};
 use crate::{Controller, MetadataError, MetadataRecord, NO_LEADER, PartitionState, Topic};
 
 impl Controller {
-    /// Combines the brokers' `reports`, by broker ID, with the current state into the input of a balancer's round.
+    /// Combines the brokers' `reports`, by broker ID, with the current state into the input of a
+    /// balancer's round.
     ///
     /// # Panics
     /// Panics on a standalone broker.

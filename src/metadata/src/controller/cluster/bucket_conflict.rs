@@ -96,7 +96,8 @@ impl Controller {
             .topic_by_id(request.topic_id)
             .and_then(|topic| topic.state(request.partition));
 
-        // A cluster without topics can still find a conflict, which it reports with the nil topic ID.
+        // A cluster without topics can still find a conflict, which it reports with the nil topic
+        // ID.
         let is_current = match state {
             _ if !self.is_clustered() => true,
             Some(state) => state.leader_epoch == request.leader_epoch,

@@ -26,7 +26,8 @@ pub(in crate::controller) fn check_per_broker_keys(
 }
 
 impl Controller {
-    /// Validates a change to one broker's configuration. Returns its record, or `None` if nothing would change.
+    /// Validates a change to one broker's configuration. Returns its record, or `None` if nothing
+    /// would change.
     pub(in crate::controller) fn check_broker_alteration(
         &self,
         id: i32,
@@ -134,8 +135,8 @@ impl Controller {
             records,
         );
 
-        // Hold the elections that have become possible: a broker may have entered or left maintenance, and unclean
-        // elections may have been enabled.
+        // Hold the elections that have become possible: a broker may have entered or left
+        // maintenance, and unclean elections may have been enabled.
         let has_broker_changes = before.cluster() != self.state.image().cluster();
         self.change_partitions(
             |_, state| has_broker_changes || state.leader == NO_LEADER,

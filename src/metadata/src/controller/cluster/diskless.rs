@@ -77,8 +77,8 @@ pub(super) struct DisklessPlacer {
     image: Option<MetadataImage>,
     /// The brokers that may still be waiting for their claim of the bucket.
     starting: Vec<i32>,
-    /// The brokers that report [`BucketAccess::Failing`]. Both lists are normally empty, because brokers probe the bucket
-    /// only during an outage.
+    /// The brokers that report [`BucketAccess::Failing`]. Both lists are normally empty, because
+    /// brokers probe the bucket only during an outage.
     failing: Vec<i32>,
     /// The brokers that report [`BucketAccess::Working`].
     working: Vec<i32>,

@@ -47,8 +47,8 @@ pub(super) use configs::check_per_broker_keys;
 const BROKERS_MAX: usize = 256;
 /// The most replicas of one partition. A reassignment may temporarily have twice as many.
 const REPLICAS_MAX: usize = 32;
-/// The most partition states in one record. A record must fit in one Raft entry, and a state takes up to about 1 KiB.
-/// The states of new partitions must be in a single record.
+/// The most partition states in one record. A record must fit in one Raft entry, and a state takes
+/// up to about 1 KiB. The states of new partitions must be in a single record.
 const RECORD_STATES_MAX: usize = REQUEST_PARTITIONS_MAX;
 
 /// The timing of a cluster's controller.
@@ -93,13 +93,14 @@ impl PendingStates {
     }
 }
 
-/// The interface that only a cluster's controller uses. Times are monotonic, from an arbitrary origin. Returned records
-/// have already been applied to the state, as with [`Controller::handle`].
+/// The interface that only a cluster's controller uses. Times are monotonic, from an arbitrary
+/// origin. Returned records have already been applied to the state, as with [`Controller::handle`].
 ///
 /// # Panics
 /// All methods panic on a controller that was not created by [`Self::activate`].
 impl Controller {
-    /// Creates the active controller of a cluster from the committed state. Every unfenced broker starts a new session.
+    /// Creates the active controller of a cluster from the committed state. Every unfenced broker
+    /// starts a new session.
     pub fn activate(state: MetadataState, config: ControllerConfig, now: Duration) -> Self {
         let mut sessions = Sessions::new(config.session_timeout, now);
         let image = state.image();
@@ -126,8 +127,8 @@ impl Controller {
         }
     }
 
-    /// Sets the time for the calls that follow. If it has jumped by more than half the session timeout, this controller
-    /// was paused, and all sessions are extended by the jump.
+    /// Sets the time for the calls that follow. If it has jumped by more than half the session
+    /// timeout, this controller was paused, and all sessions are extended by the jump.
     pub fn set_time(&mut self, now: Duration) {
         self.control_mut().sessions.set_time(now);
     }
@@ -137,8 +138,8 @@ impl Controller {
         self.control_mut().sessions.timeout = timeout;
     }
 
-    /// Does the periodic work: fences brokers whose session has expired, and returns leadership to preferred replicas.
-    /// Call it every few tens of milliseconds.
+    /// Does the periodic work: fences brokers whose session has expired, and returns leadership to
+    /// preferred replicas. Call it every few tens of milliseconds.
     pub fn tick(&mut self) -> Vec<MetadataRecord> {
         let mut records = Vec::new();
         while let Some(broker_id) = self.control().sessions.oldest_expired() {
@@ -148,8 +149,9 @@ impl Controller {
         records
     }
 
-    /// Sets the number of voters, on which the default replication factor and `min.insync.replicas` depend. Call it
-    /// after [`Self::activate`] before any request, and whenever the number changes.
+    /// Sets the number of voters, on which the default replication factor and `min.insync.replicas`
+    /// depend. Call it after [`Self::activate`] before any request, and whenever the number
+    /// changes.
     pub fn set_voter_count(&mut self, voters: usize) -> Vec<MetadataRecord> {
         let mut records = Vec::new();
         self.ensure_replicated_defaults(voters, &mut records);
@@ -208,7 +210,8 @@ impl Controller {
         cluster.into_iter().flat_map(|cluster| cluster.brokers())
     }
 
-    /// Runs `decide`, which applies and collects records. Rejects the request on a standalone broker.
+    /// Runs `decide`, which applies and collects records. Rejects the request on a standalone
+    /// broker.
     pub(super) fn decide_in_cluster<T>(
         &mut self,
         decide: impl FnOnce(&mut Self, &mut Records) -> Result<T, MetadataError>,
@@ -249,7 +252,8 @@ impl Controller {
         }
     }
 
-    /// Records new states for some partitions of a topic. Does nothing if there are none, as on a standalone broker.
+    /// Records new states for some partitions of a topic. Does nothing if there are none, as on a
+    /// standalone broker.
     pub(super) fn write_new_states(
         &mut self,
         id: Uuid,

@@ -49,7 +49,8 @@ pub(super) enum Election {
     Unclean,
 }
 
-/// A change to one partition. The caller edits the replica lists, and [`Self::build`] derives everything else.
+/// A change to one partition. The caller edits the replica lists, and [`Self::build`] derives
+/// everything else.
 pub(super) struct PartitionChange<'a> {
     old: &'a PartitionState,
     config: &'a TopicConfig,
@@ -57,7 +58,8 @@ pub(super) struct PartitionChange<'a> {
     /// The new state.
     pub(super) target: PartitionState,
     pub(super) election: Election,
-    /// Whether to raise the partition epoch even if nothing else changes, which invalidates ISR changes in flight.
+    /// Whether to raise the partition epoch even if nothing else changes, which invalidates ISR
+    /// changes in flight.
     pub(super) must_raise_epoch: bool,
     /// Whether to raise the leader epoch even if the leader stays, which makes the leader forget
     /// its followers' progress.
@@ -121,7 +123,8 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
-    /// Makes a replica in `leader.rack` the preferred leader, if there is one that is not being removed.
+    /// Makes a replica in `leader.rack` the preferred leader, if there is one that is not being
+    /// removed.
     pub(super) fn prefer_leader_rack(&mut self) {
         let state = &mut self.target;
         let rack = self.config.leader_rack.as_deref();
@@ -157,8 +160,8 @@ impl<'a> PartitionChange<'a> {
             return None;
         }
 
-        // Removing a replica also starts a new leader epoch. The replica deletes its log, so its earlier fetches must not
-        // count if it is added again.
+        // Removing a replica also starts a new leader epoch. The replica deletes its log, so its
+        // earlier fetches must not count if it is added again.
         let has_removed_replica = !without(&old.replicas, &new.replicas).is_empty();
         let is_new_epoch =
             new.leader != old.leader || self.must_raise_leader_epoch || has_removed_replica;
@@ -193,7 +196,8 @@ impl<'a> PartitionChange<'a> {
             .max(1)
     }
 
-    /// Completes a reassignment once the added replicas are in sync, and enough complete replicas remain.
+    /// Completes a reassignment once the added replicas are in sync, and enough complete replicas
+    /// remain.
     fn complete_reassignment(&mut self) {
         let state = &mut self.target;
 
@@ -226,7 +230,8 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
-    /// Removes degraded brokers from the ISR while it keeps its minimum size and a member that is not degraded.
+    /// Removes degraded brokers from the ISR while it keeps its minimum size and a member that is
+    /// not degraded.
     fn remove_degraded(&mut self) {
         let is_degraded = |id: &i32| self.brokers.health(*id) == Some(Health::Degraded);
         while self.target.isr.len() > self.min_isr()
@@ -237,7 +242,8 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
-    /// Keeps former ISR members eligible while the ISR is too small for the high watermark to advance (KIP-966).
+    /// Keeps former ISR members eligible while the ISR is too small for the high watermark to
+    /// advance (KIP-966).
     fn update_elr(&mut self) {
         if self.target.isr.len() >= self.min_isr() {
             self.target.elr.clear();
@@ -269,8 +275,8 @@ impl<'a> PartitionChange<'a> {
         self.target.last_known_leader = found.unwrap_or(NO_LEADER);
     }
 
-    /// Chooses the leader from the ISR, or else from the ELR, or else the last known leader. Returns `None` if the first of
-    /// these sets that is not empty has no active broker.
+    /// Chooses the leader from the ISR, or else from the ELR, or else the last known leader.
+    /// Returns `None` if the first of these sets that is not empty has no active broker.
     fn clean_leader(&self) -> Option<i32> {
         let state = &self.target;
         let last_known = [state.last_known_leader];
@@ -282,8 +288,8 @@ impl<'a> PartitionChange<'a> {
             &last_known
         };
 
-        // Find the healthiest candidate. Ties go by replica order, in which `leader.rack` comes first unless the
-        // preferred replica is being asked for.
+        // Find the healthiest candidate. Ties go by replica order, in which `leader.rack` comes
+        // first unless the preferred replica is being asked for.
         let mut replicas = state.replicas.clone();
         if self.election != Election::Preferred {
             let rack = self.config.leader_rack.as_deref();
@@ -298,8 +304,8 @@ impl<'a> PartitionChange<'a> {
             return Some(best);
         }
 
-        // A leader that can continue hands over only to a healthy broker: either because it is in maintenance, or
-        // because the preferred replica is being elected.
+        // A leader that can continue hands over only to a healthy broker: either because it is in
+        // maintenance, or because the preferred replica is being elected.
         let is_best_healthy = self.brokers.health(best) == Some(Health::Healthy);
         let is_preferred =
             self.election == Election::Preferred && state.replicas.first() == Some(&best);
@@ -321,8 +327,8 @@ impl<'a> PartitionChange<'a> {
             return None;
         }
 
-        // Only an operator can elect the balancer's unfinished copy. Electing it automatically would turn a short outage
-        // into a loss.
+        // Only an operator can elect the balancer's unfinished copy. Electing it automatically
+        // would turn a short outage into a loss.
         let state = &self.target;
         let is_candidate =
             |id: &i32| self.election == Election::Unclean || !state.is_balancing_to(*id);

@@ -31,8 +31,8 @@ struct Candidate {
     followers: usize,
 }
 
-/// Places the partitions of one topic. Leaders are spread evenly over brokers and their shards, and the replicas of
-/// each partition over racks.
+/// Places the partitions of one topic. Leaders are spread evenly over brokers and their shards, and
+/// the replicas of each partition over racks.
 struct Placer {
     candidates: Vec<Candidate>,
     /// The indexes of the candidates that may lead: the healthiest ones, restricted to
@@ -40,14 +40,16 @@ struct Placer {
     leaders: Vec<usize>,
     /// The position in `leaders` of partition 0's leader.
     first_leader: usize,
-    /// The number of partitions after which round robin over `leaders` would repeat its pairs of broker and shard.
+    /// The number of partitions after which round robin over `leaders` would repeat its pairs of
+    /// broker and shard.
     period: usize,
 }
 
 impl Placer {
     /// Returns the `factor` replicas of a partition, with the leader first.
     fn place(&mut self, partition: usize, factor: usize) -> BrokerIds {
-        // Consecutive partitions are on consecutive shards, so shift the leaders by one in each period.
+        // Consecutive partitions are on consecutive shards, so shift the leaders by one in each
+        // period.
         let position = self.first_leader + partition + partition / self.period;
         let leader = self.leaders[position % self.leaders.len()];
 
@@ -129,7 +131,8 @@ impl Controller {
         }
     }
 
-    /// Returns the number of replicas that the topic's first partition has, or will have after its reassignment.
+    /// Returns the number of replicas that the topic's first partition has, or will have after its
+    /// reassignment.
     pub(in crate::controller) fn replication_factor(topic: &Topic) -> usize {
         let state = topic.state(0);
         state.map_or(1, |state| {

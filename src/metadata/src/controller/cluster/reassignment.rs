@@ -34,7 +34,8 @@ impl Controller {
                 self.check_assignment(target, None)?;
             }
             let Some(brokers) = &brokers else {
-                // On a standalone broker, the only valid target is the current assignment, and there is nothing to cancel.
+                // On a standalone broker, the only valid target is the current assignment, and
+                // there is nothing to cancel.
                 return match target {
                     Some(_) => Ok(()),
                     None => Err(MetadataError::NoReassignmentInProgress),

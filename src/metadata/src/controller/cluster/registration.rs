@@ -91,8 +91,9 @@ impl Controller {
             return Ok(epoch);
         }
         if is_restored {
-            // The broker's replicas have counted as lost since it was unregistered. Where all replicas are lost, clear that
-            // mark, so that an unclean election prefers this broker's log to an empty one.
+            // The broker's replicas have counted as lost since it was unregistered. Where all
+            // replicas are lost, clear that mark, so that an unclean election prefers this broker's
+            // log to an empty one.
             self.change_partitions(
                 |_, state| {
                     state.leader == NO_LEADER
@@ -104,15 +105,17 @@ impl Controller {
         }
         self.remove_incomplete_replicas(id, is_unclean, &request.cached_topics, records);
 
-        // Take away the old incarnation's leaderships, so that the new incarnation never continues its leader epochs.
+        // Take away the old incarnation's leaderships, so that the new incarnation never continues
+        // its leader epochs.
         if !mutant::is(Mutant::NewIncarnationKeepsLeaderEpoch) {
             self.remove_from_isrs(id, records);
         }
         Ok(epoch)
     }
 
-    /// Removes a registering broker from the ISR and the ELR of the partitions whose last records it may have lost: all
-    /// partitions if `is_unclean`, and otherwise the partitions of `cached_topics`.
+    /// Removes a registering broker from the ISR and the ELR of the partitions whose last records
+    /// it may have lost: all partitions if `is_unclean`, and otherwise the partitions of
+    /// `cached_topics`.
     fn remove_incomplete_replicas(
         &mut self,
         id: i32,
@@ -132,8 +135,9 @@ impl Controller {
             records,
         );
 
-        // Treat the broker's compacted replicas as lost, provided that a broker known to be serving is in the ISR. The disk
-        // may come from a backup, and then has keys whose tombstones all other replicas have removed since.
+        // Treat the broker's compacted replicas as lost, provided that a broker known to be serving
+        // is in the ISR. The disk may come from a backup, and then has keys whose tombstones all
+        // other replicas have removed since.
         let confirmed = self.control().sessions.confirmed();
         self.change_partitions(
             |topic, state| {
@@ -236,8 +240,8 @@ impl Controller {
             self.change_partitions(|_, state| state.isr.contains(&id), |_| {}, records);
         }
 
-        // Review the broker's diskless partitions on every heartbeat during an outage, because suitable targets can appear
-        // and new partitions can be created at any time.
+        // Review the broker's diskless partitions on every heartbeat during an outage, because
+        // suitable targets can appear and new partitions can be created at any time.
         if old_access == Some(BucketAccess::Failing)
             || request.bucket == Some(BucketAccess::Failing)
         {
@@ -251,7 +255,8 @@ impl Controller {
         })
     }
 
-    /// Returns whether the broker has a replica of a partition that is offline or below its minimum ISR size.
+    /// Returns whether the broker has a replica of a partition that is offline or below its minimum
+    /// ISR size.
     fn is_needed(&self, id: i32) -> bool {
         self.state.image().topics().any(|topic| {
             let min_isr = topic.config.min_insync_replicas;
@@ -266,7 +271,8 @@ impl Controller {
     fn continue_shutdown(&mut self, mut broker: BrokerRegistration, records: &mut Records) -> bool {
         let id = broker.identity.id;
         let was_shutting_down = std::mem::replace(&mut broker.is_shutting_down, true);
-        // A fenced broker is marked too, so that a delayed heartbeat cannot unfence it after it has exited.
+        // A fenced broker is marked too, so that a delayed heartbeat cannot unfence it after it has
+        // exited.
         if !was_shutting_down {
             self.write(MetadataRecord::SetBroker(broker.clone()), records);
             self.remove_from_isrs(id, records);
@@ -324,8 +330,8 @@ impl Controller {
         );
     }
 
-    /// Removes a registration. The broker's replicas stay assigned, but count as lost, because the directory of the next
-    /// broker with this ID cannot be compared with the old one.
+    /// Removes a registration. The broker's replicas stay assigned, but count as lost, because the
+    /// directory of the next broker with this ID cannot be compared with the old one.
     pub(in crate::controller) fn unregister_broker(
         &mut self,
         id: i32,

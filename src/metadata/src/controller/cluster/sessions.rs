@@ -13,7 +13,8 @@ use crate::cluster_request::BucketAccess;
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// A broker is flapping if it fails again within this time.
 const FLAPPING_WINDOW: Duration = Duration::from_secs(60);
-/// The time for which a broker stays fenced after its second failure. It doubles with each further one.
+/// The time for which a broker stays fenced after its second failure. It doubles with each further
+/// one.
 const FENCE_TIME_MIN: Duration = Duration::from_millis(500);
 const FENCE_TIME_MAX: Duration = Duration::from_secs(16);
 /// The longest that a controlled shutdown waits for the brokers to apply its leader changes.
@@ -69,7 +70,8 @@ impl Sessions {
         self.now
     }
 
-    /// Advances the clock. A pause does not count against the sessions, because no heartbeat could be handled.
+    /// Advances the clock. A pause does not count against the sessions, because no heartbeat could
+    /// be handled.
     pub(super) fn set_time(&mut self, now: Duration) {
         let elapsed = now.saturating_sub(self.now);
         self.now += elapsed;
@@ -181,8 +183,8 @@ impl Sessions {
         failure.is_some_and(|(time, fence_time)| self.now < time + fence_time)
     }
 
-    /// Returns whether broker `id` may exit: all `observers` have applied the version that was current at the first
-    /// call, or the wait for that has timed out.
+    /// Returns whether broker `id` may exit: all `observers` have applied the version that was
+    /// current at the first call, or the wait for that has timed out.
     pub(super) fn is_shutdown_complete(
         &mut self,
         id: i32,

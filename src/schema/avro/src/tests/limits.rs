@@ -181,7 +181,8 @@ fn limits_record_size() {
     assert_fails(padded.encode(&json, Plain), "record's size");
 }
 
-/// Replaces some of the parts of `text` between quotes with other parts, which often leaves it valid JSON.
+/// Replaces some of the parts of `text` between quotes with other parts, which often leaves it
+/// valid JSON.
 fn splice(text: &str, edits: &[(Index, Index)]) -> String {
     let mut parts: Vec<_> = text.split('"').collect();
     for (to, from) in edits {

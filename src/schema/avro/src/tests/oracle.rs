@@ -7,9 +7,9 @@ use serde_json::Value;
 use crate::AvroSchema;
 use crate::types::{Kind, split_name};
 
-/// The outcome of a pair that is incompatible for both, but with other kinds or another first path. In a recursive
-/// schema, Java compares the fields of records with different names while it tries a union's branches, and then reuses
-/// those results and their paths.
+/// The outcome of a pair that is incompatible for both, but with other kinds or another first path.
+/// In a recursive schema, Java compares the fields of records with different names while it tries a
+/// union's branches, and then reuses those results and their paths.
 const OTHER_REASONS: &str = "other reasons";
 /// The lowest number of pairs for each with [`OTHER_REASONS`].
 const PAIRS_PER_OTHER_REASONS_MIN: usize = 1000;
@@ -88,7 +88,8 @@ fn parse(case: &Value) -> Result<Option<AvroSchema>, String> {
     }
 }
 
-/// Recognizes a known difference: from inside a namespace, Java 1.12 does not find an enclosing record without one.
+/// Recognizes a known difference: from inside a namespace, Java 1.12 does not find an enclosing
+/// record without one.
 fn lacks_enclosing_record(case: &Value, schema: &AvroSchema) -> bool {
     let error = case["error"].as_str().unwrap();
     let Some((_, undefined)) = error.split_once("Undefined schema: ") else {

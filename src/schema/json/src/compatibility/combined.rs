@@ -39,7 +39,8 @@ impl Comparison {
             (None, Some(keyword)) if keyword != "allOf" || read.len() == 1 => {
                 read.iter().map(|&branch| (writer, branch)).collect()
             }
-            // The writer's values match all of its branches, so the reader need accept only one branch.
+            // The writer's values match all of its branches, so the reader need accept only one
+            // branch.
             (Some(keyword), None) if keyword == "allOf" || written.len() == 1 => {
                 written.iter().map(|&branch| (branch, reader)).collect()
             }
@@ -71,7 +72,8 @@ impl Comparison {
         Ok(view.branches())
     }
 
-    /// Requires that each branch of the shorter list has a compatible branch of its own in the other.
+    /// Requires that each branch of the shorter list has a compatible branch of its own in the
+    /// other.
     fn match_branches(
         &mut self,
         writer: View<'_>,
@@ -83,7 +85,8 @@ impl Comparison {
             owners: vec![None; read.len()],
             partners: vec![None; written.len()],
         };
-        // Branches usually keep their order, and then a long list needs no comparison of every pair.
+        // Branches usually keep their order, and then a long list needs no comparison of every
+        // pair.
         for index in 0..written.len().min(read.len()) {
             if self.compare(written[index], read[index])?.is_empty() {
                 matching.owners[index] = Some(index);
@@ -108,8 +111,8 @@ impl Comparison {
         self.explain(writer, written, read, &matching, report)
     }
 
-    /// Matches the writer's branch `start` by a breadth-first search for an augmenting path. `edges` caches the
-    /// reader's compatible branches for each of the writer's.
+    /// Matches the writer's branch `start` by a breadth-first search for an augmenting path.
+    /// `edges` caches the reader's compatible branches for each of the writer's.
     fn augment(
         &mut self,
         start: usize,
@@ -150,7 +153,8 @@ impl Comparison {
         Ok(())
     }
 
-    /// Reports how the first unmatched branch of the writer differs from an unmatched branch of the same kind.
+    /// Reports how the first unmatched branch of the writer differs from an unmatched branch of the
+    /// same kind.
     fn explain(
         &mut self,
         writer: View<'_>,
@@ -235,7 +239,8 @@ impl Matching {
         Ok(self.owners.iter().all(Option::is_some) || self.partners.iter().all(Option::is_some))
     }
 
-    /// Swaps the matched and unmatched edges of the augmenting path that ends at the reader's branch `end`.
+    /// Swaps the matched and unmatched edges of the augmenting path that ends at the reader's
+    /// branch `end`.
     fn flip(&mut self, end: usize, reached_from: &[Option<usize>]) {
         let mut next = Some(end);
         while let Some(to) = next

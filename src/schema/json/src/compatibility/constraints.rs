@@ -231,8 +231,8 @@ fn order(left: &Number, right: &Number) -> Option<Ordering> {
     }
 }
 
-/// Returns whether `value` is a multiple of `divisor`. It divides in decimal, because 0.3 is not a multiple of 0.1 in
-/// binary floating point.
+/// Returns whether `value` is a multiple of `divisor`. It divides in decimal, because 0.3 is not a
+/// multiple of 0.1 in binary floating point.
 fn is_multiple(value: &Number, divisor: &Number) -> bool {
     let Some(value) = decimal(value) else {
         return false;
@@ -241,7 +241,8 @@ fn is_multiple(value: &Number, divisor: &Number) -> bool {
         return false;
     };
 
-    // The value's digits do not end in zero, so it is no multiple of a number with a larger exponent.
+    // The value's digits do not end in zero, so it is no multiple of a number with a larger
+    // exponent.
     if value.exponent < divisor.exponent {
         return false;
     }

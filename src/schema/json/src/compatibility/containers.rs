@@ -277,8 +277,8 @@ impl Comparison {
         Ok(())
     }
 
-    /// Returns what an object allows for an undeclared property. In Confluent's rules, an object with
-    /// `patternProperties` is never open: it is closed to a name that no schema covers.
+    /// Returns what an object allows for an undeclared property. In Confluent's rules, an object
+    /// with `patternProperties` is never open: it is closed to a name that no schema covers.
     fn content_model<'a>(
         &mut self,
         object: View<'a>,

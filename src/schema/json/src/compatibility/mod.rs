@@ -76,7 +76,8 @@ impl Report {
         }
     }
 
-    /// Returns the steps that keeping or copying the report costs, so that the step limit also limits memory.
+    /// Returns the steps that keeping or copying the report costs, so that the step limit also
+    /// limits memory.
     fn cost(&self) -> usize {
         self.0
             .iter()

@@ -1,7 +1,8 @@
 //! The classification of subschemas that Confluent's rules are defined on.
 //!
-//! Each subschema is exactly one thing: a type, an enumeration, a combination and so on. One that is several, such as
-//! `type` beside `enum`, counts as an `allOf` of those facets, and a list of types counts as an `anyOf`.
+//! Each subschema is exactly one thing: a type, an enumeration, a combination and so on. One that
+//! is several, such as `type` beside `enum`, counts as an `allOf` of those facets, and a list of
+//! types counts as an `anyOf`.
 
 use std::collections::HashSet;
 

@@ -25,9 +25,11 @@ const MEMORY_BYTES_PER_TEXT_BYTE: usize = 64;
 const SIZE_LIMITS: [usize; 3] = [16 << 10, 256 << 10, 2 << 20];
 /// Limits on the backtracks of one search that are tried in turn.
 const BACKTRACK_LIMITS: [usize; 3] = [128, 2_000, 20_000];
-/// Maximum positions of a backtracking pattern. Its repetitions are loops, which count towards no other limit.
+/// Maximum positions of a backtracking pattern. Its repetitions are loops, which count towards no
+/// other limit.
 const BACKTRACKING_POSITIONS_MAX: usize = 10_000;
-/// The compiled size that counts for a case-insensitive class, because folding it can take milliseconds.
+/// The compiled size that counts for a case-insensitive class, because folding it can take
+/// milliseconds.
 const FOLDED_CLASS_BYTES: usize = 256 << 10;
 /// The approximate compiled size of one state.
 const STATE_BYTES: usize = 32;
@@ -48,8 +50,8 @@ pub(crate) struct Pattern {
 }
 
 impl Pattern {
-    /// Compiles a pattern and charges its size in bytes to `memory`. Only a pattern that may contain look-around or
-    /// a backreference gets the backtracking engine.
+    /// Compiles a pattern and charges its size in bytes to `memory`. Only a pattern that may
+    /// contain look-around or a backreference gets the backtracking engine.
     pub(crate) fn compile(text: &str, memory: &mut Budget) -> Result<Self, SchemaError> {
         check_limit("a pattern's size in bytes", text.len(), PATTERN_BYTES_MAX)?;
         let invalid =
@@ -63,7 +65,8 @@ impl Pattern {
             }
             let what = "the expanded size of a pattern with look-around or backreferences";
             check_limit(what, shape.positions, BACKTRACKING_POSITIONS_MAX)?;
-            // The backtracking engine compiles the parts of a pattern separately, each with the full size limit.
+            // The backtracking engine compiles the parts of a pattern separately, each with the
+            // full size limit.
             parts += text.matches(['(', '|', '\\']).count();
         }
 

@@ -4,16 +4,19 @@
 //! counted repetition. For example, `a{3}` has 4 positions: three copies of the atom, and the
 //! operator.
 
-/// The properties of a pattern that decide its cost. Where the syntax is ambiguous, they are overestimated.
+/// The properties of a pattern that decide its cost. Where the syntax is ambiguous, they are
+/// overestimated.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Shape {
     /// The number of characters, classes and operators after counted repetitions are written out.
     pub(super) positions: usize,
-    /// Whether it is anchored and has at most one repetition, so that a search is in few states at a time.
+    /// Whether it is anchored and has at most one repetition, so that a search is in few states at
+    /// a time.
     pub(super) is_sequential: bool,
     /// Whether it may have look-around or a backreference.
     pub(super) backtracks: bool,
-    /// Whether it may have subroutine calls, comments or other syntax that `positions` does not account for.
+    /// Whether it may have subroutine calls, comments or other syntax that `positions` does not
+    /// account for.
     pub(super) has_extensions: bool,
     /// The number of classes that may be case-insensitive.
     pub(super) folded_classes: usize,
@@ -59,7 +62,8 @@ struct Scanner<'a> {
     repetitions: usize,
     has_flags: bool,
     in_class: bool,
-    /// Whether a class had a bracket that dialects read differently. Any later group may then start anywhere.
+    /// Whether a class had a bracket that dialects read differently. Any later group may then start
+    /// anywhere.
     is_ambiguous: bool,
 }
 

@@ -1,4 +1,5 @@
-//! Hostile schemas and records. Test threads have the 2 MiB stack that the crate promises to stay within.
+//! Hostile schemas and records. Test threads have the 2 MiB stack that the crate promises to stay
+//! within.
 
 use serde_json::{Map, Value, json};
 use tailwater_schema_format::{DEPTH_MAX, INCOMPATIBILITIES_MAX, RECORD_BYTES_MAX, SchemaError};
@@ -10,7 +11,8 @@ fn parse(value: &Value) -> Result<JsonSchema, SchemaError> {
     JsonSchema::parse(&value.to_string(), &[])
 }
 
-/// Returns a schema of `length` definitions, each of which `link` builds from a reference to the next.
+/// Returns a schema of `length` definitions, each of which `link` builds from a reference to the
+/// next.
 fn chain(length: usize, link: impl Fn(Value) -> Value, last: Value) -> Value {
     let reference = |index: usize| json!({"$ref": format!("#/$defs/{index}")});
     let mut definitions: Map<_, _> = (0..length)

@@ -215,7 +215,8 @@ impl ConnectionControl {
         self.busy.set(busy);
     }
 
-    /// Sets whether the request in flight is a long poll, such as a fetch, whose duration the client controls.
+    /// Sets whether the request in flight is a long poll, such as a fetch, whose duration the
+    /// client controls.
     pub(crate) fn set_parked(&self, parked: bool) {
         self.parked.set(parked);
     }

@@ -45,7 +45,8 @@ const _: () = assert!(
     "one read must fit in a frame's first buffer"
 );
 
-/// The bytes of a large frame that must arrive before it is charged. One read that starts at its length prefix is enough.
+/// The bytes of a large frame that must arrive before it is charged. One read that starts at its
+/// length prefix is enough.
 const LARGE_FRAME_HEAD_BYTES: usize = SMALL_FRAME_BYTES_MAX - LENGTH_BYTES;
 
 /// A readable byte stream.
@@ -53,7 +54,8 @@ pub(crate) trait ByteSource {
     /// Reads some bytes; zero means end of stream.
     fn poll_read(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>>;
 
-    /// Appends up to `bytes_max` bytes to `into`, which has the capacity for them; zero means end of stream.
+    /// Appends up to `bytes_max` bytes to `into`, which has the capacity for them; zero means end
+    /// of stream.
     fn poll_append(
         &self,
         cx: &mut Context<'_>,
@@ -61,7 +63,8 @@ pub(crate) trait ByteSource {
         bytes_max: usize,
     ) -> Poll<io::Result<usize>>;
 
-    /// Takes the next bytes without copying, if the source has them in an owned buffer that is at least half full.
+    /// Takes the next bytes without copying, if the source has them in an owned buffer that is at
+    /// least half full.
     fn poll_received(&self, _: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
         Poll::Ready(Ok(None))
     }
@@ -129,14 +132,15 @@ pub(crate) struct FrameReader<R> {
     ahead: Ahead,
 }
 
-/// Bytes read past the last frame: at most [`READ_STEP_BYTES`] plus a partial length prefix. An idle connection keeps
-/// no buffer.
+/// Bytes read past the last frame: at most [`READ_STEP_BYTES`] plus a partial length prefix. An
+/// idle connection keeps no buffer.
 #[derive(Default)]
 struct Ahead {
     bytes: Vec<u8>,
     /// The number of `bytes` that earlier frames have consumed.
     used: usize,
-    /// The buffer's reservation of request memory. Present only if the buffer exceeds [`READ_STEP_UNCHARGED_BYTES`].
+    /// The buffer's reservation of request memory. Present only if the buffer exceeds
+    /// [`READ_STEP_UNCHARGED_BYTES`].
     charge: Option<Charge>,
 }
 
@@ -169,7 +173,8 @@ impl<R: ByteSource> FrameReader<R> {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Frame>, FrameError>> {
-        // Find the start of the next frame. A frame that is complete and charged at once is returned from this loop.
+        // Find the start of the next frame. A frame that is complete and charged at once is
+        // returned from this loop.
         while self.arriving.is_none() {
             let arrived = self.bytes_ahead();
             let frame = if arrived >= LENGTH_BYTES {
@@ -310,8 +315,8 @@ impl<R: ByteSource> FrameReader<R> {
         Ok(frame)
     }
 
-    /// Takes a frame from the start of `bytes` if they include its length prefix. A frame that cannot be completed and
-    /// charged immediately is stored as [`Arriving`].
+    /// Takes a frame from the start of `bytes` if they include its length prefix. A frame that
+    /// cannot be completed and charged immediately is stored as [`Arriving`].
     fn begin(&mut self, bytes: &mut &[u8], began: Instant) -> Result<Option<Frame>, FrameError> {
         let Some((&prefix, rest)) = bytes.split_first_chunk() else {
             return Ok(None);
@@ -367,7 +372,8 @@ impl<R: ByteSource> FrameReader<R> {
             let Poll::Ready(charge) =
                 frame.poll_charge(cx, &self.resources.request_memory, &self.control)
             else {
-                // Release the reservation for read-ahead bytes while this frame waits, because other connections may be waiting for that memory.
+                // Release the reservation for read-ahead bytes while this frame waits, because
+                // other connections may be waiting for that memory.
                 self.ahead.charge = None;
                 return Poll::Pending;
             };
@@ -388,7 +394,8 @@ impl<R: ByteSource> FrameReader<R> {
 }
 
 impl Arriving {
-    /// Returns how much of the frame may be read: all of it, unless it is large and not charged yet.
+    /// Returns how much of the frame may be read: all of it, unless it is large and not charged
+    /// yet.
     fn readable_bytes(&self) -> usize {
         if self.charge.is_some() || self.length <= SMALL_FRAME_BYTES_MAX {
             self.length
@@ -407,7 +414,8 @@ impl Arriving {
             .min(self.length)
     }
 
-    /// Reads up to [`Self::readable_bytes`], growing the buffer when it is full or the frame has been charged.
+    /// Reads up to [`Self::readable_bytes`], growing the buffer when it is full or the frame has
+    /// been charged.
     fn poll_fill(
         &mut self,
         cx: &mut Context<'_>,
@@ -444,8 +452,8 @@ impl Arriving {
         Poll::Ready(Ok(()))
     }
 
-    /// Reserves memory for the whole frame. A large frame reserves nothing while it is queued behind a long-polling
-    /// request; the frame is polled again when that request completes.
+    /// Reserves memory for the whole frame. A large frame reserves nothing while it is queued
+    /// behind a long-polling request; the frame is polled again when that request completes.
     fn poll_charge(
         &mut self,
         cx: &mut Context<'_>,

@@ -353,7 +353,8 @@ fn stall_tracking_spans_first_to_last_byte_of_frame() {
 #[test]
 fn read_ahead_charges_never_block_frames() {
     Simulation::new(1).run(async move {
-        // Two connections each read a small frame followed by one that needs the whole pool for large frames.
+        // Two connections each read a small frame followed by one that needs the whole pool for
+        // large frames.
         let large = crate::memory::request_memory::large_frames_bytes(1 << 20) as usize;
         let stream = [framed(&body(100)), framed(&body(large))].concat();
         let memory = RequestMemory::new(1 << 20);

@@ -1,11 +1,11 @@
-//! The queue of started requests on one connection, which keeps responses in request order. Independent of sockets and
-//! APIs.
+//! The queue of started requests on one connection, which keeps responses in request order.
+//! Independent of sockets and APIs.
 //!
-//! Only the oldest request without a response is polled: later ones cannot be sent before it, and they make progress
-//! without being polled.
+//! Only the oldest request without a response is polled: later ones cannot be sent before it, and
+//! they make progress without being polled.
 //!
-//! Invariant: at most [`IN_FLIGHT_COUNT_MAX`] requests and [`IN_FLIGHT_BYTES_MAX`] bytes (or one larger request) are in
-//! flight.
+//! Invariant: at most [`IN_FLIGHT_COUNT_MAX`] requests and [`IN_FLIGHT_BYTES_MAX`] bytes (or one
+//! larger request) are in flight.
 
 use std::collections::VecDeque;
 use std::task::Poll;
@@ -50,7 +50,8 @@ impl<R> InFlight<R> {
         self.requests.is_empty()
     }
 
-    /// Appends a request that has finished its ordered stage (the part that must run in request order).
+    /// Appends a request that has finished its ordered stage (the part that must run in request
+    /// order).
     pub(super) fn push(&mut self, pending: Box<InFlightRequest<R>>) {
         assert!(self.admits(&pending), "the request was admitted");
         self.bytes += pending.frame_bytes;

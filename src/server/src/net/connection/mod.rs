@@ -64,24 +64,26 @@ pub(crate) trait Service {
     /// The service's per-request state.
     type Request;
 
-    /// Decodes a frame. The request must keep the frame's memory reservation as long as it keeps any of its bytes.
+    /// Decodes a frame. The request must keep the frame's memory reservation as long as it keeps
+    /// any of its bytes.
     ///
     /// # Errors
     /// The reason for closing the connection.
     fn decode(&self, frame: Frame) -> Result<Box<InFlightRequest<Self::Request>>, CloseReason>;
 
-    /// Starts a request's ordered stage, the part that must run in request order. Returns `true` if the stage completed
-    /// immediately.
+    /// Starts a request's ordered stage, the part that must run in request order. Returns `true` if
+    /// the stage completed immediately.
     fn begin(&self, pending: &mut InFlightRequest<Self::Request>) -> bool;
 
-    /// Completes an ordered stage that [`Self::begin`] left unfinished. The future returns the request.
+    /// Completes an ordered stage that [`Self::begin`] left unfinished. The future returns the
+    /// request.
     fn finish_ordering(
         &self,
         pending: Box<InFlightRequest<Self::Request>>,
     ) -> OrderedStage<'_, Self::Request>;
 
-    /// Polls for the response of a request that has finished its ordered stage. A pipelined request appends its
-    /// response to `pipelined_responses`; any other stores it in its [`Reply`].
+    /// Polls for the response of a request that has finished its ordered stage. A pipelined request
+    /// appends its response to `pipelined_responses`; any other stores it in its [`Reply`].
     fn poll_reply(
         &self,
         pending: &mut InFlightRequest<Self::Request>,
@@ -90,7 +92,8 @@ pub(crate) trait Service {
     ) -> Poll<()>;
 }
 
-/// A future that runs a request's ordered stage (the part that must run in request order) and returns the request.
+/// A future that runs a request's ordered stage (the part that must run in request order) and
+/// returns the request.
 pub(crate) type OrderedStage<'a, R> = LocalBoxFuture<'a, Box<InFlightRequest<R>>>;
 
 /// The reason that a connection closed.
@@ -187,8 +190,9 @@ struct Connection<'a, S: Service> {
     /// The reason that reading has stopped. The connection closes with this reason once the earlier
     /// requests have their responses.
     close_reason: Option<CloseReason>,
-    /// Whether reading (or, for `may_write`, writing) is still worth trying in this poll. Both start as `true`, because
-    /// a wakeup does not say which direction is ready, and each is cleared once its direction returns pending.
+    /// Whether reading (or, for `may_write`, writing) is still worth trying in this poll. Both
+    /// start as `true`, because a wakeup does not say which direction is ready, and each is cleared
+    /// once its direction returns pending.
     may_read: bool,
     may_write: bool,
 }
@@ -250,7 +254,8 @@ impl<S: Service> Connection<'_, S> {
 
             // Close once no more requests will start and all responses have been written.
             if matches!(self.ordered, Ordered::Ended) && self.in_flight.is_empty() {
-                // Mark the connection idle, so that the idle timeout bounds the wait for the final flush.
+                // Mark the connection idle, so that the idle timeout bounds the wait for the final
+                // flush.
                 self.control.set_busy(false);
                 ready!(self.transport.poll_flush(cx));
                 return Poll::Ready(self.close_reason.take().unwrap_or(CloseReason::ByPeer));
@@ -271,7 +276,8 @@ impl<S: Service> Connection<'_, S> {
         Poll::Pending
     }
 
-    /// Reads the next frame while the previous request is still being processed. At most one frame is read ahead.
+    /// Reads the next frame while the previous request is still being processed. At most one frame
+    /// is read ahead.
     fn read(&mut self, cx: &mut Context<'_>) {
         if !self.may_read || self.next.is_some() || self.close_reason.is_some() {
             return;
@@ -295,7 +301,8 @@ impl<S: Service> Connection<'_, S> {
     /// connection that has been idle for a while.
     #[inline]
     fn socket_wait(&mut self, frame: &Frame) -> Duration {
-        // If the read did not fill its buffer, it emptied the socket. Estimate the requests that followed this one from the size of this one.
+        // If the read did not fill its buffer, it emptied the socket. Estimate the requests that
+        // followed this one from the size of this one.
         let bytes_ahead = self.frames.bytes_ahead();
         let has_emptied_socket =
             size_of::<i32>() + frame.bytes.len() + bytes_ahead < READ_STEP_BYTES;
@@ -418,8 +425,8 @@ impl<S: Service> Connection<'_, S> {
         if overlaps {
             self.socket_waits.record_produce(read_at);
         }
-        // Skip the decode timestamp for a produce that starts immediately: its decoding and validation are timed as one
-        // stage.
+        // Skip the decode timestamp for a produce that starts immediately: its decoding and
+        // validation are timed as one stage.
         if !(overlaps && starts_now) {
             pending.stages.stamp_decoded();
         }
@@ -468,7 +475,8 @@ impl<S: Service> Connection<'_, S> {
     /// Sends responses in order, batching all that are ready. Ready when nothing is in flight.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), CloseReason>> {
         while !self.in_flight.is_empty() {
-            // Wait for the oldest response, and try to send it with all later responses that are ready.
+            // Wait for the oldest response, and try to send it with all later responses that are
+            // ready.
             if self.unsent.is_none() {
                 let pipelined_responses = &mut self.pipelined_responses;
                 let usage = &self.control.usage;

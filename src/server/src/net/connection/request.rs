@@ -23,7 +23,8 @@ pub(crate) struct InFlightRequest<R> {
 pub(crate) enum RequestOrdering {
     /// Starts after all earlier responses are sent.
     Exclusive,
-    /// Starts after all earlier responses are sent, then may wait for a long time. Cancelled if the client disconnects.
+    /// Starts after all earlier responses are sent, then may wait for a long time. Cancelled if the
+    /// client disconnects.
     ExclusiveLongPoll,
     /// May start while earlier requests are in flight.
     Pipelined,
@@ -36,10 +37,11 @@ pub(crate) struct Reply {
     pub(crate) response: Encoded,
     /// Resources held until the response is sent.
     pub(crate) admission: Admission,
-    /// Whether to close the connection after sending. This is the only way to signal an error to an `acks=0` producer.
+    /// Whether to close the connection after sending. This is the only way to signal an error to an
+    /// `acks=0` producer.
     pub(crate) then_close: bool,
-    /// Set if the request's timings are to be recorded: it is slow, or its client ID asks for every request to be
-    /// recorded.
+    /// Set if the request's timings are to be recorded: it is slow, or its client ID asks for every
+    /// request to be recorded.
     pub(crate) slow_request: Option<Box<SlowRequestInfo>>,
 }
 

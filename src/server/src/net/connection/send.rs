@@ -21,10 +21,12 @@ use crate::memory::connection_usage::ConnectionUsage;
 /// The maximum number of slices per write.
 const SLICES_MAX: usize = 256;
 
-/// The response buffer capacity that a connection retains: enough for five single-partition produce responses.
+/// The response buffer capacity that a connection retains: enough for five single-partition produce
+/// responses.
 const RESPONSE_BUFFER_BYTES_KEPT: usize = 512;
 
-/// The largest remainder of a response that is copied under memory pressure. A larger copy would block the shard.
+/// The largest remainder of a response that is copied under memory pressure. A larger copy would
+/// block the shard.
 const COPIED_BYTES_MAX: u64 = 4 << 20;
 
 /// An error while sending responses.
@@ -86,7 +88,8 @@ pub(super) fn send(
     Some(unsent)
 }
 
-/// Response bytes not yet written to the socket. Stalls are recorded in the connection's [`ConnectionUsage`].
+/// Response bytes not yet written to the socket. Stalls are recorded in the connection's
+/// [`ConnectionUsage`].
 pub(super) struct Unsent {
     pieces: Vec<Bytes>,
     /// The number of `pieces` that have been fully written.
@@ -172,20 +175,21 @@ impl Unsent {
         }
     }
 
-    /// Records the bytes that the peer has received since the last check. Writability is too coarse a sign of progress,
-    /// because the socket becomes writable only once a third of its buffer is free.
+    /// Records the bytes that the peer has received since the last check. Writability is too coarse
+    /// a sign of progress, because the socket becomes writable only once a third of its buffer is
+    /// free.
     fn record_progress(&mut self, transport: &Transport) {
         let taken = transport.taken();
         if let Some(before) = self.taken.replace(taken) {
-            // Clamp at zero: the count of bytes received by the peer can decrease when io_uring hands the socket a send
-            // that was already counted.
+            // Clamp at zero: the count of bytes received by the peer can decrease when io_uring
+            // hands the socket a send that was already counted.
             let more = taken.wrapping_sub(before).cast_signed().max(0);
             self.usage.writing.passed(more.cast_unsigned());
         }
     }
 
-    /// Handles a full socket: reports how much memory the unsent responses hold, and copies their remaining bytes if
-    /// the slow client evictor asked for that.
+    /// Handles a full socket: reports how much memory the unsent responses hold, and copies their
+    /// remaining bytes if the slow client evictor asked for that.
     fn stall(&mut self, transport: &Transport) {
         self.usage.writing.begin();
         self.record_progress(transport);

@@ -26,7 +26,8 @@ use crate::constants::SOCKET_WAIT_MIN;
 /// The time after its last produce request for which a connection counts as sending.
 const SENDING_FOR: Duration = Duration::from_millis(200);
 
-/// Detects the periods in which a shard did not run, from a timer that fires late. An idle shard has no timer.
+/// Detects the periods in which a shard did not run, from a timer that fires late. An idle shard
+/// has no timer.
 #[derive(Default)]
 pub(crate) struct PauseDetector {
     /// When any connection of the shard last read a produce request.
@@ -56,7 +57,8 @@ impl PauseDetector {
         }
     }
 
-    /// Returns the start of the pause that has ended just before `at`. The timer may not have fired yet.
+    /// Returns the start of the pause that has ended just before `at`. The timer may not have fired
+    /// yet.
     #[inline]
     fn pause_before(&self, at: Instant) -> Option<Instant> {
         if let Some(due) = self.due.get()
@@ -65,7 +67,8 @@ impl PauseDetector {
             return Some(due);
         }
 
-        // Check the pause's start too, because the reading of a large request can have begun before the pause.
+        // Check the pause's start too, because the reading of a large request can have begun before
+        // the pause.
         let (start, end) = self.last_pause.get()?;
         (start..end + SOCKET_WAIT_MIN)
             .contains(&at)
@@ -148,7 +151,8 @@ impl SocketWaits {
         }
 
         let end = last_arrival().clamp(start, at);
-        // With so few requests the client has not kept sending, and only the wait since the last arrival is certain.
+        // With so few requests the client has not kept sending, and only the wait since the last
+        // arrival is certain.
         let is_sparse =
             requests_ahead.is_some_and(|count| SENDING_FOR * (count as u32) < end - start);
         let start = if is_sparse { end } else { start };

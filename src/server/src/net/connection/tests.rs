@@ -19,7 +19,8 @@ use crate::observability::request_stages::Stages;
 const ADDR: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 9092);
 const MEMORY: u64 = 16 << 20;
 
-/// State shared by a test and its service: the service logs its actions, and the test releases requests.
+/// State shared by a test and its service: the service logs its actions, and the test releases
+/// requests.
 #[derive(Default)]
 struct Script {
     log: RefCell<Vec<String>>,
@@ -59,9 +60,9 @@ impl Script {
     }
 }
 
-/// A service whose requests start with a kind and an ID byte. `P` is a produce that waits to be released, `A` a produce
-/// without a response, `E` one that fails without a response, `F` a fetch that waits until released, `O` any other
-/// request, and `X` is malformed.
+/// A service whose requests start with a kind and an ID byte. `P` is a produce that waits to be
+/// released, `A` a produce without a response, `E` one that fails without a response, `F` a fetch
+/// that waits until released, `O` any other request, and `X` is malformed.
 struct Scripted(Rc<Script>);
 
 struct Scripting {
@@ -236,7 +237,8 @@ fn responses_are_sent_in_request_order() {
         let client = run(&mut simulation, &script, |stream, script, _| async move {
             send(&stream, &[(b'P', 1), (b'P', 2), (b'P', 3)]).await;
             run_until_idle().await;
-            // All requests have started and none has completed; they then become durable in reverse order.
+            // All requests have started and none has completed; they then become durable in reverse
+            // order.
             assert_eq!(script.log(), ["begin 1", "begin 2", "begin 3"]);
             for id in [3, 2, 1] {
                 script.release(id);

@@ -1,7 +1,7 @@
 //! A connection's socket, with optional TLS.
 //!
-//! Tracks how many sent bytes the peer has received. The kernel is asked for that count only when many bytes may still
-//! be undelivered.
+//! Tracks how many sent bytes the peer has received. The kernel is asked for that count only when
+//! many bytes may still be undelivered.
 
 use std::cell::Cell;
 use std::io;
@@ -95,8 +95,8 @@ impl Transport {
         self.stream.poll_flush(cx).map(drop)
     }
 
-    /// Writes at least one byte of `pieces`. The next call must pass the bytes that were not written, though it may
-    /// split them differently.
+    /// Writes at least one byte of `pieces`. The next call must pass the bytes that were not
+    /// written, though it may split them differently.
     pub(crate) fn poll_write(
         &self,
         cx: &mut Context<'_>,
@@ -113,7 +113,8 @@ impl Transport {
         polled
     }
 
-    /// Writes at most [`WRITE_BYTES_MAX`] of `pieces`, so that one system call does not stall the shard.
+    /// Writes at most [`WRITE_BYTES_MAX`] of `pieces`, so that one system call does not stall the
+    /// shard.
     fn poll_write_plaintext(
         &self,
         cx: &mut Context<'_>,
@@ -161,8 +162,8 @@ impl Transport {
         unsent
     }
 
-    /// Returns whether the peer has closed its side or the connection has failed, even if unread data remains. Makes a
-    /// system call.
+    /// Returns whether the peer has closed its side or the connection has failed, even if unread
+    /// data remains. Makes a system call.
     pub(crate) fn peer_has_closed(&self) -> bool {
         self.stream.peer_has_closed().unwrap_or(true)
     }

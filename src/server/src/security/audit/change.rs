@@ -1,5 +1,5 @@
-//! The effects of administrative requests, as recorded in the audit log. No variant has a field that could hold a
-//! password, salt or HMAC.
+//! The effects of administrative requests, as recorded in the audit log. No variant has a field
+//! that could hold a password, salt or HMAC.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,13 +16,15 @@ use super::events::truncate;
 /// The maximum stored length of a name or value in a change, in bytes.
 const TEXT_BYTES_MAX: usize = 1024;
 
-/// The maximum number of a delegation token's renewers that an audit record lists. The total count is always recorded.
+/// The maximum number of a delegation token's renewers that an audit record lists. The total count
+/// is always recorded.
 pub(super) const RENEWERS_MAX: usize = 16;
 
 /// The wire code of the filter pattern type MATCH: all ACLs that apply to the named resource.
 const PATTERN_MATCH: i8 = 2;
 
-/// Text from a request, bounded in size. It is a copy, so that it does not keep the request's memory.
+/// Text from a request, bounded in size. It is a copy, so that it does not keep the request's
+/// memory.
 #[derive(Debug, Clone)]
 pub(crate) struct Text(Arc<str>);
 
@@ -37,7 +39,8 @@ impl Text {
         }
     }
 
-    /// Returns a configuration's value, or a placeholder if it is secret or a URL that may hold credentials.
+    /// Returns a configuration's value, or a placeholder if it is secret or a URL that may hold
+    /// credentials.
     pub(super) fn config_value(key: &str, value: &str) -> Self {
         let is_secret = BrokerSettings::is_secret(key) || key.ends_with(".url");
         Self::new(if is_secret { "[hidden]" } else { value })

@@ -27,7 +27,8 @@ pub(crate) enum Action {
 /// An authentication or an authorization decision.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Event<'a> {
-    /// The user without `User:`. After a failed authentication it is only the claimed name, and may be empty.
+    /// The user without `User:`. After a failed authentication it is only the claimed name, and may
+    /// be empty.
     pub(crate) user: &'a str,
     pub(crate) host: IpAddr,
     pub(crate) action: Action,
@@ -179,7 +180,8 @@ impl EventTable {
     fn reserve(&mut self, event: &Event<'_>) -> bool {
         let client = match self.category {
             Category::Denial => self.hash(&(event.user, event.host)),
-            // Identify the client by address only, because an unauthenticated client can claim any name.
+            // Identify the client by address only, because an unauthenticated client can claim any
+            // name.
             Category::FailedAuthentication => self.hash(&event.host),
             _ => return self.entries.len() < AUDIT_SUCCESSES_MAX,
         };

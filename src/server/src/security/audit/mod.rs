@@ -197,7 +197,8 @@ impl Audit {
             if let Err(error) = write(lines).await {
                 tracing::error!(%error, "failed to write changes to the audit log");
 
-                // Keep the changes for the next flush, but make room for further administrative requests.
+                // Keep the changes for the next flush, but make room for further administrative
+                // requests.
                 while self.is_full() {
                     self.spill_changes(LINES_PER_WRITE);
                     yield_now().await;
@@ -229,8 +230,8 @@ impl Audit {
     }
 }
 
-/// Returns whether an operation that ended with this error code may have taken effect. For example, a request with a
-/// timeout of zero times out but is still carried out.
+/// Returns whether an operation that ended with this error code may have taken effect. For example,
+/// a request with a timeout of zero times out but is still carried out.
 fn may_have_changed(error_code: i16) -> bool {
     matches!(
         error_code,

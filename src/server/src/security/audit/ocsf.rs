@@ -1,4 +1,5 @@
-//! The lines of the audit log, in OCSF 1.3: class 3002 (Authentication), 6003 (API Activity) and 0 (Base Event).
+//! The lines of the audit log, in OCSF 1.3: class 3002 (Authentication), 6003 (API Activity) and 0
+//! (Base Event).
 
 use std::net::IpAddr;
 
@@ -86,14 +87,16 @@ pub(super) fn change(record: &ChangeRecord) -> String {
 
 /// Returns the API's name if this audit log line records an administrative change.
 pub(super) fn api_of_change(line: &str) -> Option<&str> {
-    // A client cannot forge the two substrings searched for here: inside a JSON string their quotes would be escaped.
+    // A client cannot forge the two substrings searched for here: inside a JSON string their quotes
+    // would be escaped.
     let (_, rest) = line.split_once(r#""api":{"operation":""#)?;
     let (api, _) = rest.split_once('"')?;
     let is_name = api.bytes().all(|byte| byte.is_ascii_alphanumeric());
     (is_name && line.contains(r#""message":"change""#)).then_some(api)
 }
 
-/// Returns the audit log line that reports how many events of a category were dropped for exceeding its limit.
+/// Returns the audit log line that reports how many events of a category were dropped for exceeding
+/// its limit.
 pub(super) fn dropped(category: Category, count: u64) -> String {
     let fields = json!({
         "class_uid": 0, "class_name": "Base Event", "category_uid": 0, "activity_id": 99, "type_uid": 99,
@@ -102,8 +105,8 @@ pub(super) fn dropped(category: Category, count: u64) -> String {
     merge([common("dropped", FAILURE, wall_clock_ms(), count), fields]).to_string()
 }
 
-/// Serializes an audit log entry, also escaping the line separators and terminal control characters that JSON leaves
-/// unescaped.
+/// Serializes an audit log entry, also escaping the line separators and terminal control characters
+/// that JSON leaves unescaped.
 fn line(entry: &Value) -> String {
     one_line(&entry.to_string())
 }

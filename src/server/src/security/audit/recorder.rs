@@ -24,7 +24,8 @@ use crate::shard::Shard;
 /// The IncrementalAlterConfigs operation code for SET.
 const SET: i8 = 0;
 
-/// An administrative request that is being handled. If it is dropped unfinished, the interruption is recorded.
+/// An administrative request that is being handled. If it is dropped unfinished, the interruption
+/// is recorded.
 pub(crate) struct Recorder<'a> {
     audit: &'a Audit,
     context: &'a RequestContext,
@@ -35,8 +36,8 @@ pub(crate) struct Recorder<'a> {
 }
 
 impl<'a> Recorder<'a> {
-    /// Starts auditing a request, if the audit log is enabled and the request can make an administrative change. Waits
-    /// until the log's queue of unwritten changes has room.
+    /// Starts auditing a request, if the audit log is enabled and the request can make an
+    /// administrative change. Waits until the log's queue of unwritten changes has room.
     pub(crate) async fn begin(
         shard: &'a Shard,
         context: &'a RequestContext,
@@ -56,8 +57,8 @@ impl<'a> Recorder<'a> {
         })
     }
 
-    /// Records the request's changes and waits a limited time for them to be written, so that a crash after the
-    /// response does not lose their audit records.
+    /// Records the request's changes and waits a limited time for them to be written, so that a
+    /// crash after the response does not lose their audit records.
     pub(crate) async fn finish(mut self, response: &Response) {
         if let Some(request) = self.request.take() {
             self.record_all(&request, response);
@@ -491,11 +492,13 @@ fn can_change(shard: &Shard, request: &Request) -> bool {
     }
 }
 
-/// A response's error codes indexed by resource, for responses whose results are not in request order.
+/// A response's error codes indexed by resource, for responses whose results are not in request
+/// order.
 struct Outcomes<K>(BTreeMap<K, i16>);
 
 impl<K: Ord> Outcomes<K> {
-    /// Keeps the best outcome of a resource that occurs twice, so that a failing duplicate cannot hide a change.
+    /// Keeps the best outcome of a resource that occurs twice, so that a failing duplicate cannot
+    /// hide a change.
     fn new(results: impl Iterator<Item = (K, i16)>) -> Self {
         let mut codes = BTreeMap::new();
         for (key, code) in results {
@@ -521,8 +524,9 @@ impl<K: Ord> Outcomes<K> {
     }
 }
 
-/// Returns the changes of a DeleteAcls request with their error codes. A filter that failed, for example by timing out,
-/// lists no ACLs but may have deleted some, so the filter itself is returned.
+/// Returns the changes of a DeleteAcls request with their error codes. A filter that failed, for
+/// example by timing out, lists no ACLs but may have deleted some, so the filter itself is
+/// returned.
 pub(super) fn acl_deletions(
     request: &m::DeleteAclsRequest,
     response: &m::DeleteAclsResponse,

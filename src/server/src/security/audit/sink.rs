@@ -20,7 +20,8 @@ use super::ocsf::api_of_change;
 const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// The number of rotated files that are kept.
 const OLD_FILES_MAX: u32 = 9;
-/// The number of rotated files that are kept for each API's archive of administrative changes (`PATH.changes.API`).
+/// The number of rotated files that are kept for each API's archive of administrative changes
+/// (`PATH.changes.API`).
 const OLD_ARCHIVES_MAX: u32 = 1;
 /// The maximum bytes of lines per record batch when writing to a topic.
 const BATCH_BYTES_MAX: usize = 128 * 1024;
@@ -59,8 +60,8 @@ pub(super) async fn write(
         AuditSink::Topic(topic) => produce(broker, topic, &lines).await,
         AuditSink::File(..) => {
             let sink = Arc::clone(sink);
-            // Write on the blocking I/O threads. On the threads that hash passwords, a stalled file would block
-            // authentication.
+            // Write on the blocking I/O threads. On the threads that hash passwords, a stalled file
+            // would block authentication.
             spawn_blocking_io(move || {
                 let AuditSink::File(path, file) = &*sink else {
                     unreachable!("the sink is a file")
@@ -110,7 +111,10 @@ fn append(
 
 /// Renames `PATH` to `PATH.1`, `PATH.1` to `PATH.2` and so on, overwriting the oldest file.
 ///
-/// With `keeps_changes`, the oldest file's administrative changes are first moved to a per-API archive, `PATH.changes.API`. A client that floods the log with events, or with changes that need few or no ACLs, then cannot push other APIs' changes off the disk. The archives themselves are rotated without `keeps_changes`.
+/// With `keeps_changes`, the oldest file's administrative changes are first moved to a per-API
+/// archive, `PATH.changes.API`. A client that floods the log with events, or with changes that need
+/// few or no ACLs, then cannot push other APIs' changes off the disk. The archives themselves are
+/// rotated without `keeps_changes`.
 #[expect(clippy::disallowed_methods, reason = "runs on a worker thread")]
 fn rotate(path: &Path, keeps_changes: bool) -> std::io::Result<()> {
     let numbered = |number: u32| PathBuf::from(format!("{}.{number}", path.display()));
@@ -173,7 +177,8 @@ async fn ensure_topic(broker: &Broker, topic: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Writes lines to the audit topic, in batches of at most [`BATCH_BYTES_MAX`]. Returns the first error.
+/// Writes lines to the audit topic, in batches of at most [`BATCH_BYTES_MAX`]. Returns the first
+/// error.
 async fn produce(broker: &Broker, topic: &str, lines: &[String]) -> Result<(), String> {
     ensure_topic(broker, topic).await?;
 

@@ -1,4 +1,5 @@
-//! The limits and failure cases of the audit log. `tests/system/security/test_audit.py` checks its ordinary contents.
+//! The limits and failure cases of the audit log. `tests/system/security/test_audit.py` checks its
+//! ordinary contents.
 
 use std::net::Ipv4Addr;
 

@@ -1,4 +1,5 @@
-//! Builds requests in which one array has many elements, for any API and version, from the message schemas.
+//! Builds requests in which one array has many elements, for any API and version, from the message
+//! schemas.
 
 use bytes::{BufMut, Bytes};
 use tailwater_client::Frame;
@@ -270,7 +271,8 @@ impl Inflated<'_> {
     }
 }
 
-/// Returns a value for an integer field with which the request gets as far into its handler as possible.
+/// Returns a value for an integer field with which the request gets as far into its handler as
+/// possible.
 fn integer(name: &str, distinct: Option<usize>) -> i64 {
     match name {
         "index" | "partition" | "partitions" | "partition_index" | "partition_indexes" => {

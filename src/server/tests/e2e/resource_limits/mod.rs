@@ -1,7 +1,8 @@
 //! No request exhausts a broker's memory or holds a shard for long.
 //!
-//! These tests walk the API table, so a new API is covered as soon as it is served. The simulator runs one task poll
-//! at a time, which gives exact allocation counts per poll. They stand in for time, which tests never assert.
+//! These tests walk the API table, so a new API is covered as soon as it is served. The simulator
+//! runs one task poll at a time, which gives exact allocation counts per poll. They stand in for
+//! time, which tests never assert.
 
 mod inflate;
 mod state;
@@ -31,11 +32,13 @@ const REQUEST_TIMED_OUT: i16 = 7;
 /// The working memory that a request may need on the test's broker.
 const WORKING_BYTES_MAX: usize = 8 << 20;
 
-/// The most that one request may allocate at a time, including its frame and its response. The broker has 128 MiB.
+/// The most that one request may allocate at a time, including its frame and its response. The
+/// broker has 128 MiB.
 const PEAK_BYTES_MAX: i64 = 32 << 20;
 
-/// The most allocations in one poll. Loops over a request's elements yield every few hundred elements, but one
-/// coordinator step is atomic and makes a few allocations for each of up to 16,000 elements.
+/// The most allocations in one poll. Loops over a request's elements yield every few hundred
+/// elements, but one coordinator step is atomic and makes a few allocations for each of up to
+/// 16,000 elements.
 const POLL_ALLOCATIONS_MAX: u64 = 80_000;
 
 /// The resources that handling one request used.
@@ -112,14 +115,14 @@ impl Usage {
     }
 }
 
-/// Inflates every array of every version of `api` to the largest size that the broker accepts, and returns the
-/// cases that exceed the limits.
+/// Inflates every array of every version of `api` to the largest size that the broker accepts, and
+/// returns the cases that exceed the limits.
 fn violations(cluster: &mut Cluster, api: ApiKey, topic_id: Uuid, fill: Fill) -> Vec<String> {
     let records = batch(&[b"value"]);
     let mut found = Vec::new();
     let served = api.row().served;
-    // All versions share a handler, so only `Fill::Repeated` runs against every version. The other ways to fill an
-    // array run against the oldest and the newest.
+    // All versions share a handler, so only `Fill::Repeated` runs against every version. The other
+    // ways to fill an array run against the oldest and the newest.
     let is_tested =
         |version: &i16| fill == Fill::Repeated || [served.min, served.max].contains(version);
     for version in served.iter().filter(is_tested) {

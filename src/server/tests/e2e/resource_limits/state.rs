@@ -46,8 +46,8 @@ pub(super) async fn populate(client: &Client, api: ApiKey) -> Uuid {
     add_producers(client).await;
     open_transaction(client).await;
     match api {
-        // A group uses either the classic or the consumer protocol, and while it has members it rejects commits from
-        // non-members.
+        // A group uses either the classic or the consumer protocol, and while it has members it
+        // rejects commits from non-members.
         ApiKey::ConsumerGroupDescribe | ApiKey::ConsumerGroupHeartbeat => {
             join_consumer_group(client).await
         }

@@ -27,7 +27,8 @@ pub(crate) struct Endpoint {
     pub(crate) user: String,
     pub(crate) password: Option<Secret>,
     pub(crate) tls: Option<Arc<ClientConfig>>,
-    /// Whether the server is on this host or proves its identity, so that it may be sent the password itself.
+    /// Whether the server is on this host or proves its identity, so that it may be sent the
+    /// password itself.
     pub(crate) is_trusted: bool,
 }
 

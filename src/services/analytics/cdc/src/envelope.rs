@@ -199,7 +199,8 @@ impl TableEncoder {
         }]
     }
 
-    /// Returns the records of a change. With `only_removals`, it omits those that add or replace a row.
+    /// Returns the records of a change. With `only_removals`, it omits those that add or replace a
+    /// row.
     pub(crate) fn records<'a>(
         &self,
         change: Change<Row<'a>>,

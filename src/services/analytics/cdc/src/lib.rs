@@ -1,7 +1,9 @@
-//! Change data capture: jobs that copy the rows and changes of database tables to topics (docs/cdc.md).
+//! Change data capture: jobs that copy the rows and changes of database tables to topics
+//! (docs/cdc.md).
 //!
-//! `postgres` and `mysql` read a database, and describe its rows in Kafka Connect's data model (`schema`). `envelope` makes Debezium's
-//! records of them, as `json` or `avro`. `job_type` is the part that runs in the service.
+//! `postgres` and `mysql` read a database, and describe its rows in Kafka Connect's data model
+//! (`schema`). `envelope` makes Debezium's records of them, as `json` or `avro`. `job_type` is the
+//! part that runs in the service.
 //!
 //! ```no_run
 //! # fn main() -> std::io::Result<()> {

@@ -21,7 +21,8 @@ pub(crate) const WARNINGS_MAX: usize = 10;
 pub(crate) enum Stage {
     /// A snapshot will cover the table's changes so far.
     Pending,
-    /// The topic has part of a snapshot. The next one will cover the changes so far, except the removal of those rows.
+    /// The topic has part of a snapshot. The next one will cover the changes so far, except the
+    /// removal of those rows.
     Partial,
     Streaming,
 }
@@ -30,7 +31,8 @@ pub(crate) enum Stage {
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Divergence {
     pub(crate) cause: String,
-    /// Whether the topic may have keys that the table has lost, so that the snapshot must start with a TRUNCATE.
+    /// Whether the topic may have keys that the table has lost, so that the snapshot must start
+    /// with a TRUNCATE.
     pub(crate) removes_keys: bool,
     /// Whether a routine operation, such as adding a column with a default, has caused it.
     #[serde(default)]
@@ -130,7 +132,8 @@ pub(crate) fn gap<T>(cause: impl std::fmt::Display) -> Result<T> {
     )))
 }
 
-/// Returns the error that ends a snapshot whose locks another session waits for. All queries of that table would wait behind it.
+/// Returns the error that ends a snapshot whose locks another session waits for. All queries of
+/// that table would wait behind it.
 pub(crate) fn snapshot_blocks_others() -> JobError {
     JobError::Unavailable(
         "the snapshot was interrupted to let another session alter or lock one of its tables"
@@ -157,7 +160,8 @@ pub(crate) fn damaged(error: serde_json::Error) -> JobError {
     ))
 }
 
-/// The contents of the state topic. A failed commit ends the process, so during each poll they are committed.
+/// The contents of the state topic. A failed commit ends the process, so during each poll they are
+/// committed.
 pub(crate) struct StoredState<P, T> {
     pub(crate) position: P,
     pub(crate) tables: T,

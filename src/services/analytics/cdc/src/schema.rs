@@ -137,7 +137,8 @@ impl Schema {
         }
     }
 
-    /// Returns the placeholder for an unchanged value, unless it would look like a real value of this type.
+    /// Returns the placeholder for an unchanged value, unless it would look like a real value of
+    /// this type.
     pub(crate) fn placeholder(&self) -> Option<Datum<'static>> {
         match &self.kind {
             Type::String => Some(PLACEHOLDER.into()),

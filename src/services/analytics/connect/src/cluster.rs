@@ -36,8 +36,9 @@ pub struct ConnectCluster {
 }
 
 impl ConnectCluster {
-    /// Creates a client without connecting. HTTPS trusts `trust`, or else the system's CAs. `login` names the secret with
-    /// `USER:PASSWORD` for basic authentication. Unless it `allows_inline_secrets`, connectors must use config providers.
+    /// Creates a client without connecting. HTTPS trusts `trust`, or else the system's CAs. `login`
+    /// names the secret with `USER:PASSWORD` for basic authentication. Unless it
+    /// `allows_inline_secrets`, connectors must use config providers.
     ///
     /// # Errors
     /// The URL or the truststore is invalid.

@@ -126,7 +126,8 @@ impl<'a> Forwarded<'a> {
         })
     }
 
-    /// Restores masked secrets, and returns the properties that the class declares as passwords, unless it fails to.
+    /// Restores masked secrets, and returns the properties that the class declares as passwords,
+    /// unless it fails to.
     fn unmask(
         &mut self,
         class: &str,

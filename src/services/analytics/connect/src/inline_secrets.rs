@@ -11,7 +11,8 @@ use tailwater_jobs::secret_patterns::{REFERENCE, embedded_secrets, is_secret_key
 
 use crate::messages::{ConnectError, Result};
 
-/// The replacement for a reference to a config provider. It has no delimiters, so the patterns take it for one word.
+/// The replacement for a reference to a config provider. It has no delimiters, so the patterns take
+/// it for one word.
 const PROVIDED: char = '\u{fffc}';
 /// The ends of the names of properties that only say where a secret is.
 const LOCATIONS: [&str; 6] = [".path", ".file", ".location", ".name", ".field", ".arn"];
@@ -31,12 +32,14 @@ fn without_references(value: &str) -> String {
     text
 }
 
-/// Returns whether a config provider (KIP-297) may supply part of a value. Kafka accepts more forms than [`REFERENCE`].
+/// Returns whether a config provider (KIP-297) may supply part of a value. Kafka accepts more forms
+/// than [`REFERENCE`].
 pub(crate) fn has_reference(value: &str) -> bool {
     value.contains("${")
 }
 
-/// Returns whether a value is the URL of a database or a broker. The path of a web URL can be a secret by itself.
+/// Returns whether a value is the URL of a database or a broker. The path of a web URL can be a
+/// secret by itself.
 fn is_connection_url(text: &str) -> bool {
     let is_other_scheme = |scheme: &str| {
         scheme

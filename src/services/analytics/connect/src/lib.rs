@@ -1,7 +1,8 @@
 //! Kafka Connect's REST API (docs/connectors.md, docs/decisions/connectors.md).
 //!
-//! `routes` authorizes a request and finds its connector. A connector of one of the built-in `classes` is a job (`built_in`). Any other connector is
-//! checked for `inline_secrets` and `forwarded` to a stock Connect `cluster`, whose responses pass through `masking`. This crate
+//! `routes` authorizes a request and finds its connector. A connector of one of the built-in
+//! `classes` is a job (`built_in`). Any other connector is checked for `inline_secrets` and
+//! `forwarded` to a stock Connect `cluster`, whose responses pass through `masking`. This crate
 //! stores nothing itself.
 //!
 //! ```

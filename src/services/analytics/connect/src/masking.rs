@@ -71,7 +71,8 @@ pub(crate) struct Masker {
 }
 
 impl Masker {
-    /// Adds the secrets in a configuration. If its class's `password_keys` are unknown, any property can be one.
+    /// Adds the secrets in a configuration. If its class's `password_keys` are unknown, any
+    /// property can be one.
     pub(crate) fn learn(
         &mut self,
         config: &ConnectorConfig,

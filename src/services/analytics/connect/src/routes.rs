@@ -39,7 +39,8 @@ struct Backends {
     cluster: Option<Arc<ConnectCluster>>,
 }
 
-/// Returns the routes `/`, `/connectors` and `/connector-plugins`. Without a `cluster`, there are only the built-in classes.
+/// Returns the routes `/`, `/connectors` and `/connector-plugins`. Without a `cluster`, there are
+/// only the built-in classes.
 pub fn router(jobs: JobDirectory, cluster: Option<ConnectCluster>) -> Router {
     // These closures make the handlers for a fixed path below a connector, and for a kind of
     // submission.
@@ -378,7 +379,8 @@ impl Call {
             .ok_or_else(|| ConnectError::not_found(name))
     }
 
-    /// Creates, replaces or compares a connector. Its name must not be in use for a class that runs elsewhere.
+    /// Creates, replaces or compares a connector. Its name must not be in use for a class that runs
+    /// elsewhere.
     async fn submit(
         &self,
         name: &str,

@@ -82,8 +82,9 @@ impl Dataflow {
         )
     }
 
-    /// Processes records, and passes the result's changes to `emit`. The first step must have no input: it loads the watermarks,
-    /// and emits the rows of an empty input unless an earlier run has.
+    /// Processes records, and passes the result's changes to `emit`. The first step must have no
+    /// input: it loads the watermarks, and emits the rows of an empty input unless an earlier run
+    /// has.
     ///
     /// # Errors
     /// An operator or `emit` has failed. The store is unchanged.
@@ -141,8 +142,9 @@ impl Dataflow {
         Ok(())
     }
 
-    /// Advances the watermarks and drops state behind them. `is_read` says for every partition whether it has been read to its
-    /// high watermark. Returns the number of idle partitions, or `None` if no operator has a watermark.
+    /// Advances the watermarks and drops state behind them. `is_read` says for every partition
+    /// whether it has been read to its high watermark. Returns the number of idle partitions, or
+    /// `None` if no operator has a watermark.
     ///
     /// # Errors
     /// The store has failed.
@@ -183,8 +185,8 @@ impl Dataflow {
             .map(|time_us| time_us / 1000)
     }
 
-    /// Returns those of the partitions with a backlog that should wait, because their state could not be dropped. It never
-    /// returns all, which is why only one watermark decides.
+    /// Returns those of the partitions with a backlog that should wait, because their state could
+    /// not be dropped. It never returns all, which is why only one watermark decides.
     #[must_use]
     pub fn partitions_ahead(
         &self,

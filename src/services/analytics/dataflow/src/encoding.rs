@@ -72,8 +72,8 @@ fn reinterpret(data: ArrayData, to: &DataType) -> Result<ArrayData> {
         .build()?)
 }
 
-/// A converter between columns and Arrow's row format. Rows sort as their values do, none is a prefix of another, and each is
-/// the concatenation of its columns.
+/// A converter between columns and Arrow's row format. Rows sort as their values do, none is a
+/// prefix of another, and each is the concatenation of its columns.
 #[derive(Debug)]
 pub struct RowCodec {
     types: Vec<DataType>,
@@ -328,7 +328,8 @@ mod tests {
 
     use super::*;
 
-    /// Arrow does not promise to keep its row format. If this fails after an update, raise `STATE_VERSION`.
+    /// Arrow does not promise to keep its row format. If this fails after an update, raise
+    /// `STATE_VERSION`.
     #[test]
     fn row_format_is_unchanged() {
         let columns: [ArrayRef; 3] = [

@@ -3,7 +3,8 @@
 use datafusion::arrow::error::ArrowError;
 use datafusion::error::DataFusionError;
 
-/// The reason why a step failed. Fewer of its records may succeed, except after an error of the storage.
+/// The reason why a step failed. Fewer of its records may succeed, except after an error of the
+/// storage.
 #[derive(Debug, thiserror::Error)]
 pub enum DataflowError {
     /// A row needs state that has been dropped.

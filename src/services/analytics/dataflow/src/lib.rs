@@ -1,11 +1,12 @@
 //! Incremental execution of DataFusion plans (docs/decisions/processing.md).
 //!
-//! The `compiler` turns a logical plan into `operators`, which pass on [`Changes`]: rows with weights. All their state is in one
-//! [`StateStore`]. A `watermark` decides only when state is dropped; results never wait for it. [`functions`] has the SQL
-//! functions that views and batch queries share.
+//! The `compiler` turns a logical plan into `operators`, which pass on [`Changes`]: rows with
+//! weights. All their state is in one [`StateStore`]. A `watermark` decides only when state is
+//! dropped; results never wait for it. [`functions`] has the SQL functions that views and batch
+//! queries share.
 //!
-//! **Invariant:** the sum of all emitted changes is the plan's result over the records of all successful steps. A step that fails
-//! changes nothing. The exception is [`failed_rows`].
+//! **Invariant:** the sum of all emitted changes is the plan's result over the records of all
+//! successful steps. A step that fails changes nothing. The exception is [`failed_rows`].
 //!
 //! ```no_run
 //! # use tailwater_dataflow::*;

@@ -30,7 +30,8 @@ type Snapshot = ReadOnlyTable<&'static [u8], &'static [u8]>;
 /// A value, or `None` for a deletion.
 type PendingValue = Option<Vec<u8>>;
 
-/// The state of one dataflow. Its methods fail with [`DataflowError::Storage`] if the file cannot be used.
+/// The state of one dataflow. Its methods fail with [`DataflowError::Storage`] if the file cannot
+/// be used.
 pub struct StateStore {
     committed: Snapshot,
     reader: StateReader,

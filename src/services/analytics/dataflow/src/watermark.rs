@@ -25,8 +25,8 @@ impl WatermarkPolicy {
 pub(crate) struct Watermark {
     pub(crate) time: i64,
     topics: Vec<usize>,
-    /// Each partition's event time, the arrival of its last row, and that row's time. A time counts only once the next step has
-    /// reached it too, because it could be a single wrong one.
+    /// Each partition's event time, the arrival of its last row, and that row's time. A time counts
+    /// only once the next step has reached it too, because it could be a single wrong one.
     partitions: BTreeMap<PartitionId, (i64, Instant, i64)>,
 }
 
@@ -48,7 +48,8 @@ impl Watermark {
             .insert(partition, (time.min(previous), Instant::now(), time));
     }
 
-    /// Follows the slowest partition that is not idle, or else the slowest that has had a row. Returns the idle ones.
+    /// Follows the slowest partition that is not idle, or else the slowest that has had a row.
+    /// Returns the idle ones.
     pub(crate) fn advance(
         &mut self,
         is_read: &BTreeMap<PartitionId, bool>,

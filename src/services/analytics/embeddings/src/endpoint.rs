@@ -62,7 +62,8 @@ impl EmbeddingEndpoint {
     /// Returns a vector of length 1 for each text, with one request.
     ///
     /// # Errors
-    /// [`EmbeddingError::Rejected`] for status 400, 413 and 422, and otherwise [`EmbeddingError::Unavailable`].
+    /// [`EmbeddingError::Rejected`] for status 400, 413 and 422, and otherwise
+    /// [`EmbeddingError::Unavailable`].
     pub fn embed(
         &self,
         texts: &[&str],

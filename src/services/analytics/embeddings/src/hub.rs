@@ -25,7 +25,8 @@ pub struct ModelHub {
 }
 
 impl ModelHub {
-    /// Uses Hugging Face, or the mirror in `HF_ENDPOINT`, with the access token in `HF_TOKEN` if that is set.
+    /// Uses Hugging Face, or the mirror in `HF_ENDPOINT`, with the access token in `HF_TOKEN` if
+    /// that is set.
     #[must_use]
     pub fn from_environment(cache: PathBuf) -> Self {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
@@ -56,7 +57,8 @@ impl ModelHub {
         }
     }
 
-    /// Returns the folder of a model, after downloading its main branch unless it is cached. A cached folder is complete.
+    /// Returns the folder of a model, after downloading its main branch unless it is cached. A
+    /// cached folder is complete.
     ///
     /// # Errors
     /// Fails if the model does not exist, or cannot be downloaded or stored.

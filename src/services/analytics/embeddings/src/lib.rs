@@ -17,7 +17,8 @@ pub use endpoint::EmbeddingEndpoint;
 pub use hub::ModelHub;
 pub use model::LocalModel;
 
-/// The length at which a text is truncated. OpenAI's models accept 8,191 tokens, and a token has at least one byte.
+/// The length at which a text is truncated. OpenAI's models accept 8,191 tokens, and a token has at
+/// least one byte.
 pub const TEXT_BYTES_MAX: usize = 8000;
 
 /// The reason why a model cannot be loaded or a text cannot be embedded.

@@ -144,7 +144,8 @@ impl LocalModel {
             .min(config.max_position_embeddings)
             .min(BATCH_TOKENS_MAX);
 
-        // Like sentence-transformers, ignore the padding and truncation in tokenizer.json, which date from training.
+        // Like sentence-transformers, ignore the padding and truncation in tokenizer.json, which
+        // date from training.
         let mut tokenizer = Tokenizer::from_bytes(read(TOKENIZER)?)?;
         tokenizer
             .with_padding(None)
@@ -168,13 +169,15 @@ impl LocalModel {
         })
     }
 
-    /// Returns the SHA-256 of the model's files. Vectors of models with different digests cannot be compared.
+    /// Returns the SHA-256 of the model's files. Vectors of models with different digests cannot be
+    /// compared.
     #[must_use]
     pub fn digest(&self) -> &str {
         &self.digest
     }
 
-    /// Returns a vector of length 1 for each text. Tokens beyond the model's sequence length are ignored.
+    /// Returns a vector of length 1 for each text. Tokens beyond the model's sequence length are
+    /// ignored.
     ///
     /// # Errors
     /// Fails if the tokenizer and the weights do not fit together.

@@ -1,7 +1,8 @@
 //! The record counts of commits whose outcome is not known yet.
 //!
-//! A job's output and its status cannot change atomically. So the counts of a commit are stored with the status before it
-//! starts, and are added to the totals by whichever instance finds its offsets in the output.
+//! A job's output and its status cannot change atomically. So the counts of a commit are stored
+//! with the status before it starts, and are added to the totals by whichever instance finds its
+//! offsets in the output.
 
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::JobStatus;
@@ -22,7 +23,8 @@ pub(crate) struct RecordCounts {
     pub(crate) overflowed: u64,
 }
 
-/// The identity of a commit: its topic's ID, and the sum of its offsets, which grows with each commit.
+/// The identity of a commit: its topic's ID, and the sum of its offsets, which grows with each
+/// commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CommitId(Uuid, i64);
 

@@ -26,7 +26,8 @@ use crate::{JobContext, JobError, Rejection, shorten};
 /// The most dead letters of earlier sessions that are remembered. Only an index that is being
 /// rebuilt can have more of them ahead of its position.
 const SENT_MAX: usize = 4_000_000;
-/// Time allowed for a transaction's requests. The first one in a cluster waits until the coordinator's topic is created.
+/// Time allowed for a transaction's requests. The first one in a cluster waits until the
+/// coordinator's topic is created.
 pub(crate) const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for the next chunk of earlier dead letters.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
@@ -206,7 +207,8 @@ async fn read_sent(
         reader.assign(partition, offsets);
     }
 
-    // Returns where a dead letter came from, if it is this job's and the job will read that record again.
+    // Returns where a dead letter came from, if it is this job's and the job will read that record
+    // again.
     let origin = |record: &Record| {
         let job_id: Uuid = parse_header(record, header::JOB_ID)?;
         let topic_id: Uuid = parse_header(record, header::TOPIC_ID)?;

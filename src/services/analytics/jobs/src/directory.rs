@@ -66,8 +66,8 @@ impl JobDirectory {
         Box::pin(self.request(caller, spec.kind()).await?.create(spec)).await
     }
 
-    /// Changes a connector's job for `caller`, with the checks and errors of the HTTP API. It is a conflict if the connector's
-    /// properties are no longer `old`.
+    /// Changes a connector's job for `caller`, with the checks and errors of the HTTP API. It is a
+    /// conflict if the connector's properties are no longer `old`.
     pub async fn alter_connector(
         &self,
         caller: &Caller,
@@ -79,7 +79,8 @@ impl JobDirectory {
         Box::pin(request.alter(&job, spec, Some(old))).await
     }
 
-    /// Restarts a job for `caller`, in another state if there is a `target`, with the checks and errors of the HTTP API.
+    /// Restarts a job for `caller`, in another state if there is a `target`, with the checks and
+    /// errors of the HTTP API.
     pub async fn restart(
         &self,
         caller: &Caller,
@@ -123,7 +124,8 @@ impl JobDirectory {
         workers.insert(id, requests);
     }
 
-    /// Passes a request to a local job's [`RequestHandler`](crate::RequestHandler), without checking any permission.
+    /// Passes a request to a local job's [`RequestHandler`](crate::RequestHandler), without
+    /// checking any permission.
     ///
     /// # Errors
     /// The job is not running, or the handler fails.

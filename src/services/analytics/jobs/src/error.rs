@@ -20,7 +20,8 @@ pub enum JobError {
     /// The job or topic does not exist, or the caller may not see it.
     #[error("{0}")]
     NotFound(String),
-    /// The name is taken, a limit on jobs is reached, or another writer was faster. A job is reopened after a delay.
+    /// The name is taken, a limit on jobs is reached, or another writer was faster. A job is
+    /// reopened after a delay.
     #[error("{0}")]
     Conflict(String),
     /// The caller lacks a permission.

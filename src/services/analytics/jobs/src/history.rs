@@ -16,7 +16,8 @@ use crate::{JobError, topics};
 /// The most ancestors that brokers keep.
 const ANCESTORS_MAX: usize = 8;
 
-/// A topic's `link.history`. Topics with the same history ID have the same records at the same offsets.
+/// A topic's `link.history`. Topics with the same history ID have the same records at the same
+/// offsets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicHistory {
     /// The ID of the original topic, or the ID that the latest failover chose.

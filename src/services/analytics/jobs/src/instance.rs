@@ -9,7 +9,8 @@ use uuid::Uuid;
 
 use crate::JobError;
 
-/// The locked file with the instance's ID. The ID survives a restart, so that the instance keeps its jobs and their data.
+/// The locked file with the instance's ID. The ID survives a restart, so that the instance keeps
+/// its jobs and their data.
 pub(crate) struct InstanceFile {
     pub(crate) id: Uuid,
     _lock: File,

@@ -25,7 +25,8 @@ pub trait JobType: Send + Sync {
     /// Checks the settings of a job that an authorized `caller` creates or changes.
     async fn validate(&self, spec: &JobSpec, caller: &Caller) -> Result<(), JobError>;
 
-    /// Opens or creates the job's output. The job's previous writer in this process has been dropped.
+    /// Opens or creates the job's output. The job's previous writer in this process has been
+    /// dropped.
     async fn open(&self, context: JobContext) -> Result<OpenedWriter, JobError>;
 
     /// Deletes the local data of all jobs that are not assigned to this instance. Paused and failed
@@ -35,8 +36,8 @@ pub trait JobType: Send + Sync {
 
 /// The open output of one job.
 ///
-/// The runtime drops a writer after any error, and may cancel any call. Whatever was not committed must then stay
-/// invisible. Another instance can have a writer for the same job at the same time.
+/// The runtime drops a writer after any error, and may cancel any call. Whatever was not committed
+/// must then stay invisible. Another instance can have a writer for the same job at the same time.
 #[async_trait]
 pub trait JobWriter: Send {
     /// Returns the offsets that the output had when it was opened. They are empty for a new output.
@@ -62,21 +63,23 @@ pub trait JobWriter: Send {
         false
     }
 
-    /// Returns how many of the last `records`, a few at most, must be written together with the one after them.
+    /// Returns how many of the last `records`, a few at most, must be written together with the one
+    /// after them.
     fn incomplete_records(&self, _records: &[Record]) -> usize {
         0
     }
 
-    /// Adds records to the next commit. If [`JobContext::stops_at_rejection`], the writer must not add
-    /// any record after the first one that it rejects.
+    /// Adds records to the next commit. If [`JobContext::stops_at_rejection`], the writer must not
+    /// add any record after the first one that it rejects.
     async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<WriteReport, JobError>;
 
-    /// Makes the added records, possibly none, durable and visible, atomically with the `offsets` of all
-    /// partitions. It must fail with [`JobError::Unavailable`] if another writer has moved the offsets.
+    /// Makes the added records, possibly none, durable and visible, atomically with the `offsets`
+    /// of all partitions. It must fail with [`JobError::Unavailable`] if another writer has moved
+    /// the offsets.
     async fn commit(&mut self, offsets: &Offsets) -> Result<CommitReport, JobError>;
 
-    /// Does periodic work, given the topic's log start offsets. It is called every few seconds, also while the job is
-    /// idle or records are uncommitted.
+    /// Does periodic work, given the topic's log start offsets. It is called every few seconds,
+    /// also while the job is idle or records are uncommitted.
     async fn maintain(&mut self, _log_start: &Offsets) -> Result<(), JobError> {
         Ok(())
     }
@@ -134,7 +137,8 @@ pub struct Warnings {
 /// failing output does not repeat whole chunks.
 #[derive(Debug)]
 pub struct Interruption {
-    /// The position in [`RecordChunk::records`] of the first record that is neither written nor rejected.
+    /// The position in [`RecordChunk::records`] of the first record that is neither written nor
+    /// rejected.
     pub index: usize,
     /// The error that then ends the session, if any.
     pub error: Option<JobError>,

@@ -1,19 +1,22 @@
-//! The runtime of everything that runs continuously: sinks, indexes, transforms and views (docs/jobs.md).
+//! The runtime of everything that runs continuously: sinks, indexes, transforms and views
+//! (docs/jobs.md).
 //!
-//! Definitions, assignments, heartbeats and statuses are records in one compacted topic. The modules follow a
-//! job from its creation to its output:
+//! Definitions, assignments, heartbeats and statuses are records in one compacted topic. The
+//! modules follow a job from its creation to its output:
 //!
-//! 1. `request` checks a user's request, and appends the job's definition to the topic through `log`.
+//! 1. `request` checks a user's request, and appends the job's definition to the topic through
+//!    `log`.
 //! 2. Every instance reads the topic, and builds the same `state` from it.
 //! 3. The `scheduler` of one instance claims the job, and starts a `runner`.
-//! 4. The runner logs in as the job's owner (`login`), and opens a `session` for each of the job's `topics`.
+//! 4. The runner logs in as the job's owner (`login`), and opens a `session` for each of the job's
+//!    `topics`.
 //! 5. A session passes the topic's records to a [`JobWriter`], and commits them.
 //!
-//! Assignment only prevents wasted work. Exactly-once delivery rests on [`JobWriter::commit`] alone, so it holds even if two
-//! instances run the same job.
+//! Assignment only prevents wasted work. Exactly-once delivery rests on [`JobWriter::commit`]
+//! alone, so it holds even if two instances run the same job.
 //!
-//! To add a kind of job, implement [`JobType`]. A kind that writes to topics implements [`ProcessorType`] instead, and
-//! runs in a worker process (`processing`).
+//! To add a kind of job, implement [`JobType`]. A kind that writes to topics implements
+//! [`ProcessorType`] instead, and runs in a worker process (`processing`).
 //!
 //! ```no_run
 //! # async fn run(config: tailwater_jobs::JobsConfig, context: &tailwater_service::ServiceContext) {
@@ -77,7 +80,8 @@ pub use topics::matches as matches_pattern;
 pub use validation::is_encrypted;
 pub use worker::{SettingsLoader, WorkerCommand, WorkerLogin};
 
-/// Shortens a message, which may quote a record or another server, to a size that fits a status or a header.
+/// Shortens a message, which may quote a record or another server, to a size that fits a status or
+/// a header.
 fn shorten(message: &str) -> String {
     const CHARS_MAX: usize = 1_000;
     message.chars().take(CHARS_MAX).collect()

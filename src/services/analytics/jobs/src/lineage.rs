@@ -108,7 +108,8 @@ fn take_reachable(
     start: &LineageNode,
     direction: Direction,
 ) -> Vec<LineageEdge> {
-    // Search breadth first. Each edge is removed when it is followed, so a cycle ends the search too.
+    // Search breadth first. Each edge is removed when it is followed, so a cycle ends the search
+    // too.
     let mut reached = Vec::new();
     let mut frontier = BTreeSet::from([start.clone()]);
     while !frontier.is_empty() {
@@ -181,9 +182,11 @@ fn check_sole_writer(owner: &JobSpec, other: &JobSpec) -> Result<(), JobError> {
     }
 }
 
-/// Returns the views that have failed, are retrying or lack rows, and the views that read such a view. Paused views are left out.
+/// Returns the views that have failed, are retrying or lack rows, and the views that read such a
+/// view. Paused views are left out.
 pub(crate) fn invalid_views(jobs: &[StoredJob]) -> BTreeSet<String> {
-    // One pass is enough. The jobs are ordered by age, and a view is younger than the views that it reads.
+    // One pass is enough. The jobs are ordered by age, and a view is younger than the views that it
+    // reads.
     let mut invalid = BTreeSet::new();
     for job in jobs {
         let spec = &job.settings.spec;
@@ -238,7 +241,8 @@ async fn group_edges(client: &mut Client<Tokio>) -> Result<BTreeSet<LineageEdge>
     Ok(edges)
 }
 
-/// Returns the paths through a topic, without the jobs, topics and groups that the caller may not see.
+/// Returns the paths through a topic, without the jobs, topics and groups that the caller may not
+/// see.
 pub(crate) async fn of_topic(
     jobs: &[StoredJob],
     caller: &Caller,

@@ -18,7 +18,8 @@ use uuid::Uuid;
 use crate::job_type::connect;
 use crate::{JobDirectory, JobError};
 
-/// Small segments, so that heartbeats and statuses are compacted soon and a new instance has little to read.
+/// Small segments, so that heartbeats and statuses are compacted soon and a new instance has little
+/// to read.
 const TOPIC_CONFIGS: [(&str, &str); 1] = [("segment.bytes", "16777216")];
 /// Time allowed for one call, including the wait for earlier ones.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -84,8 +85,8 @@ impl JobLog {
         let called_at = Instant::now();
         let mut slot = self.clients.lock().await;
 
-        // Skip the read if another has begun since this call did. Waiting calls thus share one read, or any user could
-        // delay the heartbeats with concurrent requests.
+        // Skip the read if another has begun since this call did. Waiting calls thus share one
+        // read, or any user could delay the heartbeats with concurrent requests.
         let is_current = slot
             .as_ref()
             .is_some_and(|clients| clients.read_at > called_at);

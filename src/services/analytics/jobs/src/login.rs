@@ -41,7 +41,8 @@ pub(crate) fn needs_alter(runtime: &JobRuntime, spec: &JobSpec) -> bool {
 }
 
 impl OwnerLogin {
-    /// Fails with [`JobError::Forbidden`] if the broker says that the user lacks `Alter` on the cluster.
+    /// Fails with [`JobError::Forbidden`] if the broker says that the user lacks `Alter` on the
+    /// cluster.
     pub(crate) async fn require_alter(&mut self) -> Result<(), JobError> {
         let allowed = Box::pin(self.client.cluster_operations()).await?;
         if allowed.contains(&Operation::Alter) {

@@ -60,7 +60,8 @@ pub(crate) fn report_missing(
             continue;
         }
 
-        // Remember the record if there is room. If there is none, only a user's acceptance prevents a new warning.
+        // Remember the record if there is room. If there is none, only a user's acceptance prevents
+        // a new warning.
         if previous.is_some() || entries_left > 0 {
             if previous.is_none() {
                 entries_left -= 1;
@@ -90,7 +91,8 @@ pub(crate) fn report_missing(
     has_changed
 }
 
-/// Forgets the missing records of a topic that are no longer the last ones in the `committed` fingerprints.
+/// Forgets the missing records of a topic that are no longer the last ones in the `committed`
+/// fingerprints.
 pub(crate) fn prune_missing(status: &mut JobStatus, topic: &str, committed: &Fingerprints) {
     if let Some(missing) = &mut status.missing_records
         && let Some(offsets) = missing.known.get_mut(topic)

@@ -50,7 +50,8 @@ fn fnv1a(bytes: &[u8]) -> u32 {
     })
 }
 
-/// The partitioners that explain all records of a topic so far. A job stores them atomically with its offsets.
+/// The partitioners that explain all records of a topic so far. A job stores them atomically with
+/// its offsets.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Partitioners {
     candidates: Vec<Partitioner>,

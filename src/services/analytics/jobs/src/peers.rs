@@ -24,7 +24,8 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Trusts the CAs in `trust`, or else the system's. With `allows_insecure`, credentials may reach another host without TLS.
+    /// Trusts the CAs in `trust`, or else the system's. With `allows_insecure`, credentials may
+    /// reach another host without TLS.
     #[must_use]
     pub fn new(trust: Option<Keystore>, allows_insecure: bool) -> Self {
         Self {
@@ -37,7 +38,8 @@ impl Peers {
     /// Returns a client of the instance that has `job`, with the caller's credentials.
     ///
     /// # Errors
-    /// No instance has the job, the request `was_forwarded` already, or the credentials would not be safe.
+    /// No instance has the job, the request `was_forwarded` already, or the credentials would not
+    /// be safe.
     pub fn client(
         &self,
         job: &Job,
@@ -48,7 +50,8 @@ impl Peers {
         let name = &job.spec.name;
         let authorization = caller.authorization();
 
-        // A request is forwarded only once, so that instances that disagree cannot pass it back and forth.
+        // A request is forwarded only once, so that instances that disagree cannot pass it back and
+        // forth.
         let url = match &job.instance {
             Some(url) if !was_forwarded => url,
             _ => {

@@ -1,7 +1,7 @@
 //! Updates of the offsets and counts in a job's status.
 //!
-//! A status lists the partitions of all the job's topics. The entries name their topic only if the job
-//! can have several.
+//! A status lists the partitions of all the job's topics. The entries name their topic only if the
+//! job can have several.
 
 use tailwater_analytics_api::{JobOutput, JobSpec, JobStatus, PartitionProgress};
 use tailwater_source::{Offsets, TopicSnapshot};
@@ -40,8 +40,8 @@ pub(crate) fn forget_topic(status: &mut JobStatus, topic: &str, event: &str) {
     forget_missing(status, topic);
 }
 
-/// Lists a topic's current partitions and end offsets in a status. A partition that the status did not
-/// have gets its committed offset from `start`.
+/// Lists a topic's current partitions and end offsets in a status. A partition that the status did
+/// not have gets its committed offset from `start`.
 pub(crate) fn set_end_offsets(
     status: &mut JobStatus,
     spec: &JobSpec,

@@ -34,7 +34,8 @@ const JOBS_MAX: usize = 256;
 /// Maximum jobs of an owner who lacks `Alter` on the cluster.
 const JOBS_PER_OWNER_MAX: usize = 8;
 const BODY_BYTES_MAX: usize = 32 << 10;
-/// Maximum size of a job's start offsets and fingerprints as JSON, because its definition must fit in a record.
+/// Maximum size of a job's start offsets and fingerprints as JSON, because its definition must fit
+/// in a record.
 const START_BYTES_MAX: usize = 900_000;
 /// The time that a response waits for current end offsets. After that, it shows the offsets that
 /// the job last reported.
@@ -144,7 +145,8 @@ fn parse_any_size<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
         .map_err(|error| JobError::Invalid(format!("invalid request body: {error}")))
 }
 
-/// A request about one kind of job. It sees every change that any instance had confirmed before it arrived.
+/// A request about one kind of job. It sees every change that any instance had confirmed before it
+/// arrived.
 pub(crate) struct JobRequest {
     pub(crate) runtime: Arc<JobRuntime>,
     pub(crate) caller: Caller,
@@ -344,7 +346,8 @@ impl JobRequest {
             .await
     }
 
-    /// Fails if a job of the same owner reads a view. Another user's job must not keep the owner from deleting it.
+    /// Fails if a job of the same owner reads a view. Another user's job must not keep the owner
+    /// from deleting it.
     fn check_unread(&self, view: &StoredJob) -> Result<()> {
         let name = &view.settings.spec.name;
         let jobs = self.runtime.state().jobs();
@@ -375,7 +378,8 @@ impl JobRequest {
             }
         }
 
-        // Pause the job first. A running job would leave a transaction open, or create the topics again.
+        // Pause the job first. A running job would leave a transaction open, or create the topics
+        // again.
         let pause = |settings: &mut Settings| {
             settings.set_target(TargetState::Paused);
             Ok(())
@@ -388,8 +392,8 @@ impl JobRequest {
         Box::pin(provision::delete_own_topics(&mut client, own_topics)).await
     }
 
-    /// Checks the settings and the caller's permissions, and completes the settings of a processor. `old` has the
-    /// previous settings of a job that exists.
+    /// Checks the settings and the caller's permissions, and completes the settings of a processor.
+    /// `old` has the previous settings of a job that exists.
     async fn check(
         &self,
         operation: &str,
@@ -398,7 +402,8 @@ impl JobRequest {
     ) -> Result<Prepared> {
         spec.derive_topics();
 
-        // Authorize the caller before a program is parsed or a host is contacted. The planning of a view does that itself.
+        // Authorize the caller before a program is parsed or a host is contacted. The planning of a
+        // view does that itself.
         if self.kind.is_processor() && self.kind != JobKind::View {
             validation::check_spec(&self.runtime, spec)?;
             access::check_settings(&self.caller, operation, spec).await?;
@@ -504,7 +509,8 @@ impl JobRequest {
         Ok(job)
     }
 
-    /// Returns a job as the caller may see it, with the offsets and the database state that arrive before `deadline`.
+    /// Returns a job as the caller may see it, with the offsets and the database state that arrive
+    /// before `deadline`.
     pub(crate) async fn describe(&self, stored: &StoredJob, deadline: Instant) -> Result<Job> {
         let mut job = self.runtime.state().describe(stored);
         let invalid = lineage::invalid_views(&self.runtime.state().jobs());
@@ -544,7 +550,8 @@ impl JobRequest {
         Ok(job)
     }
 
-    /// Replaces the end offsets that a job has reported with current ones, if those arrive before `deadline`.
+    /// Replaces the end offsets that a job has reported with current ones, if those arrive before
+    /// `deadline`.
     async fn update_end_offsets(&self, stored: &StoredJob, job: &mut Job, deadline: Instant) {
         let loading = validation::snapshots(&self.caller, &stored.settings.spec, Some(stored.id));
         let Ok(Ok(topics)) = timeout_at(deadline, Box::pin(loading)).await else {
@@ -578,7 +585,8 @@ impl JobRequest {
         Ok(())
     }
 
-    /// Changes a job's settings, and waits a limited time until its instance has stopped using the old ones.
+    /// Changes a job's settings, and waits a limited time until its instance has stopped using the
+    /// old ones.
     pub(crate) async fn change(
         &self,
         operation: &str,
@@ -593,7 +601,8 @@ impl JobRequest {
                 .filter(|current| current.id == job.id)
         };
 
-        // Edit the latest settings under the lock, so that concurrent requests on this instance keep each other's changes.
+        // Edit the latest settings under the lock, so that concurrent requests on this instance
+        // keep each other's changes.
         let changing = self.runtime.changing.lock().await;
         let latest = current().ok_or_else(|| self.not_found(name))?;
         let mut settings = Settings::clone(&latest.settings);

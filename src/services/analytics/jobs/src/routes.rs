@@ -111,8 +111,8 @@ async fn resume(request: JobRequest, Path(name): Path<String>, body: Bytes) -> R
     let job = request.controlled("resume", &name).await?;
     let spec = &job.settings.spec;
 
-    // With `skip_deleted`, record the topics' current offsets. The job then accepts the losses that have happened
-    // so far, and no later ones.
+    // With `skip_deleted`, record the topics' current offsets. The job then accepts the losses that
+    // have happened so far, and no later ones.
     let mut skip_to = None;
     let mut accepted_losses = BTreeMap::new();
     if !body.is_empty() && parse::<ResumeRequest>(&body)?.skip_deleted {

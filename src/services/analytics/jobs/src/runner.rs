@@ -42,7 +42,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(15);
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 /// The time between checks that a job's owner still has `Alter` on the cluster.
 const AUTHORIZATION_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum open sessions of one job, each with its own connections and buffers. Further topics wait in FIFO order.
+/// Maximum open sessions of one job, each with its own connections and buffers. Further topics wait
+/// in FIFO order.
 const SESSIONS_MAX: usize = 100;
 /// Maximum size of the partitions in a stored status, which must fit in a record.
 const REPORTED_BYTES_MAX: usize = 900_000;
@@ -50,8 +51,8 @@ const REPORTED_BYTES_MAX: usize = 900_000;
 const SOURCE_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// The time between checks whether a capture is running.
 const STATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Limits the concurrent requests to such databases, so that unreachable ones leave threads for the requests of
-/// users. Further requests wait in FIFO order.
+/// Limits the concurrent requests to such databases, so that unreachable ones leave threads for the
+/// requests of users. Further requests wait in FIFO order.
 static SOURCE_REFRESHES: Semaphore = Semaphore::const_new(8);
 /// Time allowed for the last commit of a job that is paused or changed.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -210,7 +211,8 @@ pub(crate) struct Runner {
     pub(crate) is_topic_deleted: AtomicBool,
     /// The state of the work on each topic. The job's state is the worst of them.
     states: Mutex<BTreeMap<String, TopicState>>,
-    /// What the database of a capture has said since the job stopped running. Locked after `status`.
+    /// What the database of a capture has said since the job stopped running. Locked after
+    /// `status`.
     stopped_source: Mutex<Option<SourceStatus>>,
     /// Has a permit for each session that may be open.
     sessions: Semaphore,
@@ -279,7 +281,8 @@ impl Runner {
             return;
         }
 
-        // Log only changes of the state. An error can have another text at each retry, and the status has the latest.
+        // Log only changes of the state. An error can have another text at each retry, and the
+        // status has the latest.
         if status.state != state {
             let spec = &self.job.settings.spec;
             match &error {
@@ -415,7 +418,8 @@ impl Runner {
 
             match Box::pin(self.find_topics(&mut login)).await {
                 Ok(mut names) => {
-                    // Add the topics that the job has read before. If one is no longer selected, its session reports why.
+                    // Add the topics that the job has read before. If one is no longer selected,
+                    // its session reports why.
                     names.extend(
                         topics::known(spec, &lock(&self.status))
                             .into_iter()

@@ -20,12 +20,14 @@ use crate::{
     JobDirectory, JobError, JobType, ProcessorLimits, ProcessorType, Secrets, WorkerCommand, routes,
 };
 
-/// A function that reads the SASL credentials in a client properties file. Its error is a message for the operator.
+/// A function that reads the SASL credentials in a client properties file. Its error is a message
+/// for the operator.
 pub type CredentialsLoader = fn(&Path) -> Result<SaslCredentials, String>;
 
 /// The settings of a [`JobRuntime`].
 pub struct JobsConfig {
-    /// The service's own credentials. If the broker requires SASL and there are none, jobs are disabled.
+    /// The service's own credentials. If the broker requires SASL and there are none, jobs are
+    /// disabled.
     pub credentials: Option<SaslCredentials>,
     /// The SASL mechanisms of the broker's listener. If there are none, jobs run as `ANONYMOUS`.
     pub sasl_mechanisms: Vec<String>,
@@ -68,7 +70,8 @@ pub struct JobRuntime {
 }
 
 impl JobRuntime {
-    /// Creates a runtime without connecting, and registers its metrics and its part of `GET /ready`.
+    /// Creates a runtime without connecting, and registers its metrics and its part of
+    /// `GET /ready`.
     #[must_use]
     pub fn new(config: JobsConfig, context: &ServiceContext) -> Arc<Self> {
         let kafka = context.kafka().clone();

@@ -118,7 +118,8 @@ impl Scheduler {
         }
     }
 
-    /// Returns this instance's heartbeat if it is due, and tombstones for the instances that have stopped sending theirs.
+    /// Returns this instance's heartbeat if it is due, and tombstones for the instances that have
+    /// stopped sending theirs.
     fn membership_changes(&self, instance: Uuid) -> Vec<Record> {
         let state = self.runtime.state();
         let mut records = Vec::new();

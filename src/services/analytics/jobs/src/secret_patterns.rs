@@ -29,7 +29,8 @@ pub static REFERENCE: LazyLock<Regex> = LazyLock::new(|| regex(r"^\$\{[^{}:]+:[^
 /// A secret inside a text. Each alternative captures it in one group.
 static EMBEDDED: LazyLock<Regex> = LazyLock::new(|| {
     let forms = [
-        // A password in a URL: `://user:PASSWORD@`. Digits before a semicolon are a port, as in SQL Server's URLs.
+        // A password in a URL: `://user:PASSWORD@`. Digits before a semicolon are a port, as in SQL
+        // Server's URLs.
         r"://(?:\$\{[^{}\s]*\}|[^\s/:;$]*):(\d*[^\s/;\d][^\s/]*|\d+)@",
         // A private key in PEM.
         r"BEGIN [A-Z ]*PRIVATE KEY(?: BLOCK)?-----((?s).+?)(?:-----END|$)",
@@ -37,7 +38,8 @@ static EMBEDDED: LazyLock<Regex> = LazyLock::new(|| {
         r"jdbc:oracle:[a-z]+:[^\s/@]+/(\S+)@",
         // An `Authorization` header.
         r#"authorization["']?\s*[:=]\s*["']?(?:bearer |basic |token )?([^\s"',|]+)"#,
-        // The quoted, braced or bare value of a name that denotes a secret, as in `password=SECRET`.
+        // The quoted, braced or bare value of a name that denotes a secret, as in
+        // `password=SECRET`.
         &format!(
             r#"(?:(?:{WORDS}|[?&](?:sig|key))(?: *= *|"\s*:\s*)|-(?:key|token): *)(?:"((?:[^"\\]|\\.)+)"|'([^']+)'|(\{{(?:[^}}]|\}}\}})+\}}|[^\s;&"']+))"#
         ),
@@ -45,7 +47,8 @@ static EMBEDDED: LazyLock<Regex> = LazyLock::new(|| {
     regex(&format!("(?i){}", forms.join("|")))
 });
 
-/// The most that a secret can span if its delimiters are not escaped. Matches overlap, and can be harmless text.
+/// The most that a secret can span if its delimiters are not escaped. Matches overlap, and can be
+/// harmless text.
 static AMBIGUOUS: LazyLock<[Regex; 4]> = LazyLock::new(|| {
     [
         r"://(?:\$\{[^{}\s]*\}|[^\s/:;$]*):(.+)@",
@@ -62,7 +65,8 @@ pub fn is_secret_key(key: &str) -> bool {
     SECRET_KEY.is_match(key) && !DESCRIPTIVE_KEY.is_match(key)
 }
 
-/// Returns the position of the first captured group of each match, unless that is a reference to a config provider.
+/// Returns the position of the first captured group of each match, unless that is a reference to a
+/// config provider.
 fn find(pattern: &Regex, text: &str) -> impl Iterator<Item = Range<usize>> {
     pattern
         .captures_iter(text)
@@ -71,7 +75,8 @@ fn find(pattern: &Regex, text: &str) -> impl Iterator<Item = Range<usize>> {
         .map(|secret| secret.range())
 }
 
-/// Returns the positions, which can overlap, of what may be secrets in URLs, connection strings, headers and JSON.
+/// Returns the positions, which can overlap, of what may be secrets in URLs, connection strings,
+/// headers and JSON.
 #[must_use]
 pub fn embedded_secrets(text: &str) -> Vec<Range<usize>> {
     AMBIGUOUS

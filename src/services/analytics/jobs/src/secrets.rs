@@ -7,8 +7,8 @@ use tailwater_security::tls::Secret;
 use crate::JobError;
 use crate::validation::check_name;
 
-/// A directory with one file for each secret, as Docker and Kubernetes mount them. Jobs can read other files only in the
-/// directories that the operator has listed.
+/// A directory with one file for each secret, as Docker and Kubernetes mount them. Jobs can read
+/// other files only in the directories that the operator has listed.
 #[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
 pub struct Secrets {
     directory: Option<PathBuf>,

@@ -1,10 +1,11 @@
 //! One attempt to run a job on one of its topics, from opening its output until an error or a stop.
 //!
-//! [`Session::open`] asks the output where it has left off, and checks that the topic is still the log
-//! that was read up to there. [`Session::run`] then repeats three steps:
+//! [`Session::open`] asks the output where it has left off, and checks that the topic is still the
+//! log that was read up to there. [`Session::run`] then repeats three steps:
 //!
 //! 1. Every few seconds, refresh the topic's offsets to find new partitions and deleted records.
-//! 2. Poll a *round*, which is at most one chunk of each partition, and give it to the [`JobWriter`].
+//! 2. Poll a *round*, which is at most one chunk of each partition, and give it to the
+//!    [`JobWriter`].
 //! 3. Commit the output together with the cursor's positions and fingerprints, if a commit is due.
 //!
 //! After an error the runner opens a new session, which continues from the output's last commit.
@@ -41,13 +42,14 @@ const POLL_WAIT: Duration = Duration::from_millis(200);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// The duration of a session while other topics of its job wait for one.
 const TURN: Duration = Duration::from_secs(10);
-/// The time between an idle job's updates of `caught_up_ms` in its status. Each update writes a record.
+/// The time between an idle job's updates of `caught_up_ms` in its status. Each update writes a
+/// record.
 const CAUGHT_UP_INTERVAL_MS: i64 = 600_000;
 
 /// A job's open reader and writer.
 ///
-/// Every record between `committed` and the cursor has been given to the writer, and the rejected ones
-/// among them are already in the dead-letter topic.
+/// Every record between `committed` and the cursor has been given to the writer, and the rejected
+/// ones among them are already in the dead-letter topic.
 pub(crate) struct Session<'a> {
     runner: &'a Runner,
     context: JobContext,
@@ -115,8 +117,8 @@ impl<'a> Session<'a> {
         };
         let OpenedWriter { writer, warnings } = job_type.open(context.clone()).await?;
 
-        // Make the counts match the output. An earlier session may have ended between a commit and the
-        // update of the status.
+        // Make the counts match the output. An earlier session may have ended between a commit and
+        // the update of the status.
         let topic = &context.topic;
         let committed = writer.committed();
         runner.complete_commit(CommitId::new(topic.id, &committed));
@@ -126,8 +128,9 @@ impl<'a> Session<'a> {
             status.caught_up_ms = policy.needs_tombstones().then(now_ms);
         }
 
-        // The fingerprints of the job's start apply until its first commit. They do not apply to an output
-        // that can be rebuilt, which is also empty after it has been discarded because of a divergence.
+        // The fingerprints of the job's start apply until its first commit. They do not apply to an
+        // output that can be rebuilt, which is also empty after it has been discarded because of a
+        // divergence.
         let fingerprints = if committed.is_empty() && !policy.can_rebuild() {
             job.definition.start_fingerprints_in(topic.id)
         } else {
@@ -187,7 +190,8 @@ impl<'a> Session<'a> {
         // An earlier session may have ended between a commit and the deletion of its records.
         self.trim_buffer(self.committed.get(&0).copied()).await?;
 
-        // The backlog is committed as soon as it has been read, without waiting for the commit interval.
+        // The backlog is committed as soon as it has been read, without waiting for the commit
+        // interval.
         let mut backlog_ends = Some(self.context.topic.end_offsets());
         let began = Instant::now();
         while !self.must_end(began) {
@@ -204,7 +208,8 @@ impl<'a> Session<'a> {
                 // A record that was produced after the job was paused must not be written.
                 Ok(_) if self.runner.is_stopping() => {}
                 Ok(round) => self.write_round(round).await?,
-                // Another instance may have delivered these records, which the next session finds out.
+                // Another instance may have delivered these records, which the next session finds
+                // out.
                 Err(SourceError::Deleted { log_start, .. })
                     if self.policy.drains_below(&self.context.topic, log_start) =>
                 {
@@ -248,8 +253,8 @@ impl<'a> Session<'a> {
 
     /// Applies a new snapshot of the topic to the reader, the status and the writer.
     async fn follow(&mut self, topic: &TopicSnapshot) -> Result<(), JobError> {
-        // A sink commits all partitions, so a partition that its table lacks was added later and must be
-        // read from offset 0.
+        // A sink commits all partitions, so a partition that its table lacks was added later and
+        // must be read from offset 0.
         let job = &self.runner.job;
         let start_offsets = if self.committed.is_empty() || self.policy.can_rebuild() {
             job.definition.start_in(topic.id)
@@ -282,7 +287,8 @@ impl<'a> Session<'a> {
         self.writer.maintain(&topic.start_offsets()).await
     }
 
-    /// Starts to read a partition if it is new, and moves past its deleted records if that is allowed.
+    /// Starts to read a partition if it is new, and moves past its deleted records if that is
+    /// allowed.
     async fn follow_partition(&mut self, topic: &TopicSnapshot, partition: i32) {
         let log_start = topic.partitions[&partition].start;
         let previous = self.cursor.positions().get(&partition).copied();
@@ -320,7 +326,8 @@ impl<'a> Session<'a> {
     }
 
     async fn write_round(&mut self, round: Vec<RecordChunk>) -> Result<(), JobError> {
-        // Committing a part of a round with records of several partitions would break the time order.
+        // Committing a part of a round with records of several partitions would break the time
+        // order.
         let is_divisible = round
             .iter()
             .filter(|chunk| !chunk.records.is_empty())
@@ -484,8 +491,8 @@ impl<'a> Session<'a> {
         }
         self.check_history().await?;
 
-        // Store the counts first. If this session ends right after the commit, the next one adds them to
-        // the status.
+        // Store the counts first. If this session ends right after the commit, the next one adds
+        // them to the status.
         let id = CommitId::new(self.context.topic.id, &offsets);
         self.runner
             .prepare_commit(id, std::mem::take(&mut self.counts))
@@ -516,8 +523,8 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Ends the session after a failover, because later records must be committed under the topic's new
-    /// history.
+    /// Ends the session after a failover, because later records must be committed under the topic's
+    /// new history.
     async fn check_history(&mut self) -> Result<(), JobError> {
         let Some(opened) = &self.context.history else {
             return Ok(());
@@ -534,8 +541,8 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Deletes the records before `offset` if the topic is a pipeline's buffer. For an output that stores
-    /// no offsets, this deletion is the commit.
+    /// Deletes the records before `offset` if the topic is a pipeline's buffer. For an output that
+    /// stores no offsets, this deletion is the commit.
     async fn trim_buffer(&mut self, offset: Option<i64>) -> Result<(), JobError> {
         let topic = &self.context.topic;
         if let Some(offset) = offset
@@ -569,8 +576,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Updates `caught_up_ms` in the status if it advances by more than `step_ms` and everything that was
-    /// read is committed.
+    /// Updates `caught_up_ms` in the status if it advances by more than `step_ms` and everything
+    /// that was read is committed.
     fn report_caught_up(&self, step_ms: i64) {
         let Some(latest_ms) = self
             .tombstones

@@ -1,7 +1,7 @@
 //! What differs between the sessions of sinks, indexes and pipelines.
 //!
-//! Each [`JobType`](crate::JobType) names a [`SessionPolicy`], and the session asks the policy wherever
-//! the kinds of output differ.
+//! Each [`JobType`](crate::JobType) names a [`SessionPolicy`], and the session asks the policy
+//! wherever the kinds of output differ.
 
 use std::collections::BTreeMap;
 
@@ -15,9 +15,9 @@ pub enum SessionPolicy {
     Append,
     /// The output keeps the latest record of each key, so it must also get every tombstone.
     Merge,
-    /// The output holds only what the topic currently holds. Deleted records and a recreated topic do
-    /// not fail the job, and [`JobType::open`](crate::JobType::open) must discard an output that has
-    /// another topic ID or is ahead of the log.
+    /// The output holds only what the topic currently holds. Deleted records and a recreated topic
+    /// do not fail the job, and [`JobType::open`](crate::JobType::open) must discard an output that
+    /// has another topic ID or is ahead of the log.
     Mirror,
     /// The topic is a pipeline's buffer. It has one partition, from which the session deletes the
     /// records that it has committed.
@@ -32,8 +32,8 @@ impl SessionPolicy {
         }
     }
 
-    /// Returns whether the output can be discarded and built again from the topic. Such an output may
-    /// lack offsets even though the job has committed before.
+    /// Returns whether the output can be discarded and built again from the topic. Such an output
+    /// may lack offsets even though the job has committed before.
     pub(crate) fn can_rebuild(self) -> bool {
         self == Self::Mirror
     }
@@ -43,8 +43,8 @@ impl SessionPolicy {
         self == Self::Merge
     }
 
-    /// Returns whether committed records are deleted from the topic, and the topic still had records
-    /// below `offset` when the snapshot was taken.
+    /// Returns whether committed records are deleted from the topic, and the topic still had
+    /// records below `offset` when the snapshot was taken.
     pub(crate) fn drains_below(self, topic: &TopicSnapshot, offset: i64) -> bool {
         self == Self::DrainBuffer && offset > topic.partitions[&0].start
     }

@@ -64,7 +64,8 @@ pub(crate) struct Definition {
     pub(crate) topic_id: Uuid,
     /// Where the job starts in its only topic.
     pub(crate) start_offsets: Offsets,
-    /// Where a job with several topics starts in the topics that existed when it was created, by topic ID.
+    /// Where a job with several topics starts in the topics that existed when it was created, by
+    /// topic ID.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) start_offsets_by_topic: BTreeMap<Uuid, Offsets>,
     /// The fingerprints at those offsets, by topic ID. They apply until the job's first commit.
@@ -239,7 +240,8 @@ pub(crate) struct StoredJob {
     /// The offset of the claim. If it changes, another instance may have run the job meanwhile.
     pub(crate) claim_offset: Option<i64>,
     pub(crate) report: Option<Arc<Report>>,
-    /// Whether a fenced report follows `report` in the topic, so that compaction would keep the wrong one.
+    /// Whether a fenced report follows `report` in the topic, so that compaction would keep the
+    /// wrong one.
     pub(crate) has_fenced_report: bool,
 }
 
@@ -261,7 +263,8 @@ impl StoredJob {
             .map(|report| report.status.clone())
             .unwrap_or_default();
 
-        // A report stays valid while an instance runs the job with these settings, and a failure stays in any case.
+        // A report stays valid while an instance runs the job with these settings, and a failure
+        // stays in any case.
         let is_valid = |state| state == JobState::Failed || self.instance.is_some();
         let state = if self.settings.is_paused {
             JobState::Paused
@@ -437,7 +440,8 @@ impl ClusterState {
         job.instance.is_some() && job.instance == self.local_instance
     }
 
-    /// Returns the stored report of a job that this instance has. An instance that claims the job later will read it.
+    /// Returns the stored report of a job that this instance has. An instance that claims the job
+    /// later will read it.
     pub(crate) fn local_report(&self, id: Uuid) -> Option<&Report> {
         let claimant = self.claims.get(&id)?.value.instance;
         if self.local_instance != Some(claimant) {
@@ -470,7 +474,8 @@ impl ClusterState {
         }
     }
 
-    /// Returns tombstones for the entries of deleted jobs, and of jobs that lost the race for a name.
+    /// Returns tombstones for the entries of deleted jobs, and of jobs that lost the race for a
+    /// name.
     pub(crate) fn garbage(&self) -> Vec<Record> {
         fn tombstones<T: Entry>(
             entries: &Entries<T>,

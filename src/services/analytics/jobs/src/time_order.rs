@@ -46,7 +46,8 @@ pub(crate) struct TimeOrder {
 }
 
 impl TimeOrder {
-    /// Returns the next round, which may be empty. `positions` must be the ends of the earlier rounds.
+    /// Returns the next round, which may be empty. `positions` must be the ends of the earlier
+    /// rounds.
     pub(crate) async fn poll(
         &mut self,
         reader: &mut TopicReader,
@@ -73,7 +74,8 @@ impl TimeOrder {
         Ok(self.take_round())
     }
 
-    /// Returns whether the end offsets are for the same partitions as `positions`, and have not been reached.
+    /// Returns whether the end offsets are for the same partitions as `positions`, and have not
+    /// been reached.
     fn has_work(&self, positions: &Offsets) -> bool {
         self.ends.len() == positions.len() && self.ends != *positions
     }
@@ -138,11 +140,13 @@ impl TimeOrder {
         }
     }
 
-    /// Removes and returns the buffered records up to the horizon, but at most a share of each partition.
+    /// Removes and returns the buffered records up to the horizon, but at most a share of each
+    /// partition.
     fn take_round(&mut self) -> Vec<RecordChunk> {
         let share = SHARE_RECORDS_MIN.max(ROUND_RECORDS_MAX / self.buffers.len().max(1));
 
-        // The partition that sets the horizon contributes its whole share, so each round makes progress.
+        // The partition that sets the horizon contributes its whole share, so each round makes
+        // progress.
         let mut horizon_ms = i64::MAX;
         for (partition, buffer) in &self.buffers {
             let has_more = buffer.records.len() > share

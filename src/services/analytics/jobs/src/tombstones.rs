@@ -1,8 +1,9 @@
 //! The check that compaction has removed no tombstone before a job has read it.
 //!
-//! A tombstone stays for `delete.retention.ms`, and leaves a gap in the offsets. So a job has missed none unless it finds a
-//! gap while it is behind by more than that time. [`TombstoneWatch::observe`] tracks how far behind the
-//! job is, and [`TombstoneWatch::check`] looks at the gaps.
+//! A tombstone stays for `delete.retention.ms`, and leaves a gap in the offsets. So a job has
+//! missed none unless it finds a gap while it is behind by more than that time.
+//! [`TombstoneWatch::observe`] tracks how far behind the job is, and [`TombstoneWatch::check`]
+//! looks at the gaps.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -22,8 +23,8 @@ const CONFIG_AGE_MAX_MS: i64 = 2000;
 /// The time by which a job is behind its topics.
 #[derive(Default)]
 pub(crate) struct TombstoneWatch {
-    /// A time before which the job has read all records, or at which the job began. It is unknown if the
-    /// job continues another job's output.
+    /// A time before which the job has read all records, or at which the job began. It is unknown
+    /// if the job continues another job's output.
     pub(crate) caught_up_ms: Option<i64>,
     /// The next value of `caught_up_ms`, which applies once the job has read up to `target_ends`.
     target_ms: i64,
@@ -66,14 +67,14 @@ impl TombstoneWatch {
         }
     }
 
-    /// Notes the unread offsets of all partitions, always in the same order. The ends must not be older
-    /// than `time_ms`.
+    /// Notes the unread offsets of all partitions, always in the same order. The ends must not be
+    /// older than `time_ms`.
     pub(crate) fn observe(&mut self, time_ms: i64, unread: &[Range<i64>]) {
         if unread.iter().all(Range::is_empty) {
             self.caught_up_ms = self.caught_up_ms.max(Some(time_ms));
         } else if self.target_ends.len() == unread.len() {
-            // A busy job may never be at the end of the log. It has caught up with an earlier time when it
-            // passes the end offsets of that time.
+            // A busy job may never be at the end of the log. It has caught up with an earlier time
+            // when it passes the end offsets of that time.
             let mut partitions = unread.iter().zip(&self.target_ends);
             if partitions.any(|(unread, target_end)| unread.start < *target_end) {
                 return;
@@ -85,8 +86,9 @@ impl TombstoneWatch {
         self.target_ends = unread.iter().map(|offsets| offsets.end).collect();
     }
 
-    /// Fails if a tombstone may be missing among the `record_count` records that were fetched from the
-    /// cursor's position up to `next_offset`. Returns a warning instead if a user has accepted that.
+    /// Fails if a tombstone may be missing among the `record_count` records that were fetched from
+    /// the cursor's position up to `next_offset`. Returns a warning instead if a user has accepted
+    /// that.
     pub(crate) async fn check(
         &mut self,
         client: &mut Client<Tokio>,
@@ -133,7 +135,8 @@ impl TombstoneWatch {
         Ok(Some(warning))
     }
 
-    /// Returns the time before which a topic's tombstones may have been removed, if it is compacted.
+    /// Returns the time before which a topic's tombstones may have been removed, if it is
+    /// compacted.
     async fn horizon_ms(
         &mut self,
         client: &mut Client<Tokio>,

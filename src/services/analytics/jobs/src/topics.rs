@@ -8,7 +8,8 @@ use tailwater_security::Operation;
 
 use crate::JobError;
 
-/// Returns the names and patterns in a job's `topic`. There are none if the job reads an external system.
+/// Returns the names and patterns in a job's `topic`. There are none if the job reads an external
+/// system.
 pub(crate) fn selectors(spec: &JobSpec) -> impl Iterator<Item = &str> {
     let reads_topics = match spec.kind() {
         JobKind::Cdc => false,
@@ -21,8 +22,8 @@ pub(crate) fn selectors(spec: &JobSpec) -> impl Iterator<Item = &str> {
         .map(str::trim)
 }
 
-/// Returns the topics that a job names, and the existing ones that its patterns match and the client may read. A pattern
-/// matches neither the dead-letter topic nor names that start with `_`.
+/// Returns the topics that a job names, and the existing ones that its patterns match and the
+/// client may read. A pattern matches neither the dead-letter topic nor names that start with `_`.
 pub(crate) async fn resolve(
     client: &mut Client<Tokio>,
     spec: &JobSpec,
@@ -59,7 +60,8 @@ pub(crate) fn is_named(spec: &JobSpec, topic: &str) -> bool {
     selectors(spec).any(|selector| selector == topic)
 }
 
-/// Returns the topics that a job names, and those for which it has reported progress, except its buffer.
+/// Returns the topics that a job names, and those for which it has reported progress, except its
+/// buffer.
 pub(crate) fn known<'a>(spec: &'a JobSpec, status: &'a JobStatus) -> Vec<&'a str> {
     let named = selectors(spec).filter(|selector| !selector.contains('*'));
     let matched = status
@@ -87,8 +89,8 @@ pub fn matches(pattern: &str, name: &str) -> bool {
         return pattern == name;
     };
 
-    // The text before the first `*` is a prefix. Each later part takes its first occurrence, which leaves the most
-    // for the parts after it.
+    // The text before the first `*` is a prefix. Each later part takes its first occurrence, which
+    // leaves the most for the parts after it.
     let mut parts = head.split('*');
     let Some(mut rest) = name.strip_prefix(parts.next().unwrap_or_default()) else {
         return false;

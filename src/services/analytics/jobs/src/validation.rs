@@ -132,8 +132,8 @@ fn is_internal(topic: &str) -> bool {
         || topic.starts_with(STATE_TOPIC_PREFIX)
 }
 
-/// Checks that a job can run as its user, and creates its dead-letter topic and its outputs. Returns the source topics, and a
-/// client of that user.
+/// Checks that a job can run as its user, and creates its dead-letter topic and its outputs.
+/// Returns the source topics, and a client of that user.
 pub(crate) async fn prepare(
     runtime: &JobRuntime,
     caller: &Caller,
@@ -163,7 +163,8 @@ pub(crate) async fn prepare(
     }
 
     if let Some(dead_letter_topic) = &spec.dead_letter_topic {
-        // A session reads its dead letters back, and sends them under a transactional ID of their own. A worker does neither.
+        // A session reads its dead letters back, and sends them under a transactional ID of their
+        // own. A worker does neither.
         let has_session = !is_processor || spec.buffer_topic(id).is_some();
         if has_session {
             let needed = [Operation::Read, Operation::Write];

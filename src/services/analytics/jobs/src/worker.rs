@@ -17,8 +17,8 @@ pub struct WorkerCommand {
     pub settings: String,
 }
 
-/// A function that builds the Kafka configuration and the registry client, both without credentials, from
-/// [`WorkerCommand::settings`]. Its error is a message for the operator.
+/// A function that builds the Kafka configuration and the registry client, both without
+/// credentials, from [`WorkerCommand::settings`]. Its error is a message for the operator.
 pub type SettingsLoader = fn(&str) -> Result<(Config, Option<RegistryClient>), String>;
 
 /// A worker's brokers and credentials. It does not implement `Debug`, so that the credentials are

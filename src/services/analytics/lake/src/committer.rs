@@ -54,7 +54,8 @@ pub(crate) struct StoredFile {
     pub key_bounds: Option<(String, String)>,
 }
 
-/// The kind of a commit. All but an append require that the table has not changed since [`Committer::files`].
+/// The kind of a commit. All but an append require that the table has not changed since
+/// [`Committer::files`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Operation {
     Append,
@@ -94,8 +95,8 @@ impl Rollback {
     }
 }
 
-/// The commit protocol of a table format. A committer is not used again after a cancelled call or an error, other than the
-/// conflict of a compaction.
+/// The commit protocol of a table format. A committer is not used again after a cancelled call or
+/// an error, other than the conflict of a compaction.
 #[async_trait]
 pub(crate) trait Committer: Send + Sync {
     /// Returns the topic's offsets as of the opening or this committer's last commit.
@@ -148,8 +149,8 @@ pub(crate) trait Committer: Send + Sync {
         Err(only_appends())
     }
 
-    /// Atomically changes the files and stores `offsets`, if the table still has [`Self::offsets`]. After an error the
-    /// commit may or may not take effect, so the files must not be deleted.
+    /// Atomically changes the files and stores `offsets`, if the table still has [`Self::offsets`].
+    /// After an error the commit may or may not take effect, so the files must not be deleted.
     async fn commit(&mut self, changes: FileChanges, offsets: &Offsets) -> Result<()>;
 
     /// Checks that the table has kept the last commit. Only a catalog can acknowledge a commit and
@@ -162,7 +163,8 @@ pub(crate) trait Committer: Send + Sync {
 /// The settings that all committers need.
 #[derive(Debug, Clone)]
 pub(crate) struct TableOptions {
-    /// The key of the offsets in the table, `TOPIC.HISTORY_ID`. It does not name the job, so a new job continues them.
+    /// The key of the offsets in the table, `TOPIC.HISTORY_ID`. It does not name the job, so a new
+    /// job continues them.
     pub source: String,
     pub partitioning: Vec<PartitionField>,
     /// Whether [`Committer::files`] may be called.

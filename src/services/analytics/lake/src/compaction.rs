@@ -1,4 +1,5 @@
-//! Size-tiered compaction: small files are combined only with files of a similar size, so each row is copied a few times.
+//! Size-tiered compaction: small files are combined only with files of a similar size, so each row
+//! is copied a few times.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,7 +59,8 @@ fn plan(files: Vec<Arc<StoredFile>>) -> Vec<Vec<Arc<StoredFile>>> {
     groups
 }
 
-/// Combines small files in a commit of its own, and returns their number. `output` must have no uncommitted rows.
+/// Combines small files in a commit of its own, and returns their number. `output` must have no
+/// uncommitted rows.
 pub(crate) async fn compact(output: &mut TableOutput) -> Result<usize> {
     let (location, files) = output.committer.files().await?;
     let groups = plan(files);

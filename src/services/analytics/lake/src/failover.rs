@@ -18,8 +18,8 @@ use crate::Sinks;
 use crate::committer::{COMMIT_ATTEMPTS_MAX, Committer, FileChanges, Operation, TableOptions};
 use crate::error::{Result, conflict};
 
-/// The partition whose entry seals the offsets. Its value is the lowest 53 bits of the next history's ID, which any JSON
-/// parser keeps.
+/// The partition whose entry seals the offsets. Its value is the lowest 53 bits of the next
+/// history's ID, which any JSON parser keeps.
 const SEAL: i32 = -1;
 const SEAL_BITS: u32 = 53;
 
@@ -47,7 +47,8 @@ pub(crate) struct OpenedTable {
 }
 
 impl TableOpener {
-    /// Opens the table. If it does not exist and there is something to seal, it is created with `schema`, if there is one.
+    /// Opens the table. If it does not exist and there is something to seal, it is created with
+    /// `schema`, if there is one.
     pub(crate) async fn open(&self, schema: Option<&SchemaRef>) -> Result<OpenedTable> {
         let topic = &self.options.source;
         let TopicHistory { id, ancestors } = &self.history;

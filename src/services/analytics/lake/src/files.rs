@@ -22,9 +22,11 @@ use uuid::Uuid;
 
 use crate::partitioning::Partition;
 
-/// The number of columns in all open files above which no further file is opened. Each has its own buffers and codec.
+/// The number of columns in all open files above which no further file is opened. Each has its own
+/// buffers and codec.
 const OPEN_COLUMNS_MAX: usize = 128;
-/// The number of leading columns that get statistics in the table's metadata, besides the key, offset and timestamp.
+/// The number of leading columns that get statistics in the table's metadata, besides the key,
+/// offset and timestamp.
 const STATISTICS_COLUMNS_MAX: usize = 16;
 const BOUND_BYTES_MAX: usize = 64;
 const GATHERED_ROWS_MAX: usize = 8192;
@@ -71,8 +73,9 @@ struct OpenFile {
 
 /// Unfinished files with one schema, in memory.
 ///
-/// The rows of the first few partitions are encoded as they arrive. Those of all others stay in their batches and are
-/// encoded at the end, one file at a time, so that memory does not grow with the number of partitions.
+/// The rows of the first few partitions are encoded as they arrive. Those of all others stay in
+/// their batches and are encoded at the end, one file at a time, so that memory does not grow with
+/// the number of partitions.
 pub(crate) struct FileSet {
     compression: Compression,
     open: BTreeMap<Partition, OpenFile>,

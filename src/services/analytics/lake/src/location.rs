@@ -30,7 +30,8 @@ const BYTES_PER_SECOND_MIN: usize = 256 << 10;
 /// The environment variables that configure a bucket's client.
 pub(crate) type StorageVariables = Vec<(OsString, OsString)>;
 
-/// A table's root. File names are relative to it and cannot leave it. Every write is atomic and durable.
+/// A table's root. File names are relative to it and cannot leave it. Every write is atomic and
+/// durable.
 #[derive(Clone)]
 pub(crate) struct Location {
     url: String,
@@ -216,7 +217,8 @@ impl Location {
             .map(drop)
     }
 
-    /// Calls `visit` for the files below `directory`, in no particular order, with their names relative to it.
+    /// Calls `visit` for the files below `directory`, in no particular order, with their names
+    /// relative to it.
     pub(crate) async fn list(
         &self,
         directory: &str,

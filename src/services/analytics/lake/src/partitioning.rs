@@ -118,7 +118,8 @@ impl PartitionField {
         self.transform != Transform::Identity
     }
 
-    /// Returns the partition field's name, such as `timestamp_day`. Readers skip directories that start with `_`.
+    /// Returns the partition field's name, such as `timestamp_day`. Readers skip directories that
+    /// start with `_`.
     pub(crate) fn name(&self) -> String {
         if self.is_derived() {
             format!(
@@ -141,7 +142,8 @@ impl PartitionField {
         })
     }
 
-    /// Returns the source column of a batch whose schema has passed [`Self::check`]. It is null wherever its struct is.
+    /// Returns the source column of a batch whose schema has passed [`Self::check`]. It is null
+    /// wherever its struct is.
     pub(crate) fn source<'a>(&self, batch: &'a RecordBatch) -> &'a ArrayRef {
         let mut names = self.column.split('.');
         let top_level = &batch[names.next().unwrap_or_default()];
@@ -231,7 +233,8 @@ impl PartitionField {
 }
 
 impl PartitionValue {
-    /// Formats the value for directory names and the Delta log. In both, an empty string means null.
+    /// Formats the value for directory names and the Delta log. In both, an empty string means
+    /// null.
     pub(crate) fn text(&self) -> Option<String> {
         Some(match self {
             Self::Null => return None,
@@ -259,7 +262,8 @@ fn start_of_hour(hours: i32) -> DateTime {
     datetime(1970, 1, 1, 0, 0, 0, 0).saturating_add(SignedDuration::from_hours(hours.into()))
 }
 
-/// Percent-encodes all but letters, digits, `-` and `_`. With a dot, a directory could match `*.parquet`.
+/// Percent-encodes all but letters, digits, `-` and `_`. With a dot, a directory could match
+/// `*.parquet`.
 fn escape(text: &str) -> String {
     let mut escaped = String::new();
     for character in text.chars() {

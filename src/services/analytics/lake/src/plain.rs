@@ -1,12 +1,16 @@
 //! Commits of plain Parquet files, whose readers see every file that ends in `.parquet`.
 //!
-//! 1. Files are uploaded to a staging directory, under names with the number of the commit that they are meant for.
-//! 2. A create-only put of that numbered commit decides between writers. It holds the offsets and the final names.
-//! 3. The files are renamed. Any writer can do or repeat this, and does so before it starts the next commit.
+//! 1. Files are uploaded to a staging directory, under names with the number of the commit that
+//!    they are meant for.
+//! 2. A create-only put of that numbered commit decides between writers. It holds the offsets and
+//!    the final names.
+//! 3. The files are renamed. Any writer can do or repeat this, and does so before it starts the
+//!    next commit.
 //!
 //! Commits are never deleted, because a stale writer could then create one again.
 //!
-//! Each topic has its own commits. All share the numbered schemas, so that a column has the same type in every file.
+//! Each topic has its own commits. All share the numbered schemas, so that a column has the same
+//! type in every file.
 
 use std::collections::BTreeMap;
 

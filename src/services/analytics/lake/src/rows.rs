@@ -30,7 +30,8 @@ pub(crate) struct RowOptions {
     pub registry: Option<RegistryClient>,
     pub rules: Arc<SinkRules>,
     pub stops_at_rejection: bool,
-    /// The topic's end when the sink started. Before it, the table may have columns that only later records have.
+    /// The topic's end when the sink started. Before it, the table may have columns that only later
+    /// records have.
     pub sampled_ends: Offsets,
     pub partitioning: Vec<PartitionField>,
     /// Whether files leave out the columns that they are partitioned by, as in Hive-style layouts.
@@ -308,7 +309,8 @@ impl RowDecoder {
         };
 
         for field in &options.partitioning {
-            // A missing column is no fatal error: a later attempt has a new sample, which may have it.
+            // A missing column is no fatal error: a later attempt has a new sample, which may have
+            // it.
             if field.source_type(&schema).is_none() {
                 return Err(JobError::Unavailable(format!(
                     "cannot partition by column {}: there is no such column in the records so far; waiting for one that has it",
@@ -358,7 +360,8 @@ impl RowOptions {
         })
     }
 
-    /// Rejects names that readers cannot tell apart, such as a column `a.b` beside a struct `a` with a field `b`.
+    /// Rejects names that readers cannot tell apart, such as a column `a.b` beside a struct `a`
+    /// with a field `b`.
     fn check_names(&self, schema: &TableSchema) -> Result<SchemaRef, String> {
         let columns: &Schema = schema.arrow();
         let derived = self.partitioning.iter().filter(|by| by.is_derived());

@@ -206,7 +206,8 @@ fn position(stored: &Fields, wanted: &Field) -> Result<Option<usize>, ArrowError
     }
 }
 
-/// Converts rows to a later schema. `constants` has the names and values of columns that are not stored.
+/// Converts rows to a later schema. `constants` has the names and values of columns that are not
+/// stored.
 pub(crate) fn conform(
     batch: &RecordBatch,
     schema: &SchemaRef,

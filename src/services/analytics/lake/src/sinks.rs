@@ -143,7 +143,8 @@ fn settings(job: &JobSpec) -> Result<(&SinkSpec, RowOptions)> {
     Ok((spec, RowOptions::new(spec, &job.topic)?))
 }
 
-/// Checks a table that has nothing from the topic yet. Returns a warning if it may not get all rows.
+/// Checks a table that has nothing from the topic yet. Returns a warning if it may not get all
+/// rows.
 async fn check_first_merge(
     committer: &mut dyn Committer,
     context: &JobContext,

@@ -39,7 +39,8 @@ pub(crate) struct SinkWriter {
     /// Present if the topic has earlier histories, and there is no table yet in which to seal them.
     pub(crate) unsealed: Option<TableOpener>,
     commit_interval: Duration,
-    /// The value of [`TableOutput::added_files`] at which to look for small files, if the sink compacts.
+    /// The value of [`TableOutput::added_files`] at which to look for small files, if the sink
+    /// compacts.
     compaction_due: Option<usize>,
     /// The calls of [`JobWriter::maintain`] that will still verify the last commit.
     verifications_left: u8,
@@ -135,7 +136,8 @@ impl SinkWriter {
     async fn write_rows(&mut self, chunk: Arc<RecordChunk>) -> Result<WriteReport> {
         let mut next = 0;
         let mut report = WriteReport::default();
-        // Each round consumes a record, or adds or widens a column, and the number of columns is limited.
+        // Each round consumes a record, or adds or widens a column, and the number of columns is
+        // limited.
         while next < chunk.records.len() {
             let chunk = Arc::clone(&chunk);
             let decoded =
@@ -155,7 +157,8 @@ impl SinkWriter {
         Ok(report)
     }
 
-    /// Looks for small files after the first commit, and then whenever enough files have been added.
+    /// Looks for small files after the first commit, and then whenever enough files have been
+    /// added.
     async fn compact(&mut self) -> Result<()> {
         if self
             .compaction_due

@@ -49,7 +49,8 @@ const TOMBSTONE_DELAYS_MS: [i64; 2] = [400 * 86_400_000 + 3_661_001, 1];
 /// The results of one record, or the reason to reject it.
 type Outcome = Result<Vec<Record>, String>;
 
-/// Steps that reject a record if their results would leave an outdated row, or an unreadable decimal.
+/// Steps that reject a record if their results would leave an outdated row, or an unreadable
+/// decimal.
 #[allow(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct CheckedSteps {
     chain: Box<dyn Processor>,
@@ -212,7 +213,8 @@ impl CheckedSteps {
         let keeps_key = results.iter().all(|result| result.key == record.key);
         let has_kept_key = keeps_key && record.key.is_some();
 
-        // Steps that rebuild the key from the value seem to keep it. One trial tombstone exposes them.
+        // Steps that rebuild the key from the value seem to keep it. One trial tombstone exposes
+        // them.
         if has_kept_key && !self.is_key_verified && !results.is_empty() {
             let deletes = self.run_tombstone(input, record, outputs)?;
             if deletes.iter().any(|delete| delete.key != record.key) {
@@ -221,7 +223,8 @@ impl CheckedSteps {
             self.is_key_verified = true;
         }
 
-        // A record that the steps leave as it is need not be decoded. A TRUNCATE has no key, so it does not end here.
+        // A record that the steps leave as it is need not be decoded. A TRUNCATE has no key, so it
+        // does not end here.
         if has_kept_key
             && results
                 .last()
@@ -240,7 +243,8 @@ impl CheckedSteps {
                 self.has_delete_passed = self.are_all(results, "d")?;
                 None
             }
-            // They may drop a tombstone only if the delete before it has passed, or if it has no key.
+            // They may drop a tombstone only if the delete before it has passed, or if it has no
+            // key.
             Some("d") if record.value.is_none() => {
                 let is_deleted = (follows_passed_delete && results.is_empty())
                     || record.key.is_none()
@@ -248,7 +252,8 @@ impl CheckedSteps {
                 unless(is_deleted, NOT_REMOVED)
             }
             Some("d") if keeps_key && self.are_all(results, "d")? => None,
-            // In a topic, no tombstone need follow a delete. So use the results of one in place of the delete's.
+            // In a topic, no tombstone need follow a delete. So use the results of one in place of
+            // the delete's.
             Some("d") if !self.is_database => {
                 let tombstone = Record {
                     value: None,
@@ -259,7 +264,8 @@ impl CheckedSteps {
             }
             // A plain record without a key is an event, which replaces no other.
             None if record.key.is_none() => None,
-            // The steps may drop only an insert, which has no earlier row. A snapshot's record can repeat a row.
+            // The steps may drop only an insert, which has no earlier row. A snapshot's record can
+            // repeat a row.
             operation if results.is_empty() => unless(operation == Some("c"), DROPPED),
             _ if keeps_key => None,
             // The steps have changed the key. A later tombstone must get the same keys.
@@ -322,7 +328,8 @@ impl Processor for CheckedSteps {
             }
         };
 
-        // Check all results before any reaches the output, because a rejected record must have no effect.
+        // Check all results before any reaches the output, because a rejected record must have no
+        // effect.
         if self.checks_changes {
             if !self.is_database && !self.moved_keys.admit(input, record, outputs)? {
                 let reason = format!("{} ({MOVED_REMEDY})", Partitioners::REASON);

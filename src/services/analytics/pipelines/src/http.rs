@@ -1,4 +1,5 @@
-//! The client of HTTP sources and webhooks. No error quotes a path, a query, a header or a response, which can all hold secrets.
+//! The client of HTTP sources and webhooks. No error quotes a path, a query, a header or a
+//! response, which can all hold secrets.
 
 use std::fmt::Display;
 use std::net::IpAddr;

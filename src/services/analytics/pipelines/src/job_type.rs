@@ -28,7 +28,8 @@ const STEPS_MAX: usize = 8;
 const BUFFER_BYTES_MIN: u64 = 1 << 20;
 const END_SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The job type `pipeline`: a [`ProcessorType`] for the source and the steps, and a [`JobType`] for an external output.
+/// The job type `pipeline`: a [`ProcessorType`] for the source and the steps, and a [`JobType`] for
+/// an external output.
 pub struct Pipelines {
     /// The secrets that the settings can name.
     pub secrets: Secrets,
@@ -129,7 +130,8 @@ impl Pipelines {
                 return invalid(format!("step {number} needs either `jq` or `wasm`"));
             }
 
-            // Prepare the step as a transform. An old step with the same module stands for the transform's old settings.
+            // Prepare the step as a transform. An old step with the same module stands for the
+            // transform's old settings.
             let old_step =
                 old.and_then(|old| old.steps.iter().find(|old_step| old_step.wasm == step.wasm));
             let stored = old_step.cloned().map(as_job);
@@ -177,7 +179,8 @@ impl Pipelines {
         on_thread(open).await
     }
 
-    /// Checks that the output can be opened, and that a new capture does not upsert into a table that has rows.
+    /// Checks that the output can be opened, and that a new capture does not upsert into a table
+    /// that has rows.
     async fn check_output(
         &self,
         spec: &JobSpec,

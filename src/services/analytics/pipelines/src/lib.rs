@@ -1,10 +1,12 @@
-//! Pipelines: jobs with a source, steps and an output (docs/pipelines.md, docs/decisions/pipelines.md).
+//! Pipelines: jobs with a source, steps and an output (docs/pipelines.md,
+//! docs/decisions/pipelines.md).
 //!
-//! In a worker process, the `processor` passes the records of one of the `sources` through the steps to a topic, exactly once. For
-//! the external `outputs` that topic is the pipeline's buffer, which the service reads as it does for a sink.
+//! In a worker process, the `processor` passes the records of one of the `sources` through the
+//! steps to a topic, exactly once. For the external `outputs` that topic is the pipeline's buffer,
+//! which the service reads as it does for a sink.
 //!
-//! A new source implements [`Source`], and a new output [`Output`]. Its settings are a variant of `PipelineSource` or
-//! `PipelineOutput`, for which `sources::open` or `outputs::open` creates it.
+//! A new source implements [`Source`], and a new output [`Output`]. Its settings are a variant of
+//! `PipelineSource` or `PipelineOutput`, for which `sources::open` or `outputs::open` creates it.
 //!
 //! ```
 //! use tailwater_client::Record;
@@ -71,7 +73,8 @@ fn invalid<T>(reason: impl Into<String>) -> Result<T> {
     Err(JobError::Invalid(reason.into()))
 }
 
-/// Runs blocking work on a thread of its own, so that servers that hang cannot exhaust the service's pool.
+/// Runs blocking work on a thread of its own, so that servers that hang cannot exhaust the
+/// service's pool.
 async fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {

@@ -21,7 +21,8 @@ use url::Url;
 
 use crate::{Result, invalid};
 
-/// The headers for the properties Content Type, Correlation Data and Response Topic, as in the gateways.
+/// The headers for the properties Content Type, Correlation Data and Response Topic, as in the
+/// gateways.
 pub(crate) const CONTENT_TYPE: &str = "content-type";
 pub(crate) const CORRELATION_ID: &str = "correlation-id";
 pub(crate) const REPLY_TO: &str = "reply-to";
@@ -367,7 +368,8 @@ impl PublishHeader {
             return None;
         }
 
-        // Skip the remaining length and the topic name. Only a message with a QoS above 0 has a packet ID.
+        // Skip the remaining length and the topic name. Only a message with a QoS above 0 has a
+        // packet ID.
         take_varint(&mut rest)?;
         take_string(&mut rest)?;
         let id = if first & QOS_MASK == 0 {
@@ -405,7 +407,8 @@ fn find_expiry(mut rest: &[u8]) -> Option<&[u8]> {
     None
 }
 
-/// Takes a Variable Byte Integer: 7 bits in each byte, least significant first. The high bit says that a byte follows.
+/// Takes a Variable Byte Integer: 7 bits in each byte, least significant first. The high bit says
+/// that a byte follows.
 fn take_varint(rest: &mut &[u8]) -> Option<usize> {
     let last = rest
         .iter()
@@ -432,7 +435,8 @@ mod tests {
 
     use super::*;
 
-    /// A PUBLISH with the ID 7, and every property that [`find_expiry`] skips before an expiry of 0.
+    /// A PUBLISH with the ID 7, and every property that [`find_expiry`] skips before an expiry of
+    /// 0.
     const PUBLISH: &[u8] = b"\x32\x21\0\x01t\0\x07\x1a\x01\x01\x03\0\x01c\x08\0\x01r\x09\0\x01d\x26\0\x01k\0\x01v\x02\0\0\0\0p";
     /// CONNACK, SUBACK, PUBACK, PINGRESP and DISCONNECT.
     const OTHERS: &[u8] =

@@ -49,7 +49,8 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
 
     let reader = match derived::capture(spec) {
         Some(mut capture) => {
-            // Unless the user has chosen, do not read tables again by default if the output would repeat their rows.
+            // Unless the user has chosen, do not read tables again by default if the output would
+            // repeat their rows.
             if let Some(cdc) = capture.capture_mut()
                 && !derived::tolerates_repeated_rows(settings(spec))
             {
@@ -122,8 +123,8 @@ struct Steps {
 }
 
 impl Steps {
-    /// Processes an item from `origin`, which is a table or the pipeline's name. If this fails, the item has had no
-    /// effect.
+    /// Processes an item from `origin`, which is a table or the pipeline's name. If this fails, the
+    /// item has had no effect.
     fn apply(&mut self, origin: Arc<str>, item: Item, outputs: &mut Outputs) -> Result<()> {
         let input = (origin, 0);
         match item {
@@ -154,8 +155,8 @@ impl Steps {
         record
     }
 
-    /// Applies the error policy to a record. Unless it `has_content`, the record stands for data that the source could
-    /// not read.
+    /// Applies the error policy to a record. Unless it `has_content`, the record stands for data
+    /// that the source could not read.
     fn reject(
         &mut self,
         (origin, _): &InputPartition,
@@ -275,8 +276,8 @@ impl Processor for ExternalPipeline {
     ) -> Result<()> {
         let mut state = State::default();
         match &mut self.reader {
-            // The capture's position is after all its changes, so they must all pass the steps before the commit. An
-            // error here prevents the commit, unlike an error in `poll`.
+            // The capture's position is after all its changes, so they must all pass the steps
+            // before the commit. An error here prevents the commit, unlike an error in `poll`.
             Reader::Capture(capture, changes) => {
                 capture
                     .flush(inputs, changes, status)
@@ -295,7 +296,8 @@ impl Processor for ExternalPipeline {
         }
         state.next_offset = self.steps.next_offset;
 
-        // Show a new warning of the source. If the source no longer has one, remove only the source's own.
+        // Show a new warning of the source. If the source no longer has one, remove only the
+        // source's own.
         if state.warning != self.stored.warning
             && (state.warning.is_some() || status.warning == self.stored.warning)
         {

@@ -9,7 +9,8 @@ use tailwater_source::{Record, RegistryClient, SourceError, ValueDecoder};
 /// The schema registry's error code for a subject that does not exist.
 const SUBJECT_NOT_FOUND: i32 = 40401;
 
-/// A converter of one topic's keys and values to JSON, if they have a schema ID. It blocks while it requests a schema.
+/// A converter of one topic's keys and values to JSON, if they have a schema ID. It blocks while it
+/// requests a schema.
 pub(crate) struct RecordDecoder {
     registry: Option<RegistryClient>,
     key_subject: String,
@@ -35,7 +36,8 @@ impl RecordDecoder {
         Ok(self.values.value(record)?.map(|value| value.bytes))
     }
 
-    /// Decodes the key only if the topic has a key subject, because a big-endian integer looks like a schema ID.
+    /// Decodes the key only if the topic has a key subject, because a big-endian integer looks like
+    /// a schema ID.
     pub(crate) fn key<'a>(
         &mut self,
         record: &'a Record,

@@ -32,7 +32,8 @@ pub(crate) fn is_indexed_path(path: &str) -> bool {
 #[derive(Default)]
 pub(crate) struct RecordDocument {
     pub(crate) document: TantivyDocument,
-    /// An estimate of the memory that indexing takes. Each word repeats its path, so this can far exceed the record.
+    /// An estimate of the memory that indexing takes. Each word repeats its path, so this can far
+    /// exceed the record.
     pub(crate) size_bytes: usize,
     /// The input of the embedding model, if any.
     pub(crate) text: String,
@@ -41,7 +42,8 @@ pub(crate) struct RecordDocument {
 }
 
 impl RecordDocument {
-    /// Converts a record with its decoded key and value. The error is the reason to reject the record.
+    /// Converts a record with its decoded key and value. The error is the reason to reject the
+    /// record.
     pub(crate) fn new(
         spec: &IndexSpec,
         partition: i32,

@@ -42,7 +42,8 @@ pub(crate) enum SearchError {
 }
 
 impl SearchError {
-    /// Returns whether an error from reading an index is caused by its files, and not by a lack of resources.
+    /// Returns whether an error from reading an index is caused by its files, and not by a lack of
+    /// resources.
     pub(crate) fn is_corruption(&self) -> bool {
         let is_about_content = |error: &io::Error| {
             error.kind() == io::ErrorKind::NotFound || error.raw_os_error().is_none()

@@ -36,10 +36,12 @@ use crate::tokenizer::{PathTokenizer, stem_analyzer};
 const WRITER_MEMORY_BYTES: usize = 48 << 20;
 /// The share of deleted documents at which a segment is rewritten.
 const DELETED_RATIO_MAX: f32 = 0.25;
-/// Larger segments are not merged further, which limits a merge's memory and the time between deadline checks.
+/// Larger segments are not merged further, which limits a merge's memory and the time between
+/// deadline checks.
 const MERGED_DOCS_MAX: usize = 1_000_000;
 
-/// Everything besides the records that determines an index's content. If any of it changes, the index is rebuilt.
+/// Everything besides the records that determines an index's content. If any of it changes, the
+/// index is rebuilt.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct IndexIdentity {
     pub(crate) topic_id: Uuid,
@@ -247,7 +249,8 @@ fn verify_files(
             let metadata = fs::metadata(path.join(&file))?;
             let version = (metadata.len(), metadata.modified()?);
             let is_intact = match known.get(&file) {
-                // Segment files are immutable, and reading the memory map of a truncated one would raise SIGBUS.
+                // Segment files are immutable, and reading the memory map of a truncated one would
+                // raise SIGBUS.
                 Some(known) if *known != version => false,
                 Some(_) if !reads_all => true,
                 _ => index

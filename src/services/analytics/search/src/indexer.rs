@@ -217,7 +217,8 @@ impl Indexer {
         Ok(())
     }
 
-    /// Adds a record's document. In a compacted topic, even a rejected record replaces the previous one of its key.
+    /// Adds a record's document. In a compacted topic, even a rejected record replaces the previous
+    /// one of its key.
     fn add(
         &mut self,
         partition: i32,
@@ -262,7 +263,8 @@ impl Indexer {
         self.payload.fingerprints = last;
     }
 
-    /// Commits all written records. `offsets` can be past them, because of aborted records and transaction markers.
+    /// Commits all written records. `offsets` can be past them, because of aborted records and
+    /// transaction markers.
     pub(crate) fn commit(&mut self, offsets: &Offsets) -> Result<()> {
         self.payload.offsets.extend(offsets);
         self.index.commit(&mut self.writer, &self.payload)?;

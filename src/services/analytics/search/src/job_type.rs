@@ -189,8 +189,8 @@ struct LockedIndexer {
     _permit: SemaphorePermit<'static>,
 }
 
-/// An [`Indexer`] behind the runtime's asynchronous interface. Each instance has its own files, so a stale writer
-/// elsewhere cannot affect it.
+/// An [`Indexer`] behind the runtime's asynchronous interface. Each instance has its own files, so
+/// a stale writer elsewhere cannot affect it.
 struct IndexJob {
     index: Arc<TopicIndex>,
     /// `None` during a call, and after a call that failed or was cancelled.

@@ -15,7 +15,8 @@ pub(crate) fn is_vector_field(spec: &IndexSpec, path: &str) -> bool {
 
 /// A receiver of the values in JSON, except nulls.
 pub(crate) trait JsonVisitor {
-    /// Returns the current field's names, joined with dots. Array elements have the path of their array.
+    /// Returns the current field's names, joined with dots. Array elements have the path of their
+    /// array.
     fn path(&mut self) -> &mut String;
 
     fn is_at_vector(&self) -> bool;

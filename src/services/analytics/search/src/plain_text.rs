@@ -1,13 +1,14 @@
 //! Telling text that was pasted from a record apart from a query with syntax.
 
-/// Returns whether a query has anything that can only be meant as syntax. Other punctuation, as in `it's 10:30 & late`
-/// or a URL, occurs in ordinary text.
+/// Returns whether a query has anything that can only be meant as syntax. Other punctuation, as in
+/// `it's 10:30 & late` or a URL, occurs in ordinary text.
 pub(crate) fn has_syntax(text: &str) -> bool {
     let is_balanced = text.matches('(').count() <= text.matches(')').count();
     !is_balanced || text.contains('"') || text.split_whitespace().any(is_syntax)
 }
 
-/// Returns the tokens that a query requires or excludes with `+` or `-`. In a record, they are usually a command's options.
+/// Returns the tokens that a query requires or excludes with `+` or `-`. In a record, they are
+/// usually a command's options.
 pub(crate) fn signed_tokens(text: &str) -> impl Iterator<Item = &str> {
     let tokens = text.split_whitespace();
     tokens

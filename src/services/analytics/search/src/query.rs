@@ -60,8 +60,9 @@ pub(crate) fn compile(text: &str, spec: &IndexSpec) -> Result<BoxQuery> {
     Ok(words)
 }
 
-/// Compiles a query like [`compile`], but finds a text that only looks like syntax, such as `localhost:9092`, if a
-/// record has exactly its words. `has_matches` tells whether a query matches any record.
+/// Compiles a query like [`compile`], but finds a text that only looks like syntax, such as
+/// `localhost:9092`, if a record has exactly its words. `has_matches` tells whether a query matches
+/// any record.
 pub(crate) fn compile_or_quote(
     text: &str,
     spec: &IndexSpec,

@@ -8,7 +8,8 @@ use tantivy::{BitSet, DocId, Score, SegmentReader};
 
 use crate::schema::{OFFSET, PARTITION};
 
-/// The documents below their partition's log start offset. It needs one pass, whatever the number of partitions.
+/// The documents below their partition's log start offset. It needs one pass, whatever the number
+/// of partitions.
 #[derive(Debug, Clone)]
 pub(crate) struct BelowLogStart {
     pub(crate) log_start: Offsets,

@@ -1,6 +1,7 @@
 //! The Tantivy fields of every index, and the encoding of their terms.
 //!
-//! A record's own field names are prefixes of terms, so their number and types do not affect the schema.
+//! A record's own field names are prefixes of terms, so their number and types do not affect the
+//! schema.
 
 use std::sync::LazyLock;
 
@@ -12,7 +13,8 @@ use tantivy::schema::{
 use crate::plain_text::signed_tokens;
 use crate::tokenizer::{PATH_END, tokenize};
 
-/// The version of the schema, the tokenizer and the term encoding. An index of another version is rebuilt.
+/// The version of the schema, the tokenizer and the term encoding. An index of another version is
+/// rebuilt.
 pub(crate) const FORMAT_VERSION: u32 = 4;
 pub(crate) const TOKENIZER: &str = "path";
 pub(crate) const STEM_TOKENIZER: &str = "stem";
@@ -75,7 +77,8 @@ pub(crate) static FIELDS: LazyLock<Fields> = LazyLock::new(|| {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ValueKind {
     Number,
-    /// A number in a string, as Protobuf's JSON has 64-bit integers. Only ranges use it: "1.10" is not "1.1".
+    /// A number in a string, as Protobuf's JSON has 64-bit integers. Only ranges use it: "1.10" is
+    /// not "1.1".
     QuotedNumber,
     Date,
     Key,
@@ -116,8 +119,8 @@ pub(crate) fn compaction_term(partition: i32, key: &[u8]) -> Vec<u8> {
 
 /// Encodes a number so that byte order is numeric order.
 ///
-/// The encoding is the nearest `f64`, followed by an integer's distance from that `f64`. So 5 equals
-/// 5.0, and 64-bit IDs that round to the same `f64` stay distinct.
+/// The encoding is the nearest `f64`, followed by an integer's distance from that `f64`. So 5
+/// equals 5.0, and 64-bit IDs that round to the same `f64` stay distinct.
 pub(crate) fn encode_number(text: &str) -> Option<Vec<u8>> {
     /// Added to the signed distance, so that it sorts as an unsigned number.
     const DISTANCE_BIAS: i128 = 0x8000;

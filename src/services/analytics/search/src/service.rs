@@ -388,7 +388,8 @@ impl Search<'_> {
         })
     }
 
-    /// Returns a warning if the index has only some fields, which a caller who does not own it may not know.
+    /// Returns a warning if the index has only some fields, which a caller who does not own it may
+    /// not know.
     fn fields_warning(&self, job: &Job) -> Option<String> {
         let fields = &index_spec(&job.spec).fields;
         if fields.is_empty() || self.is_own(job) {

@@ -1,6 +1,7 @@
 //! The indexes on this instance's disk.
 //!
-//! Each is in `JOB_ID/BUILD`. A rebuild gets a new directory, because a merge of the old index may still be writing.
+//! Each is in `JOB_ID/BUILD`. A rebuild gets a new directory, because a merge of the old index may
+//! still be writing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -47,8 +48,8 @@ impl IndexStore {
         Ok(slot.clone())
     }
 
-    /// Returns a job's index if it is intact, has this identity and is not ahead of the log. Otherwise replaces it with
-    /// an empty one.
+    /// Returns a job's index if it is intact, has this identity and is not ahead of the log.
+    /// Otherwise replaces it with an empty one.
     pub(crate) fn get_or_create(
         &self,
         job: Uuid,

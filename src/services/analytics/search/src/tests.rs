@@ -46,7 +46,8 @@ impl Fixture {
         }
     }
 
-    /// Commits records, with offsets that are unique over all partitions. Returns the positions of the rejected ones.
+    /// Commits records, with offsets that are unique over all partitions. Returns the positions of
+    /// the rejected ones.
     fn write(&mut self, partition: i32, records: impl Into<Vec<Record>>) -> Vec<usize> {
         let mut records = records.into();
         for record in &mut records {

@@ -1,7 +1,7 @@
 //! Splitting of text into normalized words.
 //!
-//! A word is a run of grapheme clusters (UAX #29) that begin with a letter or digit. The standard's own words are not
-//! used, because they keep `example.com` and `order_id` in one piece.
+//! A word is a run of grapheme clusters (UAX #29) that begin with a letter or digit. The standard's
+//! own words are not used, because they keep `example.com` and `order_id` in one piece.
 
 use tantivy::tokenizer::{Language, Stemmer, TextAnalyzer, Token, TokenStream, Tokenizer};
 use unicode_normalization::UnicodeNormalization;
@@ -89,7 +89,8 @@ fn is_in_unspaced_script(c: char) -> bool {
         | '\u{3400}'..='\u{9fff}' | '\u{f900}'..='\u{faff}' | '\u{20000}'..='\u{3ffff}')
 }
 
-/// Appends a word in NFKC (UAX #15), in lower case and without diacritics. Marks that are vowels in their scripts remain.
+/// Appends a word in NFKC (UAX #15), in lower case and without diacritics. Marks that are vowels in
+/// their scripts remain.
 fn push_normalized(term: &mut String, word: &str) {
     if word.is_ascii() {
         return term.extend(

@@ -1,7 +1,8 @@
 //! The analytics service: SQL, lakehouse sinks and search behind one address (docs/analytics.md).
 //!
-//! This crate only connects the parts. `tailwater-sql` executes queries, and `tailwater-jobs` runs the job types of
-//! `tailwater-cdc`, `tailwater-lake`, `tailwater-pipelines`, `tailwater-search`, `tailwater-transforms` and SQL's views. All of them read topics through `tailwater-source`.
+//! This crate only connects the parts. `tailwater-sql` executes queries, and `tailwater-jobs` runs
+//! the job types of `tailwater-cdc`, `tailwater-lake`, `tailwater-pipelines`, `tailwater-search`,
+//! `tailwater-transforms` and SQL's views. All of them read topics through `tailwater-source`.
 //!
 //! ```no_run
 //! # async fn run(config: tailwater_analytics::AnalyticsConfig) -> std::io::Result<()> {

@@ -41,7 +41,8 @@ const RESTARTS_MAX: u32 = 20;
 pub(crate) const DATABASE: &str = "tailwater";
 pub(crate) const SCHEMA: &str = "public";
 
-/// Returns the topics that `caller` may read, in order, without the internal ones whose names start with `_`.
+/// Returns the topics that `caller` may read, in order, without the internal ones whose names start
+/// with `_`.
 pub(crate) async fn table_names(caller: Caller) -> QueryResult<Vec<String>> {
     let cluster = Box::pin(caller.client().await?.describe(None))
         .await
@@ -153,7 +154,8 @@ impl TopicCatalog {
             return Ok(None);
         }
 
-        // An empty topic may or may not belong to a view. Keep it readable while the list of jobs is unavailable.
+        // An empty topic may or may not belong to a view. Keep it readable while the list of jobs
+        // is unavailable.
         match request() {
             Err(error) if error.kind == ErrorKind::Unavailable => Ok(None),
             result => result,
@@ -221,7 +223,8 @@ impl TopicCatalog {
 
         let mut examined = Offsets::new();
 
-        // Add the types that earlier queries have cached. Use the cache only if the sample has records, which proves that the caller may read the topic.
+        // Add the types that earlier queries have cached. Use the cache only if the sample has
+        // records, which proves that the caller may read the topic.
         if !sample.is_empty() {
             let known: EncodedTypes = self
                 .query
@@ -275,7 +278,8 @@ impl TopicCatalog {
                 let bytes = EXAMINED_BYTES.saturating_mul(4_usize.pow(restarts));
                 self.widen(&misfit.table, Some(misfit), bytes).await?;
             } else if restarts == 0 && is_planning_error {
-                // The sample may lack a field, or have only nulls in it. Retry if more records change any columns.
+                // The sample may lack a field, or have only nulls in it. Retry if more records
+                // change any columns.
                 let tables = Vec::from_iter(lock(&self.tables).values().cloned());
                 let mut is_wider = false;
                 for table in &tables {
@@ -304,8 +308,8 @@ impl TopicCatalog {
         widened.err().unwrap_or(error)
     }
 
-    /// Widens the types of these tables for all their records. Returns whether any columns changed. If a topic is too large, the
-    /// error suggests `remedy`.
+    /// Widens the types of these tables for all their records. Returns whether any columns changed.
+    /// If a topic is too large, the error suggests `remedy`.
     pub(crate) async fn examine_completely(
         &self,
         tables: Vec<TopicTable>,
@@ -325,7 +329,8 @@ impl TopicCatalog {
         Ok(is_wider)
     }
 
-    /// Widens a table's types for `misfit` and for about `bytes` of further records. Returns whether its columns changed.
+    /// Widens a table's types for `misfit` and for about `bytes` of further records. Returns
+    /// whether its columns changed.
     async fn widen(
         &self,
         table: &TopicTable,
@@ -387,7 +392,8 @@ impl TopicCatalog {
         {
             types.observe(registry, std::slice::from_ref(record))?;
 
-            // Read the records after the misfit first, because further changes are likely to follow it.
+            // Read the records after the misfit first, because further changes are likely to follow
+            // it.
             let containing = ranges.iter_mut().find(|(candidate, range)| {
                 candidate == partition && range.contains(&record.offset)
             });

@@ -40,7 +40,8 @@ const FOLLOWED_PER_USER_MAX: usize = 8;
 const FOLLOW_TIME_MAX: Duration = Duration::from_hours(24 * 365);
 /// A query whose client has not read for this long gives up its slot.
 const PAUSE_DELAY: Duration = Duration::from_millis(100);
-/// The time that a query gets to end after its client has left. Many clients leave as soon as they have the last row.
+/// The time that a query gets to end after its client has left. Many clients leave as soon as they
+/// have the last row.
 const EXIT_DELAY: Duration = Duration::from_millis(20);
 
 /// The limits, workers and metrics that all queries share.
@@ -73,8 +74,8 @@ pub(crate) struct RunningQuery<T> {
 }
 
 impl<T> RunningQuery<T> {
-    /// Returns the next item, or `None` if the query has succeeded. It is cancel safe, and must not be called again
-    /// after `None` or an error.
+    /// Returns the next item, or `None` if the query has succeeded. It is cancel safe, and must not
+    /// be called again after `None` or an error.
     pub(crate) async fn next(&mut self) -> QueryResult<Option<T>> {
         self.item_memory = None;
         if let Some((item, memory)) = self.items.recv().await {
@@ -222,7 +223,8 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
         }
     }
 
-    /// Passes an item on when the client is ready for it. If the client has left, `run` ends the query.
+    /// Passes an item on when the client is ready for it. If the client has left, `run` ends the
+    /// query.
     async fn forward<'a>(
         &'a self,
         item: (T, MemoryReservation),

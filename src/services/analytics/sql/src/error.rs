@@ -197,7 +197,8 @@ impl From<DataFusionError> for QueryError {
 
 /// Corrects the messages of DataFusion that mislead after a common mistake.
 fn reword(kind: ErrorKind, message: &str) -> String {
-    // For a wrong argument type, the text before this reports an internal error and asks for a bug report.
+    // For a wrong argument type, the text before this reports an internal error and asks for a bug
+    // report.
     if let Some(start) = message.find("No function matches the given name") {
         return message[start..].replace('\t', "  ");
     }

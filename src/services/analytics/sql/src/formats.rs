@@ -116,7 +116,8 @@ struct ExactValues;
 /// A JSON encoder that prints an array's values as PostgreSQL does.
 struct ValueEncoder<'a> {
     values: Vec<Value>,
-    /// Arrow's encoder, which prints the finite values of a float array. A value's text identifies a row of a view, so it must not depend on whether the array also has an infinite value.
+    /// Arrow's encoder, which prints the finite values of a float array. A value's text identifies
+    /// a row of a view, so it must not depend on whether the array also has an infinite value.
     finite_floats: Option<NullableEncoder<'a>>,
 }
 
@@ -201,7 +202,8 @@ pub(crate) fn to_json_text(array: &ArrayRef) -> Result<ArrayRef> {
 
 /// An encoder of the batches of one result.
 pub(crate) struct ResultEncoder {
-    /// The result's schema, with unique names, and with text in place of the types that the format lacks.
+    /// The result's schema, with unique names, and with text in place of the types that the format
+    /// lacks.
     schema: SchemaRef,
     writer: FormatWriter,
 }

@@ -36,8 +36,8 @@ use crate::result::ResultRows;
 use crate::views::statement::ViewStatement;
 use crate::worker::Task;
 
-/// A response without events is held back up to this size and time, so that most errors get an error status. The time
-/// must be less than the server's limit for a response head.
+/// A response without events is held back up to this size and time, so that most errors get an
+/// error status. The time must be less than the server's limit for a response head.
 const HOLD_BYTES: usize = 64 << 10;
 const HOLD_TIME: Duration = Duration::from_secs(45);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -113,7 +113,8 @@ async fn run_query(
     };
     let mut running = engine.start(caller, options, Task::Query(request)).await?;
 
-    // Hold back the start of the body, so that an early error still gets an error status. Events can report an error later, so they wait only for the first one.
+    // Hold back the start of the body, so that an early error still gets an error status. Events
+    // can report an error later, so they wait only for the first one.
     let hold_bytes = if has_events { 1 } else { HOLD_BYTES };
     let mut held = Vec::new();
     let deadline = Instant::now() + HOLD_TIME;
@@ -299,7 +300,8 @@ impl<'a> ResultWriter<'a> {
     }
 }
 
-/// The rest of a response whose status has been sent. The server drops it, and so the query, when the client leaves.
+/// The rest of a response whose status has been sent. The server drops it, and so the query, when
+/// the client leaves.
 struct ResponseBody {
     /// `None` once the query has ended.
     running: Option<RunningQuery<ByteBuf>>,

@@ -4,9 +4,11 @@
 //!
 //! 1. `http` or `postgres` receives the query and hands it to the `engine`.
 //! 2. The engine waits for one of its `slots`, and sends the query to a `worker` process.
-//! 3. In the worker, `parser` and `planner` turn the SQL into a DataFusion plan. `dialect` gives it PostgreSQL's semantics.
+//! 3. In the worker, `parser` and `planner` turn the SQL into a DataFusion plan. `dialect` gives it
+//!    PostgreSQL's semantics.
 //! 4. `tables` reads the topics of the caller's `catalog`, with the caller's credentials.
-//! 5. `result` returns the rows, and restarts the query if a record does not fit the inferred column types.
+//! 5. `result` returns the rows, and restarts the query if a record does not fit the inferred
+//!    column types.
 //!
 //! `streaming` adds windows and as-of joins, and `views` runs a plan continuously.
 //!
@@ -120,7 +122,8 @@ impl SqlService {
         self.views.clone()
     }
 
-    /// Serves the PostgreSQL protocol until the future is dropped. With `tls`, unencrypted sessions are rejected.
+    /// Serves the PostgreSQL protocol until the future is dropped. With `tls`, unencrypted sessions
+    /// are rejected.
     pub async fn serve_postgres(
         self: Arc<Self>,
         listener: TcpListener,

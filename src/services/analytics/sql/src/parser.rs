@@ -39,7 +39,8 @@ pub(crate) fn is_whitespace(token: &TokenWithSpan) -> bool {
     matches!(token.token, Token::Whitespace(_))
 }
 
-/// Returns the text of each token but whitespace and semicolons, without quotes, and with unquoted words in lower case.
+/// Returns the text of each token but whitespace and semicolons, without quotes, and with unquoted
+/// words in lower case.
 pub(crate) fn significant_words(tokens: &[TokenWithSpan]) -> Vec<String> {
     let significant = tokens
         .iter()
@@ -53,7 +54,8 @@ pub(crate) fn significant_words(tokens: &[TokenWithSpan]) -> Vec<String> {
     words.collect()
 }
 
-/// Parses SQL that a rewrite has generated. It has no positions, because they would not be those of the user's text.
+/// Parses SQL that a rewrite has generated. It has no positions, because they would not be those of
+/// the user's text.
 pub(crate) fn parse_generated<T>(
     sql: &str,
     parse: impl FnOnce(&mut Parser<'_>) -> Result<T, ParserError>,
@@ -66,7 +68,8 @@ pub(crate) fn parse_generated<T>(
         .map_err(|error| syntax_error(error, Location::empty()))
 }
 
-/// Splits the sign from an operator, as in `a>-1`. PostgreSQL does that unless the operator has an unusual character.
+/// Splits the sign from an operator, as in `a>-1`. PostgreSQL does that unless the operator has an
+/// unusual character.
 fn split_sign(token: TokenWithSpan) -> Vec<TokenWithSpan> {
     if let Token::CustomBinaryOperator(text) = &token.token
         && let Some(operator) = text.strip_suffix(['+', '-'])

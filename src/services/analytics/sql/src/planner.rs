@@ -110,7 +110,8 @@ pub(crate) struct QueryPlanner {
 }
 
 impl QueryPlanner {
-    /// Parses `sql` and loads its tables. `parameters` are the values of `$1`, `$2` and so on, as far as they are known.
+    /// Parses `sql` and loads its tables. `parameters` are the values of `$1`, `$2` and so on, as
+    /// far as they are known.
     pub(crate) async fn new(
         catalog: &Arc<TopicCatalog>,
         sql: &str,
@@ -124,8 +125,8 @@ impl QueryPlanner {
         }
     }
 
-    /// Examines the tables in which a record that the statement does not read could change its meaning. Returns whether
-    /// any columns changed.
+    /// Examines the tables in which a record that the statement does not read could change its
+    /// meaning. Returns whether any columns changed.
     async fn examine_tables(&self, sql: &str, parameters: &[ScalarValue]) -> QueryResult<bool> {
         let catalog = &self.catalog;
         let references = Arc::clone(&lock(&self.catalog.references));
@@ -287,8 +288,8 @@ impl QueryPlanner {
         plan_rewritten(&self.context, Box::new(statement)).await
     }
 
-    /// Replaces parameters with calls of constant functions. Unlike DataFusion's placeholders, these have their type
-    /// during planning and work as arguments of table functions.
+    /// Replaces parameters with calls of constant functions. Unlike DataFusion's placeholders,
+    /// these have their type during planning and work as arguments of table functions.
     fn bind(&self, statement: &mut Statement, parameters: &[ScalarValue]) -> QueryResult<()> {
         let mut bytes = 0;
         let _ = visit_expressions_mut(statement, |expr| {
@@ -511,7 +512,8 @@ fn new_session(query: &Arc<QueryContext>, topics: &Arc<TopicCatalog>) -> Result<
     Ok(context)
 }
 
-/// The first position of each table name in a statement. DataFusion's own list also has the names of table functions.
+/// The first position of each table name in a statement. DataFusion's own list also has the names
+/// of table functions.
 #[derive(Default)]
 struct TableLocations {
     tables: BTreeMap<TableReference, Location>,

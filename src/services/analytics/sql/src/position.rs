@@ -1,6 +1,7 @@
 //! Positions for the planning errors that DataFusion reports without one, such as type errors.
 //!
-//! The expression at fault is the first one whose replacement with `NULL` makes the statement valid.
+//! The expression at fault is the first one whose replacement with `NULL` makes the statement
+//! valid.
 
 use std::ops::ControlFlow;
 
@@ -12,7 +13,8 @@ use datafusion::sql::sqlparser::tokenizer::Location;
 /// The most operations that are tried. Each one costs a run of the planner.
 const CANDIDATES_MAX: usize = 64;
 
-/// Returns copies of `statement` that each lack one operation, innermost first, with the position of that operation.
+/// Returns copies of `statement` that each lack one operation, innermost first, with the position
+/// of that operation.
 pub(crate) fn without_each_operation(
     statement: &Statement,
 ) -> impl Iterator<Item = (Statement, Location)> {

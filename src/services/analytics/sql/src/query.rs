@@ -17,7 +17,8 @@ use crate::catalog::Misfit;
 use crate::error::QueryResult;
 use crate::worker::ServiceChannel;
 
-/// The rows in a batch. It is below DataFusion's default, because a join can copy a large value into each of them.
+/// The rows in a batch. It is below DataFusion's default, because a join can copy a large value
+/// into each of them.
 pub(crate) const BATCH_ROWS: usize = 1024;
 
 /// The settings that a client chooses.

@@ -24,7 +24,8 @@ use crate::planner::QueryPlanner;
 use crate::query::{BATCH_ROWS, QueryContext};
 use crate::size;
 
-/// The size at which a batch of the result is split, which bounds the encoded data that waits for the client.
+/// The size at which a batch of the result is split, which bounds the encoded data that waits for
+/// the client.
 const SLICE_BYTES: usize = 1 << 20;
 const ROW_BYTES_MAX: usize = 32 << 20;
 /// Rows from topics are held back up to this size and time, because a query can restart only until

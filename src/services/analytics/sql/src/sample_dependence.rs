@@ -53,7 +53,8 @@ impl Visitor for FieldReferences {
     fn post_visit_query(&mut self, query: &Query) -> ControlFlow<()> {
         self.depth -= 1;
 
-        // An alias takes precedence over a field if it is a whole item of ORDER BY, so do not count that use of the name.
+        // An alias takes precedence over a field if it is a whole item of ORDER BY, so do not count
+        // that use of the name.
         if let Some(select) = query.body.as_select()
             && let Some(order_by) = &query.order_by
             && let OrderByKind::Expressions(keys) = &order_by.kind
@@ -210,7 +211,8 @@ pub(crate) fn partly_read_tables(
         find_drained_scans(optimized, false, &mut drained)?;
     }
 
-    // The list has one entry for each scan. Remove one entry for each drained scan, so that a table remains if any of its scans may stop early.
+    // The list has one entry for each scan. Remove one entry for each drained scan, so that a table
+    // remains if any of its scans may stop early.
     let mut tables = tables_of(plan)?;
     for scan in drained {
         if let Some(index) = tables

@@ -1,4 +1,5 @@
-//! The size of values once they are copied. Arrow's own sizes count buffers, which many values can share.
+//! The size of values once they are copied. Arrow's own sizes count buffers, which many values can
+//! share.
 
 use std::ops::Range;
 

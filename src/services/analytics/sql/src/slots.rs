@@ -98,10 +98,12 @@ impl QuerySlots {
         }
     }
 
-    /// Counts a query without a slot as paused until `resumed` completes, and then gives it a slot again.
+    /// Counts a query without a slot as paused until `resumed` completes, and then gives it a slot
+    /// again.
     ///
     /// # Errors
-    /// There are too many paused queries, and this is the oldest of the principal that has the most.
+    /// There are too many paused queries, and this is the oldest of the principal that has the
+    /// most.
     pub(crate) async fn pause<T>(
         &self,
         principal: &str,

@@ -15,7 +15,8 @@ const ENTRIES_MAX: usize = 4096;
 /// After this time, the record that widened a type may be gone.
 const LIFETIME: Duration = Duration::from_secs(3600);
 
-/// A topic's types, each with the offsets that it covers, as CBOR that only workers decode. An empty buffer stands for none.
+/// A topic's types, each with the offsets that it covers, as CBOR that only workers decode. An
+/// empty buffer stands for none.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct EncodedTypes {
     /// The types from registered schemas. They are cached for each principal, because another

@@ -161,7 +161,8 @@ impl BatchBuilder {
         }
     }
 
-    /// Sets whether top-level fields without a column are skipped, and returns the previous setting.
+    /// Sets whether top-level fields without a column are skipped, and returns the previous
+    /// setting.
     pub fn skip_unknown_fields(&mut self, skips: bool) -> bool {
         std::mem::replace(&mut self.skips_unknown_fields, skips)
     }
@@ -171,12 +172,14 @@ impl BatchBuilder {
         self.has_fixed_columns = true;
     }
 
-    /// Reads the fields of values even if no column needs them, unless the topic's values have none.
+    /// Reads the fields of values even if no column needs them, unless the topic's values have
+    /// none.
     pub fn check_fields(&mut self, types: &TopicTypes) {
         self.reads_fields |= !types.is_unstructured && types.inferred != ValueType::Null;
     }
 
-    /// Makes top-level fields with these names an [`AppendError::UnknownField`], even if others without a column are skipped.
+    /// Makes top-level fields with these names an [`AppendError::UnknownField`], even if others
+    /// without a column are skipped.
     pub fn watch_fields(&mut self, types: &TopicTypes, names: impl Iterator<Item = String>) {
         if !types.is_unstructured {
             self.table.watched.extend(names);
@@ -189,13 +192,14 @@ impl BatchBuilder {
     /// See [`AppendError`]. The batch is unchanged, and further records can be appended.
     ///
     /// # Panics
-    /// The caller has ignored [`BatchBuilder::is_full`] until the batch reached the 2 GiB that Arrow's offsets allow.
+    /// The caller has ignored [`BatchBuilder::is_full`] until the batch reached the 2 GiB that
+    /// Arrow's offsets allow.
     pub fn append(&mut self, partition: i32, record: &Record) -> Result<(), AppendError> {
         self.convert(partition, record, Conversion::Strict)
     }
 
-    /// Appends a row, with what fits no column in `_overflow`. That is the whole value if it is not an object with unique
-    /// names.
+    /// Appends a row, with what fits no column in `_overflow`. That is the whole value if it is not
+    /// an object with unique names.
     ///
     /// # Errors
     /// Like [`BatchBuilder::append`]. Any JSON is accepted, unless it lacks a required column.
@@ -364,7 +368,8 @@ impl BatchBuilder {
         Ok(())
     }
 
-    /// Rejects the value that was just decoded if a merged table would misread the types of its schema.
+    /// Rejects the value that was just decoded if a merged table would misread the types of its
+    /// schema.
     #[inline]
     fn check_declared_type(
         &mut self,
@@ -455,7 +460,8 @@ impl BatchBuilder {
         self.size_bytes
     }
 
-    /// Returns whether the batch has 8,192 rows or 8 MiB, and should be finished before the next record.
+    /// Returns whether the batch has 8,192 rows or 8 MiB, and should be finished before the next
+    /// record.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.rows >= BATCH_ROWS || self.size_bytes >= BATCH_BYTES

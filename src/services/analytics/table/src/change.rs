@@ -32,10 +32,12 @@ const PLACEHOLDER: &str = "__debezium_unavailable_value";
 /// The header of the insert that follows the delete when a primary key changes.
 const OLD_KEY_HEADER: &str = "__debezium.oldkey";
 
-/// The header with the names of the unchanged fields, which a capture adds if a real value looks like the placeholder.
+/// The header with the names of the unchanged fields, which a capture adds if a real value looks
+/// like the placeholder.
 const UNCHANGED_HEADER: &str = "__tailwater.unchanged";
 
-/// The forms of an unchanged TOAST value: text, bytes, arrays of text, bytes, integers and UUIDs, and `hstore`.
+/// The forms of an unchanged TOAST value: text, bytes, arrays of text, bytes, integers and UUIDs,
+/// and `hstore`.
 static PLACEHOLDERS: LazyLock<[Value; 8]> = LazyLock::new(|| {
     let bytes = BASE64_STANDARD.encode(PLACEHOLDER);
     let map = json!({PLACEHOLDER: PLACEHOLDER});
@@ -98,7 +100,8 @@ pub enum Change {
 }
 
 impl Change {
-    /// Returns whether a record is the delete or the tombstone that precedes the insert when a primary key changes.
+    /// Returns whether a record is the delete or the tombstone that precedes the insert when a
+    /// primary key changes.
     #[must_use]
     pub fn moves_row(record: &Record) -> bool {
         header(record, "__debezium.newkey").is_some()
@@ -223,7 +226,8 @@ fn listed_unchanged(record: &Record) -> Option<BTreeSet<String>> {
     serde_json::from_slice(header(record, UNCHANGED_HEADER)?).ok()
 }
 
-/// Rejects a record if some of its `unchanged` fields may have a real value that looks like the placeholder.
+/// Rejects a record if some of its `unchanged` fields may have a real value that looks like the
+/// placeholder.
 pub fn check_unchanged<'a>(
     record: &Record,
     unchanged: impl IntoIterator<Item = &'a String>,
@@ -276,7 +280,8 @@ fn undecodable<T>(reason: &str) -> Result<T, SourceError> {
 pub struct ChangeDecoder {
     registry: Option<RegistryClient>,
     key_subject: String,
-    /// Whether keys have schemas, once that is known. A binary key can look as if it had a schema ID.
+    /// Whether keys have schemas, once that is known. A binary key can look as if it had a schema
+    /// ID.
     decodes_keys: Option<bool>,
     keys: ValueDecoder,
     values: ValueDecoder,
@@ -286,8 +291,8 @@ pub struct ChangeDecoder {
 }
 
 impl ChangeDecoder {
-    /// Creates a decoder. Keys are decoded with their schemas if `decodes_keys` is set or the subject `TOPIC-key` exists, so
-    /// that a new schema ID does not change a row's identity.
+    /// Creates a decoder. Keys are decoded with their schemas if `decodes_keys` is set or the
+    /// subject `TOPIC-key` exists, so that a new schema ID does not change a row's identity.
     #[must_use]
     pub fn new(topic: &str, registry: Option<RegistryClient>, decodes_keys: bool) -> Self {
         Self {
@@ -311,7 +316,8 @@ impl ChangeDecoder {
     /// Returns what a record does.
     ///
     /// # Errors
-    /// [`SourceError::Undecodable`] if the record is malformed or has no key, and otherwise [`SourceError::Registry`].
+    /// [`SourceError::Undecodable`] if the record is malformed or has no key, and otherwise
+    /// [`SourceError::Registry`].
     pub fn decode(&mut self, record: &Record) -> Result<Change, SourceError> {
         self.was_envelope = false;
         let Some(value) = self.values.value(record)? else {
@@ -366,7 +372,8 @@ impl ChangeDecoder {
         }
     }
 
-    /// Returns the fields in which a record of any topic has the placeholder for an unchanged value.
+    /// Returns the fields in which a record of any topic has the placeholder for an unchanged
+    /// value.
     ///
     /// # Errors
     /// [`SourceError::Registry`].
@@ -392,7 +399,8 @@ impl ChangeDecoder {
         Ok(parts.unchanged_names(&row, record))
     }
 
-    /// Returns the names of the key's fields, up to 1,000 characters, if the last result of [`Self::decode`] is from an envelope.
+    /// Returns the names of the key's fields, up to 1,000 characters, if the last result of
+    /// [`Self::decode`] is from an envelope.
     #[must_use]
     pub fn primary_key_columns(&self, last: &Change) -> Option<String> {
         if !self.was_envelope {
@@ -405,7 +413,8 @@ impl ChangeDecoder {
         Some(format!("{:.1000}", names.join(", ")))
     }
 
-    /// Returns the bytes of a record's key that are not part of its row's identity: a schema ID, or Connect's wrapper.
+    /// Returns the bytes of a record's key that are not part of its row's identity: a schema ID, or
+    /// Connect's wrapper.
     ///
     /// # Errors
     /// [`SourceError::Registry`].
@@ -467,9 +476,11 @@ pub(crate) fn header<'a>(record: &'a Record, name: &str) -> Option<&'a [u8]> {
 pub struct RowFields {
     /// The `op` of a change event, or `d` for a tombstone.
     pub operation: Option<String>,
-    /// The JSON of each field, with readable decimals and times, or `None` if a change event leaves it unchanged.
+    /// The JSON of each field, with readable decimals and times, or `None` if a change event leaves
+    /// it unchanged.
     pub fields: BTreeMap<String, Option<String>>,
-    /// The JSON of the whole, if it is text but no object. Without a schema, it is a string of exactly that text.
+    /// The JSON of the whole, if it is text but no object. Without a schema, it is a string of
+    /// exactly that text.
     pub scalar: Option<String>,
     /// Whether it has a schema or is a change event, in which a JSON column is a string.
     pub is_typed: bool,
@@ -481,7 +492,8 @@ pub struct RowFields {
     pub encoded_decimals: BTreeSet<String>,
 }
 
-/// A reader of [`RowFields`]. It blocks while it requests a schema, and fails like [`ChangeDecoder::decode`].
+/// A reader of [`RowFields`]. It blocks while it requests a schema, and fails like
+/// [`ChangeDecoder::decode`].
 #[derive(Debug)]
 pub struct RowReader {
     keys: ValueDecoder,

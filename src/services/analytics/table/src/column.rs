@@ -1,7 +1,8 @@
 //! Column buffers that are filled from JSON in one pass.
 //!
-//! Unlike Arrow's builders and its JSON reader, they can be truncated, which removes a rejected record from a batch.
-//! A value is written at a given row, and skipped rows become null, so absent fields need no work for each record.
+//! Unlike Arrow's builders and its JSON reader, they can be truncated, which removes a rejected
+//! record from a batch. A value is written at a given row, and skipped rows become null, so absent
+//! fields need no work for each record.
 
 use std::mem::{replace, take};
 use std::sync::Arc;
@@ -25,12 +26,14 @@ use crate::rules::SinkRules;
 use crate::struct_columns::StructColumns;
 use crate::{AppendError, JSON, UnsupportedColumn, scalar};
 
-/// Maximum size of one row. A list of empty objects can be thousands of times larger in columns than in JSON.
+/// Maximum size of one row. A list of empty objects can be thousands of times larger in columns
+/// than in JSON.
 pub(crate) const ROW_BYTES_MAX: usize = 64 << 20;
 
 /// The state of converting one record.
 pub(crate) struct RowContext {
-    /// A sink's text columns hold any value, and its timestamps may be numbers. A query's types are strict.
+    /// A sink's text columns hold any value, and its timestamps may be numbers. A query's types are
+    /// strict.
     pub(crate) is_sink: bool,
     pub(crate) has_schema: bool,
     pub(crate) record_timestamp_ms: i64,
@@ -248,7 +251,8 @@ impl Column {
         }
     }
 
-    /// Frees unused capacity, which rejected records could otherwise accumulate in one column after another.
+    /// Frees unused capacity, which rejected records could otherwise accumulate in one column after
+    /// another.
     pub(crate) fn shrink(&mut self) {
         self.validity.shrink_to_fit();
         match &mut self.values {
@@ -516,7 +520,8 @@ impl Column {
         }
     }
 
-    /// Handles the value at `start`, which does not fit: it overflows, or else it rejects the record.
+    /// Handles the value at `start`, which does not fit: it overflows, or else it rejects the
+    /// record.
     #[cold]
     fn mismatch(
         &mut self,

@@ -1,4 +1,5 @@
-//! The column types that Kafka Connect's schemas declare, with Debezium's logical types for dates and times.
+//! The column types that Kafka Connect's schemas declare, with Debezium's logical types for dates
+//! and times.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,8 @@ enum Encoding {
         precision: u8,
         scale: u8,
     },
-    /// A decimal that fits no column type, and becomes text. Without a scale, it is an object that has one.
+    /// A decimal that fits no column type, and becomes text. Without a scale, it is an object that
+    /// has one.
     WideDecimal(Option<i64>),
     /// Days since 1970.
     Days,
@@ -28,7 +30,8 @@ enum Encoding {
     Micros,
     Nanos,
     Rfc3339,
-    /// A time without a date, in units of this many microseconds. In a lake table it stays a number.
+    /// A time without a date, in units of this many microseconds. In a lake table it stays a
+    /// number.
     Time(u32),
     /// Little-endian bytes, which do not show a bit string's length. They stay bytes.
     Bits,
@@ -214,7 +217,8 @@ impl LogicalTypes {
         )
     }
 
-    /// Reads an Avro schema. An envelope defines its row in `before`, and `after` refers to that by name.
+    /// Reads an Avro schema. An envelope defines its row in `before`, and `after` refers to that by
+    /// name.
     pub(crate) fn of_avro(schema: &Value, is_envelope: bool) -> Self {
         let images = fields(schema)
             .filter(|field| is_envelope && (field["name"] == "before" || field["name"] == "after"));

@@ -12,7 +12,8 @@ use crate::OVERFLOW;
 use crate::names::ColumnNames;
 use crate::overflow::pointer_token;
 
-/// A copier of top-level fields, whose values are in their columns, in `_overflow`, or partly in both.
+/// A copier of top-level fields, whose values are in their columns, in `_overflow`, or partly in
+/// both.
 #[derive(Debug)]
 pub struct FieldCopier {
     names: ColumnNames,
@@ -35,7 +36,8 @@ impl FieldCopier {
         }
     }
 
-    /// Returns `new` with the value that `field` has in `old`, or `None` if that is null. Both batches have one row and the copier's schema.
+    /// Returns `new` with the value that `field` has in `old`, or `None` if that is null. Both
+    /// batches have one row and the copier's schema.
     ///
     /// # Errors
     /// A row's `_overflow` is not a JSON object.

@@ -1,4 +1,5 @@
-//! The decimals of change events for queries. Kafka Connect's JSON converter writes them in Base64, with the scale in its schema.
+//! The decimals of change events for queries. Kafka Connect's JSON converter writes them in Base64,
+//! with the scale in its schema.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +12,14 @@ use crate::connect::{self, LogicalTypes};
 const WRAPPER_START: &[u8] = br#"{"schema":"#;
 const ROWS: [&str; 2] = ["before", "after"];
 
-/// A converter of the decimals in `payload.before` and `payload.after`, which caches what the last value's schema declares.
+/// A converter of the decimals in `payload.before` and `payload.after`, which caches what the last
+/// value's schema declares.
 #[derive(Debug, Default)]
 pub(crate) struct DecimalDecoder {
     schema: Option<String>,
     decimals: LogicalTypes,
-    /// The type that the schema declares, until the caller takes it. It also covers the fields that a snapshot leaves null.
+    /// The type that the schema declares, until the caller takes it. It also covers the fields that
+    /// a snapshot leaves null.
     pub(crate) value_type: ValueType,
 }
 

@@ -21,7 +21,8 @@ pub(crate) const DEPTH_MAX: usize = 10;
 pub(crate) const NESTED_FIELDS_MAX: usize = 200;
 /// The number of a sink's columns that only top-level fields may use.
 const RESERVED_COLUMNS: usize = 200;
-/// The number of names with digits from which a sink takes an object for a map, whose keys are data.
+/// The number of names with digits from which a sink takes an object for a map, whose keys are
+/// data.
 const NUMBERED_FIELDS_MAX: usize = 32;
 
 /// The state of adding columns to a schema.
@@ -40,7 +41,8 @@ fn has_digit(name: &str) -> bool {
     name.contains(|c: char| c.is_ascii_digit())
 }
 
-/// Returns whether a field is named like an identifier: `id`, `user_id` or `userId`, also in the plural.
+/// Returns whether a field is named like an identifier: `id`, `user_id` or `userId`, also in the
+/// plural.
 fn is_identifier(path: &str) -> bool {
     let name = path.rsplit('.').next().unwrap_or(path);
     let name = name.strip_suffix('s').unwrap_or(name);
@@ -61,7 +63,8 @@ fn is_undetermined(value: &ValueType) -> bool {
 }
 
 impl<'a> SchemaExtension<'a> {
-    /// Adds the declared fields and then the inferred ones, so that a declared type takes precedence.
+    /// Adds the declared fields and then the inferred ones, so that a declared type takes
+    /// precedence.
     pub(crate) fn apply(
         existing: &Fields,
         types: &'a TopicTypes,
@@ -235,7 +238,8 @@ impl<'a> SchemaExtension<'a> {
         with_type(column, data_type)
     }
 
-    /// Returns the type that a sink's rules choose for a new column, which may be wider than its values need.
+    /// Returns the type that a sink's rules choose for a new column, which may be wider than its
+    /// values need.
     fn chosen_type(&self, value: &ValueType, path: &str) -> Option<ValueType> {
         use ValueType::{Any, Date, Decimal, Float32, Float64, Int32, Int64, List, Timestamp};
         let Some(rules) = self.sink else {
@@ -249,7 +253,8 @@ impl<'a> SchemaExtension<'a> {
             (_, Date | Timestamp | List(_)) => return None,
             _ if is_in(&rules.event_times) => Timestamp,
             (_, Int32) if is_in(&rules.partition_values) => Int64,
-            // JSON has one number type, and no table format can turn an integer column into one for fractions.
+            // JSON has one number type, and no table format can turn an integer column into one for
+            // fractions.
             (_, Int32) if self.is_inferred && !is_identifier(path) => Float64,
             (_, Int32) if self.is_inferred => Int64,
             _ if rules.promotes_types => return None,

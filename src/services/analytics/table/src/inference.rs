@@ -21,7 +21,8 @@ use crate::{SinkRules, scalar};
 
 /// Maximum number of schemas in a sample that contribute columns.
 const SCHEMAS_MAX: usize = 32;
-/// Maximum number of undecodable records before the rest of a sample is ignored. Each may cost a registry request.
+/// Maximum number of undecodable records before the rest of a sample is ignored. Each may cost a
+/// registry request.
 const UNDECODABLE_MAX: usize = 100;
 /// Maximum number of fields that are tracked, including those of objects that turn out to be maps.
 const TRACKED_FIELDS_MAX: usize = 10 * COLUMNS_MAX;
@@ -32,12 +33,14 @@ const INT64_DIGITS: u8 = 19;
 /// The number of bits up to which every integer has at most 38 digits.
 const DECIMAL_BITS_MAX: u64 = 126;
 
-/// The types of a topic's values, as far as they have been seen. Each is a struct, or `Null` if there was none.
+/// The types of a topic's values, as far as they have been seen. Each is a struct, or `Null` if
+/// there was none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TopicTypes {
     /// The merged types of the schemas.
     pub declared: ValueType,
-    /// The type of the JSON values. JSON Schema records count, since they may have undeclared properties.
+    /// The type of the JSON values. JSON Schema records count, since they may have undeclared
+    /// properties.
     pub inferred: ValueType,
     /// Whether most values of the sample are something other than objects.
     pub(crate) is_unstructured: bool,
@@ -47,8 +50,8 @@ pub struct TopicTypes {
 }
 
 impl TopicTypes {
-    /// Finds the types in the latest version of the subject `TOPIC-value`, and in a sample of records. `sink` is `None` for
-    /// a query.
+    /// Finds the types in the latest version of the subject `TOPIC-value`, and in a sample of
+    /// records. `sink` is `None` for a query.
     ///
     /// # Errors
     /// The registry is unavailable or denies access. Undecodable records are ignored.
@@ -97,7 +100,8 @@ impl TopicTypes {
         widen(&mut self.inferred, inferred);
     }
 
-    /// Returns the types that there would be if every inferred integer field had a fraction in some record.
+    /// Returns the types that there would be if every inferred integer field had a fraction in some
+    /// record.
     #[must_use]
     pub fn with_fractions(&self) -> Self {
         fn replace(value: &mut ValueType) {
@@ -250,7 +254,8 @@ pub(crate) fn payload(record: &Record) -> Option<Vec<u8>> {
     Some(payload)
 }
 
-/// Returns the start of a Protobuf payload, which identifies its message: a zigzag count, and about a byte per index.
+/// Returns the start of a Protobuf payload, which identifies its message: a zigzag count, and about
+/// a byte per index.
 fn message_indexes(payload: &[u8]) -> Vec<u8> {
     let count = payload.first().map_or(0, |&zigzag| usize::from(zigzag / 2));
     payload.iter().copied().take(1 + count).collect()
@@ -311,7 +316,8 @@ struct JsonInference {
     steps: usize,
     fields: usize,
     members_max: usize,
-    /// Whether a column must hold every value. A sink keeps a numeric column, and has `_overflow` for the rest.
+    /// Whether a column must hold every value. A sink keeps a numeric column, and has `_overflow`
+    /// for the rest.
     is_exact: bool,
 }
 
@@ -323,7 +329,8 @@ impl JsonInference {
         decimals: Option<&mut DecimalDecoder>,
         known: &mut ValueType,
     ) {
-        // Hide Connect's decimals, which would be inferred as strings, and use their declared types.
+        // Hide Connect's decimals, which would be inferred as strings, and use their declared
+        // types.
         let mut erased = None;
         let mut declared = ValueType::Null;
         if let Some(decimals) = decimals {
@@ -338,7 +345,8 @@ impl JsonInference {
         }
     }
 
-    /// Widens `known` to hold the next value. Returns `None` if the rest of the record is to be ignored.
+    /// Widens `known` to hold the next value. Returns `None` if the rest of the record is to be
+    /// ignored.
     fn observe(&mut self, json: &mut Jiter<'_>, known: &mut ValueType, depth: usize) -> Option<()> {
         let peek = json.peek().ok()?;
 

@@ -1,8 +1,9 @@
 //! Topics as Arrow tables: column types from schemas or JSON, and record batches from records.
 //!
-//! [`TopicTypes`] are the types that schemas declare and that JSON values show. A [`TableSchema`] has a column for each of
-//! their fields, and metadata columns. A [`BatchBuilder`] converts records to rows, and never changes a value: it rejects the
-//! record, or puts the value in `_overflow`. All three block on the schema registry. `docs/sql.md` has the mapping of types.
+//! [`TopicTypes`] are the types that schemas declare and that JSON values show. A [`TableSchema`]
+//! has a column for each of their fields, and metadata columns. A [`BatchBuilder`] converts records
+//! to rows, and never changes a value: it rejects the record, or puts the value in `_overflow`. All
+//! three block on the schema registry. `docs/sql.md` has the mapping of types.
 //!
 //! ```no_run
 //! use tailwater_source::Record;

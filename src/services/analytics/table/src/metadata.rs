@@ -24,7 +24,8 @@ pub const OVERFLOW: &str = "_overflow";
 /// The column with the topic's name.
 pub(crate) const TOPIC: &str = "_topic";
 
-/// The type of a query's column that holds any JSON value, as JSON text. Strings are never large, so it has no other use.
+/// The type of a query's column that holds any JSON value, as JSON text. Strings are never large,
+/// so it has no other use.
 pub const JSON: DataType = DataType::LargeUtf8;
 
 pub(crate) const UTC: &str = "+00:00";

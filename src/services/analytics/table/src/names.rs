@@ -1,7 +1,8 @@
 //! The mapping between the names of fields and of columns.
 //!
-//! Delta Lake and most query engines ignore case, so a field whose name is taken gets the column `NAME__2`, or the next
-//! free number. The mapping follows from the column names alone, because not every table format can store more.
+//! Delta Lake and most query engines ignore case, so a field whose name is taken gets the column
+//! `NAME__2`, or the next free number. The mapping follows from the column names alone, because not
+//! every table format can store more.
 
 use std::collections::{BTreeMap, HashSet};
 

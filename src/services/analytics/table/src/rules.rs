@@ -14,7 +14,8 @@ use crate::change::RowExtractor;
 /// The nesting depth up to which excluded fields are searched, which is the parser's own limit.
 const FILTER_DEPTH_MAX: usize = 200;
 
-/// The rules by which a sink's table gets its columns. A path is the dotted name of a field, without list indexes.
+/// The rules by which a sink's table gets its columns. A path is the dotted name of a field,
+/// without list indexes.
 #[derive(Debug, Clone, Default)]
 pub struct SinkRules {
     /// The types of new columns, by path. [`ValueType::Any`] is JSON text.
@@ -23,11 +24,13 @@ pub struct SinkRules {
     pub time_units: BTreeMap<String, TimeUnit>,
     /// The paths that are removed from every record, ignoring case.
     pub excluded: Vec<String>,
-    /// The paths whose time the table is partitioned by. Strings and numbers there become timestamps.
+    /// The paths whose time the table is partitioned by. Strings and numbers there become
+    /// timestamps.
     pub event_times: Vec<String>,
     /// The paths whose value the table is partitioned by. Integers there always get 64 bits.
     pub partition_values: Vec<String>,
-    /// Whether the table's format can widen a column. If not, new columns get the widest type of their kind.
+    /// Whether the table's format can widen a column. If not, new columns get the widest type of
+    /// their kind.
     pub promotes_types: bool,
     /// Whether the table has `_overflow`, or gets it when it is first needed.
     pub has_overflow: bool,
@@ -35,8 +38,8 @@ pub struct SinkRules {
     pub decodes_keys: bool,
     /// Whether the table has `_topic`.
     pub has_topic: bool,
-    /// Whether records are [changes](crate::Change). A row then comes from inside the envelope, if there is one, and the
-    /// caller replaces each record's key with that of its change.
+    /// Whether records are [changes](crate::Change). A row then comes from inside the envelope, if
+    /// there is one, and the caller replaces each record's key with that of its change.
     pub merges: bool,
 }
 

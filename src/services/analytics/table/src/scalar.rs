@@ -1,4 +1,5 @@
-//! Conversions of JSON scalars. Each returns `None` if the value is malformed, has another type, or would change.
+//! Conversions of JSON scalars. Each returns `None` if the value is malformed, has another type, or
+//! would change.
 
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -20,7 +21,8 @@ const PLAUSIBLE_SECONDS: Range<i64> = -2_208_988_800..4_102_444_800;
 
 static UTC_ZONE: LazyLock<Tz> = LazyLock::new(|| UTC.parse().expect("the offset is valid"));
 
-/// Reads a value of a type that is buffered as an integer. Timestamps are truncated to microseconds.
+/// Reads a value of a type that is buffered as an integer. Timestamps are truncated to
+/// microseconds.
 #[inline]
 pub(crate) fn integer(
     json: &mut Jiter<'_>,
@@ -77,7 +79,8 @@ pub(crate) fn integer(
     }
 }
 
-/// Parses the forms of ISO 8601 that Arrow lacks, `20240301T100000Z` and a decimal comma, as microseconds.
+/// Parses the forms of ISO 8601 that Arrow lacks, `20240301T100000Z` and a decimal comma, as
+/// microseconds.
 fn iso_variant(text: &str) -> Option<i64> {
     // Rewrite the text to the form that Arrow parses: a decimal point, and dashes in the date.
     let mut text = text.replace(',', ".");
@@ -205,7 +208,8 @@ pub(crate) fn float(json: &mut Jiter<'_>, peek: Peek, allows_large: bool) -> Opt
 /// Returns whether a double is a single-precision number, or the shortest decimal form of one.
 pub(crate) fn fits_float32(value: f64) -> bool {
     let narrow = value as f32;
-    // The Avro and Protobuf decoders print with different algorithms, which may disagree on the last digit.
+    // The Avro and Protobuf decoders print with different algorithms, which may disagree on the
+    // last digit.
     value.is_nan()
         || f64::from(narrow) == value
         || narrow.to_string().parse() == Ok(value)
@@ -261,7 +265,8 @@ fn parse_decimal(text: &[u8], scale: i8) -> Option<i128> {
     (sign * value).checked_mul(10_i128.checked_pow(zeros)?)
 }
 
-/// Appends bytes unchanged if they are text, and otherwise as `\x` and hexadecimal digits, like PostgreSQL.
+/// Appends bytes unchanged if they are text, and otherwise as `\x` and hexadecimal digits, like
+/// PostgreSQL.
 ///
 /// Text that starts with `\x` is encoded too, so different bytes never give the same result.
 pub(crate) fn write_as_text(bytes: &[u8], out: &mut Vec<u8>) {

@@ -18,9 +18,11 @@ use crate::{AppendError, BatchBuilder, SinkRules, TopicTypes, UnsupportedColumn}
 #[derive(Debug, Clone)]
 pub struct TableSchema {
     arrow: SchemaRef,
-    /// Whether keys are looked up in the registry. Otherwise a binary key could look as if it had a schema ID.
+    /// Whether keys are looked up in the registry. Otherwise a binary key could look as if it had a
+    /// schema ID.
     pub decodes_keys: bool,
-    /// Whether the decimals of change events in Kafka Connect's JSON wrapper are read as numbers, and not as Base64.
+    /// Whether the decimals of change events in Kafka Connect's JSON wrapper are read as numbers,
+    /// and not as Base64.
     pub decodes_decimals: bool,
     /// Whether names such as `_key` are metadata columns. In a view they are fields of the value.
     pub(crate) has_metadata: bool,
@@ -29,16 +31,17 @@ pub struct TableSchema {
 }
 
 impl TableSchema {
-    /// Returns the columns for a query. Keys and headers are text, there is always a `_value`, and a field without a single
-    /// type is [`JSON`](crate::JSON).
+    /// Returns the columns for a query. Keys and headers are text, there is always a `_value`, and
+    /// a field without a single type is [`JSON`](crate::JSON).
     #[must_use]
     pub fn for_query(types: &TopicTypes) -> Self {
         let metadata = [Partition, Offset, Timestamp, Key, Headers, Value];
         Self::with_value_columns(types, None).with_metadata_columns(metadata)
     }
 
-    /// Returns the columns of a sink's new table. Keys and header values are bytes, there is a `_tombstone`, and a `_value`
-    /// only if the values have no fields. A merged table has its keys as text, and no `_tombstone`.
+    /// Returns the columns of a sink's new table. Keys and header values are bytes, there is a
+    /// `_tombstone`, and a `_value` only if the values have no fields. A merged table has its keys
+    /// as text, and no `_tombstone`.
     #[must_use]
     pub fn for_sink(types: &TopicTypes, rules: &Arc<SinkRules>) -> Self {
         let table = Self::with_value_columns(types, Some(rules));
@@ -79,7 +82,8 @@ impl TableSchema {
         }
     }
 
-    /// Uses the schema of a sink's existing table. Batches have exactly this schema, including its metadata.
+    /// Uses the schema of a sink's existing table. Batches have exactly this schema, including its
+    /// metadata.
     ///
     /// # Errors
     /// A column has a type that records cannot be converted to.
@@ -105,7 +109,8 @@ impl TableSchema {
         })
     }
 
-    /// Uses columns that were stored earlier: those of a query, or with `is_view` those of a view's rows.
+    /// Uses columns that were stored earlier: those of a query, or with `is_view` those of a view's
+    /// rows.
     ///
     /// # Errors
     /// A column has a type that records cannot be converted to.
@@ -153,8 +158,9 @@ impl TableSchema {
         }
     }
 
-    /// Adds columns to a sink's table, also inside structs, for the unknown fields of `records`, and widens types where the
-    /// rules allow it. Existing columns keep their positions and metadata.
+    /// Adds columns to a sink's table, also inside structs, for the unknown fields of `records`,
+    /// and widens types where the rules allow it. Existing columns keep their positions and
+    /// metadata.
     ///
     /// # Errors
     /// The registry is unavailable or denies access.

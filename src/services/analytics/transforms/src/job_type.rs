@@ -28,7 +28,8 @@ pub struct Transforms {
     checks: Budget,
 }
 
-/// Compiles the program that the service sends over the socket on standard input, and reports whether it is valid.
+/// Compiles the program that the service sends over the socket on standard input, and reports
+/// whether it is valid.
 ///
 /// # Errors
 /// Standard input is not such a socket.

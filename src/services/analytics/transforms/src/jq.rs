@@ -79,7 +79,8 @@ fn to_headers(headers: &Val) -> Result<Vec<Header>, String> {
     }
 }
 
-/// Converts a result to a record. A key or value that is as in `input` keeps the bytes of `original`, and so its schema.
+/// Converts a result to a record. A key or value that is as in `input` keeps the bytes of
+/// `original`, and so its schema.
 fn to_record(result: &Val, input: &Val, original: &Record) -> Result<Record, String> {
     let known = FIELDS
         .iter()

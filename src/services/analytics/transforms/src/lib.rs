@@ -1,7 +1,8 @@
 //! Transforms: jobs that map each record to any number of records (docs/transforms.md).
 //!
-//! A `program` is a `jq` expression or a `wasm` module. It is untrusted, so `job_type` checks it in a worker process, and
-//! `processor` runs it in another. Exactly-once delivery is the business of `tailwater-jobs`.
+//! A `program` is a `jq` expression or a `wasm` module. It is untrusted, so `job_type` checks it in
+//! a worker process, and `processor` runs it in another. Exactly-once delivery is the business of
+//! `tailwater-jobs`.
 //!
 //! ```
 //! use tailwater_analytics_api::TransformSpec;

@@ -1,4 +1,5 @@
-//! A running transform, or a pipeline's steps. The state topic has each module, in chunks under its digest, and a ring of log lines.
+//! A running transform, or a pipeline's steps. The state topic has each module, in chunks under its
+//! digest, and a ring of log lines.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -49,8 +50,8 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>, JobError> 
     ))
 }
 
-/// Creates a processor in which each of `steps` gets the results of the one before. All have `topics` as their outputs, and each
-/// call processes one record.
+/// Creates a processor in which each of `steps` gets the results of the one before. All have
+/// `topics` as their outputs, and each call processes one record.
 #[must_use]
 pub fn open_chain(
     context: &ProcessorContext,

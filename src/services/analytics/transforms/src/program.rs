@@ -115,8 +115,8 @@ pub(crate) fn load(
 
 type RecordFunction = Box<dyn FnMut(&Record) -> Result<Vec<(usize, Record)>, String>>;
 
-/// Loads a transform into this process. Returns a function from a record of the topic `input` to its results, each with the index
-/// of its output. `log` gets the lines that the program writes.
+/// Loads a transform into this process. Returns a function from a record of the topic `input` to
+/// its results, each with the index of its output. `log` gets the lines that the program writes.
 ///
 /// # Errors
 /// The program is invalid or cannot start. Errors are messages for the user.

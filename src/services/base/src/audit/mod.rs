@@ -20,7 +20,8 @@ use crate::connections::limit_key;
 use crate::{lock, now_ms};
 use writer::{AuditFile, Writer};
 
-/// Maximum events of one category between two writes, which are a second apart, in total and from one address.
+/// Maximum events of one category between two writes, which are a second apart, in total and from
+/// one address.
 const EVENTS_MAX: usize = 2000;
 const EVENTS_PER_ADDRESS_MAX: usize = 500;
 /// Maximum size of the unwritten changes. Further ones go to the process's log.
@@ -41,7 +42,8 @@ pub(crate) struct Actor<'a> {
     pub(crate) address: IpAddr,
 }
 
-/// The unwritten events of one category, which has its own limit so that a flood of one kind cannot displace another.
+/// The unwritten events of one category, which has its own limit so that a flood of one kind cannot
+/// displace another.
 #[derive(Debug, Default)]
 struct Events {
     /// The distinct events, by their fields as JSON.
@@ -195,8 +197,8 @@ fn api_activity(actor: &Actor<'_>, operation: &str, resource_type: &str, resourc
 }
 
 impl AuditLog {
-    /// Opens the file for appending, or creates it with mode 0600. It is rotated at 64 MiB, and reopened if another
-    /// program moves it.
+    /// Opens the file for appending, or creates it with mode 0600. It is rotated at 64 MiB, and
+    /// reopened if another program moves it.
     ///
     /// # Errors
     /// Fails if the file cannot be written.

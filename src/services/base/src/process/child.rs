@@ -22,8 +22,8 @@ pub struct WorkerChannel {
 }
 
 impl WorkerChannel {
-    /// Takes over a process that a [`ProcessPool`](super::ProcessPool) has started, and gives it `name`. From now on the
-    /// process exits when the service is gone or a thread panics.
+    /// Takes over a process that a [`ProcessPool`](super::ProcessPool) has started, and gives it
+    /// `name`. From now on the process exits when the service is gone or a thread panics.
     ///
     /// # Errors
     /// Fails if standard input cannot be used.
@@ -33,7 +33,8 @@ impl WorkerChannel {
         let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
         let _ = rustix::thread::set_name(name);
 
-        // A panic in any task must fail the work, and never look like the end of that task's output.
+        // A panic in any task must fail the work, and never look like the end of that task's
+        // output.
         let report = panic::take_hook();
         panic::set_hook(Box::new(move |panic| {
             report(panic);
@@ -55,7 +56,8 @@ impl WorkerChannel {
         })
     }
 
-    /// Limits the process's heap and whole stacks to `bytes`, beyond which it aborts without a core dump.
+    /// Limits the process's heap and whole stacks to `bytes`, beyond which it aborts without a core
+    /// dump.
     ///
     /// # Errors
     /// Fails if the kernel rejects the limit.

@@ -26,7 +26,8 @@ use crate::memory::{MEASUREMENT_INTERVAL, MemoryReservation, WorkerMemory, reser
 
 /// How much of a worker's standard error is kept.
 const STDERR_BYTES_MAX: u64 = 8 << 10;
-/// Limits on the idle workers of a pool: their number, the memory of each, and the time until it ends.
+/// Limits on the idle workers of a pool: their number, the memory of each, and the time until it
+/// ends.
 const IDLE_WORKERS_MAX: usize = 8;
 const IDLE_BYTES_MAX: usize = 96 << 20;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,7 +36,8 @@ const BACKGROUND_NICE: i32 = 19;
 /// The CPU time after which a task counts as long, in the kernel's ticks of 10 ms.
 const FOREGROUND_TICKS_MAX: u64 = 20;
 
-/// The worker processes of one service. A worker serves only one principal, so nothing leaks from one to another.
+/// The worker processes of one service. A worker serves only one principal, so nothing leaks from
+/// one to another.
 pub struct ProcessPool {
     service: &'static str,
     /// The workers without a task, oldest first.
@@ -58,7 +60,8 @@ impl ProcessPool {
         })
     }
 
-    /// Returns an idle worker of `principal`, or starts one. With `is_background` it has the lowest priority from the start.
+    /// Returns an idle worker of `principal`, or starts one. With `is_background` it has the lowest
+    /// priority from the start.
     ///
     /// # Errors
     /// Fails if no process can be started.
@@ -80,7 +83,8 @@ impl ProcessPool {
         Ok(worker)
     }
 
-    /// Keeps a worker that has finished its task for the principal's next one, unless it has grown large.
+    /// Keeps a worker that has finished its task for the principal's next one, unless it has grown
+    /// large.
     pub fn release(self: &Arc<Self>, worker: WorkerProcess) {
         if WorkerMemory::measure(worker.id).is_none_or(|bytes| bytes > IDLE_BYTES_MAX) {
             return;
@@ -125,8 +129,8 @@ fn socket_pair() -> io::Result<(UnixStream, OwnedFd)> {
     Ok((UnixStream::from_std(ours)?, theirs.into()))
 }
 
-/// Returns the CPU time of a worker: `utime` plus `stime` in `proc_pid_stat(5)`. Returns `None` if it has exited, or is still
-/// starting: it has only one thread until it opens its channel.
+/// Returns the CPU time of a worker: `utime` plus `stime` in `proc_pid_stat(5)`. Returns `None` if
+/// it has exited, or is still starting: it has only one thread until it opens its channel.
 fn cpu_ticks(id: u32) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
 
@@ -148,7 +152,8 @@ fn lower_priority(id: u32) {
 }
 
 impl WorkerProcess {
-    /// Starts `tailwater services --worker SERVICE/ROLE` outside any pool, with the priority of other long work.
+    /// Starts `tailwater services --worker SERVICE/ROLE` outside any pool, with the priority of
+    /// other long work.
     ///
     /// # Errors
     /// Fails if no process can be started.
@@ -211,11 +216,12 @@ impl WorkerProcess {
         sender.send(message).await
     }
 
-    /// Waits for a message, and returns it with its memory. After a cancelled call the worker must not be used again.
+    /// Waits for a message, and returns it with its memory. After a cancelled call the worker must
+    /// not be used again.
     ///
     /// # Errors
-    /// [`io::ErrorKind::OutOfMemory`] if the principal's share cannot hold it. Otherwise the worker has ended, and
-    /// [`WorkerProcess::stop`] tells why.
+    /// [`io::ErrorKind::OutOfMemory`] if the principal's share cannot hold it. Otherwise the worker
+    /// has ended, and [`WorkerProcess::stop`] tells why.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<(T, MemoryReservation)> {
         let (_, mut receiver) = self.split();
         receiver.receive().await
@@ -233,8 +239,8 @@ impl WorkerProcess {
         )
     }
 
-    /// Returns a function that measures the worker. It returns the CPU time so far, or `None` if the worker must be stopped
-    /// because the services are at their memory limit.
+    /// Returns a function that measures the worker. It returns the CPU time so far, or `None` if
+    /// the worker must be stopped because the services are at their memory limit.
     pub fn usage(&self) -> impl Fn() -> Option<Duration> + use<> {
         let id = self.id;
         move || {
@@ -243,8 +249,8 @@ impl WorkerProcess {
         }
     }
 
-    /// Returns a future to poll while the worker has a task. It lowers the priority of a long task, and completes if the
-    /// worker must be stopped because the services are at their memory limit.
+    /// Returns a future to poll while the worker has a task. It lowers the priority of a long task,
+    /// and completes if the worker must be stopped because the services are at their memory limit.
     pub fn watch(&self) -> impl Future<Output = ()> + use<> {
         // Count CPU time only from the end of the worker's startup. Otherwise a slow machine would
         // lower the priority of every new worker, and reuse none.
@@ -266,7 +272,8 @@ impl WorkerProcess {
         }
     }
 
-    /// Kills the worker unless it has exited, waits until its memory is free, and returns how it has ended.
+    /// Kills the worker unless it has exited, waits until its memory is free, and returns how it
+    /// has ended.
     pub async fn stop(mut self) -> WorkerExit {
         let child = self.child.take();
         let status = spawn_blocking(move || kill(child?).ok()).await;

@@ -1,7 +1,7 @@
 //! Changes to the cluster, in two steps.
 //!
-//! [`plan`] validates a form and stores the resulting [`Change`] in the session. [`confirm`] applies exactly that
-//! change, at most once, and logs it.
+//! [`plan`] validates a form and stores the resulting [`Change`] in the session. [`confirm`]
+//! applies exactly that change, at most once, and logs it.
 
 mod apply;
 mod config;
@@ -78,7 +78,8 @@ pub(crate) enum Change {
     },
 }
 
-/// The words for a change in the confirmation, the notice and the log. They contain no passwords or record contents.
+/// The words for a change in the confirmation, the notice and the log. They contain no passwords or
+/// record contents.
 struct Description {
     /// The imperative, such as `Delete`.
     verb: &'static str,

@@ -113,7 +113,8 @@ pub(super) fn pairs(fields: &Location, name: &str) -> Result<Vec<(String, String
     lines.map(pair).collect()
 }
 
-/// Parses a record, and encodes its key and value with the latest schemas of the subjects that the form names.
+/// Parses a record, and encodes its key and value with the latest schemas of the subjects that the
+/// form names.
 async fn produce(cx: &mut Context, fields: &Location) -> Result<Change> {
     cx.console.check_shows_messages()?;
 

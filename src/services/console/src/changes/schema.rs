@@ -135,7 +135,8 @@ fn source(fields: &Location) -> Result<SchemaSource> {
     })
 }
 
-/// Checks that a schema would become the subject's latest version. Returns its differences from the current one.
+/// Checks that a schema would become the subject's latest version. Returns its differences from the
+/// current one.
 fn validate(registry: &RegistryClient, subject: &str, source: &SchemaSource) -> Result<Markup> {
     // Reject a schema that the subject already has. Registering it again would succeed without
     // making it the latest.

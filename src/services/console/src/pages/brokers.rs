@@ -49,7 +49,8 @@ impl Brokers {
         })
     }
 
-    /// Returns whether a broker failed to describe its disks although others did, as happens until it is fenced.
+    /// Returns whether a broker failed to describe its disks although others did, as happens until
+    /// it is fenced.
     pub(super) fn is_unresponsive(&self, id: i32) -> bool {
         !self.disks.is_empty() && !self.disks.contains_key(&id)
     }

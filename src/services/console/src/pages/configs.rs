@@ -116,7 +116,8 @@ fn value_cell(key: &str, entry: &DescribedConfig) -> Cell {
     Cell::custom(value, markup)
 }
 
-/// Returns a duration or a size in a larger unit, if that is easier to read. The key's suffix gives the value's unit.
+/// Returns a duration or a size in a larger unit, if that is easier to read. The key's suffix gives
+/// the value's unit.
 fn readable_value(key: &str, value: &str) -> Option<String> {
     let number = value.parse::<f64>().ok()?;
     match key.rsplit('.').next()? {

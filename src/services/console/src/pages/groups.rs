@@ -72,7 +72,9 @@ pub(super) struct GroupLags {
     ends: ByPartition,
 }
 
-/// Returns the equivalent of committed offsets for a share group: in each partition that the group has started, the start offset plus the number of finished records after it. The distance from there to the end offset is the lag.
+/// Returns the equivalent of committed offsets for a share group: in each partition that the group
+/// has started, the start offset plus the number of finished records after it. The distance from
+/// there to the end offset is the lag.
 fn share_positions(offsets: &ShareOffsets) -> Committed {
     let mut positions = Committed::new();
     for (partition, share) in offsets {

@@ -96,7 +96,8 @@ fn row(Job { spec, status, .. }: &Job, kind: JobKind) -> Vec<Cell> {
     ]
 }
 
-/// Formats the lag in bytes of a job that reads a database. Returns `None` if the lag should be shown in records.
+/// Formats the lag in bytes of a job that reads a database. Returns `None` if the lag should be
+/// shown in records.
 fn source_lag(status: &JobStatus) -> Option<String> {
     let source = status.source.as_ref()?;
     if status.lag() != 0 {

@@ -395,7 +395,8 @@ fn all_apis(apis: &[ApiLatency], location: &Location) -> Markup {
     .render(location, rows.collect())
 }
 
-/// Lists the latencies that clients have pushed to any broker (KIP-714). Their metrics are in milliseconds.
+/// Lists the latencies that clients have pushed to any broker (KIP-714). Their metrics are in
+/// milliseconds.
 async fn client_latencies(apis: &[std::sync::Arc<AdminApi>], location: &Location) -> Markup {
     let scrapes = apis
         .iter()
@@ -424,7 +425,8 @@ async fn client_latencies(apis: &[std::sync::Arc<AdminApi>], location: &Location
     .render(location, rows)
 }
 
-/// Converts a line of a broker's metrics into a row, if the line is a client's latency or queue time.
+/// Converts a line of a broker's metrics into a row, if the line is a client's latency or queue
+/// time.
 fn client_latency_row(line: &str) -> Option<Vec<Cell>> {
     let rest = line.strip_prefix("tailwater_client_metric{")?;
     let (labels, ms) = crate::sampler::labels_and_value(rest)?;

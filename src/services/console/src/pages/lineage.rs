@@ -46,7 +46,8 @@ struct Corner {
 
 /// Places the nodes in columns. A node's column, or layer, is the length of the longest path to it.
 fn layout(edges: &[LineageEdge]) -> BTreeMap<&LineageNode, Corner> {
-    // Push each edge's target to the right of its source. The number of passes is fixed, so that this also ends if the graph has a cycle.
+    // Push each edge's target to the right of its source. The number of passes is fixed, so that
+    // this also ends if the graph has a cycle.
     let mut layers = BTreeMap::<_, usize>::new();
     for _ in 0..LAYERS_MAX {
         for edge in edges {
@@ -88,7 +89,8 @@ fn graph(edges: &[LineageEdge], topic: &str) -> Markup {
     let right = corners.values().map(|corner| corner.x).max().unwrap_or(0);
     let bottom = corners.values().map(|corner| corner.y).max().unwrap_or(0);
 
-    // An edge is a Bézier curve from the right side of its source to the left side of its target, followed by an arrowhead.
+    // An edge is a Bézier curve from the right side of its source to the left side of its target,
+    // followed by an arrowhead.
     let curve = |edge: &LineageEdge| {
         let from = &corners[&edge.from];
         let to = &corners[&edge.to];

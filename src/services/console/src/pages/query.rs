@@ -1,4 +1,5 @@
-//! SQL queries. A link only fills in the form: running a query takes a POST, so that no other site can start one.
+//! SQL queries. A link only fills in the form: running a query takes a POST, so that no other site
+//! can start one.
 
 use std::sync::{Arc, Weak};
 
@@ -26,7 +27,8 @@ const ROWS_MAX: usize = 1000;
 const HTML_BYTES_MAX: usize = 2 << 20;
 const CELL_CHARS_MAX: usize = 2000;
 const EVENT_BYTES_MAX: u64 = 16 << 20;
-/// The largest export. It is buffered, so that a failed query cannot leave a file that looks complete.
+/// The largest export. It is buffered, so that a failed query cannot leave a file that looks
+/// complete.
 const EXPORT_BYTES_MAX: usize = 16 << 20;
 const TABLES_MAX: usize = 200;
 

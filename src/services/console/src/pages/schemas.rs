@@ -101,7 +101,8 @@ fn actions(session: &Session, shown: &SubjectVersion, level: CompatibilityLevel)
     }
 }
 
-/// Shows a version, by default the latest, and how it differs from another, by default the one before it.
+/// Shows a version, by default the latest, and how it differs from another, by default the one
+/// before it.
 pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let subject = cx.location.required("subject")?.to_owned();
     let version = cx.location.number("version")?;

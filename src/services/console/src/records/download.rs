@@ -1,6 +1,8 @@
-//! Downloads the records that a page shows, in full, in the format of `tailwater consume --format jsonl`.
+//! Downloads the records that a page shows, in full, in the format of
+//! `tailwater consume --format jsonl`.
 //!
-//! The link lists their offsets, so that the file has the same records however much the topic has grown.
+//! The link lists their offsets, so that the file has the same records however much the topic has
+//! grown.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,7 +40,8 @@ pub(crate) fn links(console: &Console, topic: &str, positions: &[(i32, i64)]) ->
     }
 }
 
-/// Returns the file that the URL describes, ordered by partition and offset. Fails unless it has every record.
+/// Returns the file that the URL describes, ordered by partition and offset. Fails unless it has
+/// every record.
 pub(crate) async fn file(cx: &mut Context) -> Result<Response> {
     cx.console.check_shows_messages()?;
     let mut wanted: BTreeSet<_> = decode_positions(cx.location.required("records")?)?;

@@ -15,9 +15,11 @@ pub(crate) const MODES: [(&str, &str); 3] = [
 
 const FILTER_BYTES_MAX: usize = 500;
 const COMPILED_BYTES_MAX: usize = 256 << 10;
-/// The bytes of a record that a regex sees. A match cannot be interrupted, and may take thousands of steps per byte.
+/// The bytes of a record that a regex sees. A match cannot be interrupted, and may take thousands
+/// of steps per byte.
 pub(crate) const REGEX_BYTES_MAX: usize = 64 << 10;
-/// Larger values never match a JSON filter, because parsed JSON takes many times its size in memory.
+/// Larger values never match a JSON filter, because parsed JSON takes many times its size in
+/// memory.
 const JSON_BYTES_MAX: usize = 1 << 20;
 
 /// A condition on a record.
@@ -29,7 +31,8 @@ pub(crate) enum Filter {
         regex: Regex,
         bytes_max: usize,
     },
-    /// Compares the field at a JSON pointer with a string, or with the JSON text of any other value.
+    /// Compares the field at a JSON pointer with a string, or with the JSON text of any other
+    /// value.
     Field {
         pointer: String,
         expected: String,

@@ -1,4 +1,5 @@
-//! Indents and highlights JSON. It works on the text, so key order, duplicate keys and number precision are preserved.
+//! Indents and highlights JSON. It works on the text, so key order, duplicate keys and number
+//! precision are preserved.
 
 use maud::{Markup, PreEscaped, html};
 
@@ -6,11 +7,13 @@ use super::render::visible;
 
 /// Deeper levels are not indented further, which limits the size of the output.
 const INDENT_LEVELS_MAX: usize = 16;
-/// The HTML may be this many times as large as the text, plus an allowance for the markup of small documents.
+/// The HTML may be this many times as large as the text, plus an allowance for the markup of small
+/// documents.
 const GROWTH_MAX: usize = 4;
 const ALLOWANCE_BYTES: usize = 16 << 10;
 
-/// Returns the formatted text, or `None` if it is not a JSON object or array, or would become too large.
+/// Returns the formatted text, or `None` if it is not a JSON object or array, or would become too
+/// large.
 pub(super) fn format(text: &str) -> Option<Markup> {
     if !text.trim_start().starts_with(['{', '[']) {
         return None;
@@ -29,7 +32,8 @@ pub(super) fn format(text: &str) -> Option<Markup> {
         let (token, after) = rest.split_at(token_length(rest));
         rest = after.trim_start();
 
-        // Choose the token's CSS class and the whitespace around it. An empty object or array stays on one line.
+        // Choose the token's CSS class and the whitespace around it. An empty object or array stays
+        // on one line.
         let is_opening = matches!(token, "{" | "[");
         let mut class = None;
         let piece = match token {

@@ -1,4 +1,5 @@
-//! Renders records as text. Control characters are escaped, and binary data is shown in hexadecimal.
+//! Renders records as text. Control characters are escaped, and binary data is shown in
+//! hexadecimal.
 
 use std::fmt::Write as _;
 
@@ -11,7 +12,8 @@ use super::json;
 use crate::location::Location;
 use crate::view::format;
 
-/// The bytes of a key or value that are shown in a collapsed row, in an expanded row, and on a record's own page.
+/// The bytes of a key or value that are shown in a collapsed row, in an expanded row, and on a
+/// record's own page.
 const SUMMARY_BYTES_MAX: usize = 200;
 const ROW_BYTES_MAX: usize = 8 << 10;
 pub(crate) const PAGE_BYTES_MAX: usize = 256 << 10;

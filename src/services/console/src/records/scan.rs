@@ -153,7 +153,8 @@ pub(crate) async fn scan(cx: &mut Context, topic: &Topic) -> Result<ScanResult> 
     })
 }
 
-/// Returns the initial state of each selected partition, from the URL's cursor or else from its `from` parameter.
+/// Returns the initial state of each selected partition, from the URL's cursor or else from its
+/// `from` parameter.
 async fn starting_positions(
     cx: &mut Context,
     topic: &Topic,
@@ -230,7 +231,8 @@ impl Scanner {
         ranges
     }
 
-    /// Reads each partition in `indexes` until it has a page of matches or is exhausted, or the time is up.
+    /// Reads each partition in `indexes` until it has a page of matches or is exhausted, or the
+    /// time is up.
     async fn read_forward(&mut self, indexes: &[i32]) -> Result<()> {
         let ranges = self.unexamined(indexes);
         for (index, range) in self.read(&ranges).await? {
@@ -256,7 +258,8 @@ impl Scanner {
                 range.start = range.start.max(range.end - window);
             }
             for (index, range) in self.read(&ranges).await? {
-                // Discard an incomplete range, which lacks its newest records. The next scan reads it again.
+                // Discard an incomplete range, which lacks its newest records. The next scan reads
+                // it again.
                 if range.next == range.end
                     && let Some(scan) = self.partitions.get_mut(&index)
                 {
@@ -313,7 +316,8 @@ impl Scanner {
         Ok(reads)
     }
 
-    /// Filters the records that precede the offset `fetched_to`. Returns whether the range needs more.
+    /// Filters the records that precede the offset `fetched_to`. Returns whether the range needs
+    /// more.
     fn examine(
         &mut self,
         partition: i32,
@@ -361,16 +365,19 @@ struct RangeRead {
     /// The first offset that has not been examined.
     next: i64,
     end: i64,
-    /// Up to a page of matches: the first ones in a forward scan, and the last ones in a backward scan.
+    /// Up to a page of matches: the first ones in a forward scan, and the last ones in a backward
+    /// scan.
     found: VecDeque<Match>,
 }
 
-/// Merges the partitions' matches into one page, and returns the page in display order. Drops the other matches, and moves the positions back so that the next page finds them again.
+/// Merges the partitions' matches into one page, and returns the page in display order. Drops the
+/// other matches, and moves the positions back so that the next page finds them again.
 fn keep_first_page(
     partitions: &mut BTreeMap<i32, PartitionScan>,
     is_backward: bool,
 ) -> Vec<PageEntry> {
-    // Repeatedly take the oldest, or for a backward scan the newest, of the partitions' next matches.
+    // Repeatedly take the oldest, or for a backward scan the newest, of the partitions' next
+    // matches.
     let mut taken: BTreeMap<i32, usize> = partitions.keys().map(|index| (*index, 0)).collect();
     let mut order = Vec::new();
     while order.len() < PAGE_RECORDS {

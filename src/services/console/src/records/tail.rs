@@ -1,7 +1,7 @@
 //! The live tail, as Server-Sent Events. Records are fetched only as fast as the browser reads.
 //!
-//! A stream ends after [`STREAM_TIME_MAX`]. The browser then reconnects with the last event's ID, which is a cursor, so
-//! no record is missed and the session is checked again.
+//! A stream ends after [`STREAM_TIME_MAX`]. The browser then reconnects with the last event's ID,
+//! which is a cursor, so no record is missed and the session is checked again.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -28,7 +28,8 @@ const STREAM_TIME_MAX: Duration = Duration::from_secs(45);
 /// The pause before each poll, and the longer one after a poll without records.
 const POLL_PAUSE: Duration = Duration::from_millis(200);
 const IDLE_PAUSE: Duration = Duration::from_millis(500);
-/// Maximum records per event, and time to filter them. The others are skipped, and the event reports their number.
+/// Maximum records per event, and time to filter them. The others are skipped, and the event
+/// reports their number.
 const EVENT_RECORDS_MAX: usize = 50;
 const FILTER_TIME_MAX: Duration = Duration::from_millis(200);
 

@@ -1,6 +1,7 @@
 //! Line charts with a time axis, drawn as SVG by plotters.
 //!
-//! The colours here are placeholders, which the stylesheet replaces with those of the current theme.
+//! The colours here are placeholders, which the stylesheet replaces with those of the current
+//! theme.
 
 use std::error::Error;
 use std::ops::Range;
@@ -98,7 +99,8 @@ impl Chart {
             return html! { div.no-chart { (empty(if_empty)) } };
         }
 
-        // The page's script uses the axis to show the values under the pointer. Its ends are fractions of the width.
+        // The page's script uses the axis to show the values under the pointer. Its ends are
+        // fractions of the width.
         let left = f64::from(AXIS_WIDTH + MARGIN) / f64::from(width);
         let right = f64::from(width - MARGIN) / f64::from(width);
         let axis = serde_json::json!({"left": left, "right": right, "start": range.start, "end": range.end});

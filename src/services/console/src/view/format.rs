@@ -29,7 +29,8 @@ pub(crate) fn counted(value: usize, noun: &str) -> String {
     )
 }
 
-/// Formats three significant digits with the unit that fits. Each unit is 1,000 times the previous one.
+/// Formats three significant digits with the unit that fits. Each unit is 1,000 times the previous
+/// one.
 fn scaled(mut value: f64, units: &[&str]) -> String {
     // Values from 999.5 would be rounded to four digits.
     let mut unit = 0;

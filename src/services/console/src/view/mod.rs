@@ -106,7 +106,8 @@ pub(crate) fn segmented(
     choices("segmented", base, name, options, chosen)
 }
 
-/// Renders a bar that starts at `start` and has the length `length`, both as fractions of the width.
+/// Renders a bar that starts at `start` and has the length `length`, both as fractions of the
+/// width.
 pub(crate) fn bar(start: f64, length: f64, tone: Tone) -> Markup {
     let percent = |ratio: f64| format!("{:.1}%", ratio.clamp(0.0, 1.0) * 100.0);
 

@@ -1,4 +1,5 @@
-//! Tables that are searched, sorted and paginated on the server, so that the browser gets one page of any number of rows.
+//! Tables that are searched, sorted and paginated on the server, so that the browser gets one page
+//! of any number of rows.
 
 use std::cmp::Ordering;
 

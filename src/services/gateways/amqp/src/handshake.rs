@@ -56,7 +56,8 @@ fn sasl_fields(mut body: &[u8], descriptor: Descriptor) -> io::Result<[Value<'_>
     list.and_then(Value::fields).map_err(io::Error::other)
 }
 
-/// Returns the user and the password of a PLAIN response (RFC 4616), unless it asks to act as another user.
+/// Returns the user and the password of a PLAIN response (RFC 4616), unless it asks to act as
+/// another user.
 pub(crate) fn plain_credentials(response: &[u8]) -> Option<(&str, &str)> {
     let (acts_as, rest) = str::from_utf8(response).ok()?.split_once('\0')?;
     let (user, password) = rest.split_once('\0')?;
@@ -108,7 +109,8 @@ impl Transport {
         }
     }
 
-    /// Authenticates the client and sends the gateway's open frame. Returns the client's first frame.
+    /// Authenticates the client and sends the gateway's open frame. Returns the client's first
+    /// frame.
     ///
     /// # Errors
     /// The socket must be flushed and closed.

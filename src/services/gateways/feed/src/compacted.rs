@@ -13,7 +13,8 @@ use tailwater_client::{Client, Tokio, Topic};
 
 use crate::describe;
 
-/// The positions of fields in a record batch (<https://kafka.apache.org/documentation/#recordbatch>).
+/// The positions of fields in a record batch
+/// (<https://kafka.apache.org/documentation/#recordbatch>).
 const LENGTH: Range<usize> = 8..12;
 const LAST_OFFSET_DELTA: Range<usize> = 23..27;
 const RECORD_COUNT: Range<usize> = 57..61;
@@ -37,7 +38,8 @@ pub async fn find_compacted(
     Some(compacted)
 }
 
-/// Like [`find_compacted`], with one fetch. Advances the start of `offsets` past the batches that it has examined.
+/// Like [`find_compacted`], with one fetch. Advances the start of `offsets` past the batches that
+/// it has examined.
 pub(crate) async fn scan_batches(
     client: &mut Client<Tokio>,
     topic: &Topic,

@@ -26,8 +26,9 @@ impl DecodeQueue for PrincipalQueue {
 }
 
 /// Returns a [principal](tailwater_service::Caller::principal)'s queue for
-/// [`Consumer::limit_decoding`](tailwater_client::Consumer::limit_decoding). The consumer must release its buffers before
-/// it idles, and its poll must not be suspended while a client stalls: either would block the principal's other reads.
+/// [`Consumer::limit_decoding`](tailwater_client::Consumer::limit_decoding). The consumer must
+/// release its buffers before it idles, and its poll must not be suspended while a client stalls:
+/// either would block the principal's other reads.
 #[must_use]
 pub fn decode_queue(principal: &str) -> Arc<dyn DecodeQueue> {
     Arc::new(PrincipalQueue(principal.to_owned()))

@@ -20,7 +20,8 @@ use crate::topic::{check_topic, describe};
 use crate::{FeedError, Feeds, RETRY_PAUSE, Render, Subscription, decode_queue, log_undecodable};
 
 const METADATA_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of consecutive lookups after which a topic counts as deleted. One broker's metadata can lag.
+/// The number of consecutive lookups after which a topic counts as deleted. One broker's metadata
+/// can lag.
 const MISSING_LOOKUPS_MAX: u32 = 3;
 const FETCH_WAIT: Duration = Duration::from_millis(500);
 const FETCH_BYTES: usize = 512 << 10;
@@ -47,7 +48,8 @@ pub(crate) struct FeedKey {
 pub(crate) struct Feed {
     pub(crate) key: FeedKey,
     pub(crate) ring: Mutex<Ring>,
-    /// Notifies subscribers of every change to the ring. Holds the error that has ended the feed, if any.
+    /// Notifies subscribers of every change to the ring. Holds the error that has ended the feed,
+    /// if any.
     pub(crate) changes: watch::Sender<Option<FeedError>>,
     feeds: Arc<Feeds>,
     caller: Caller,
@@ -92,7 +94,8 @@ impl Feed {
         }
     }
 
-    /// Keeps one fetcher running for each leader, and returns the first error that retrying cannot resolve.
+    /// Keeps one fetcher running for each leader, and returns the first error that retrying cannot
+    /// resolve.
     async fn follow_metadata(self: &Arc<Self>) -> FeedError {
         let mut fetchers = JoinSet::new();
         let mut assignment = HashMap::new();
@@ -242,8 +245,8 @@ impl Feed {
                 None => Ok(None),
             };
 
-            // Release the buffers only now. The consumer's permit had to count the records until the chunk
-            // had its own.
+            // Release the buffers only now. The consumer's permit had to count the records until
+            // the chunk had its own.
             consumer.release_buffers();
             lock(&self.idle_consumers).push(consumer);
             chunk

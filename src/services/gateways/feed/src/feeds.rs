@@ -34,7 +34,8 @@ pub struct Feeds {
 }
 
 impl Feeds {
-    /// Creates an empty set. The metrics count the running feeds, and the fetches for a single subscriber.
+    /// Creates an empty set. The metrics count the running feeds, and the fetches for a single
+    /// subscriber.
     #[must_use]
     pub fn new(shared_fetches: Gauge, fallback_fetches: Counter) -> Arc<Self> {
         Arc::new(Self {

@@ -1,8 +1,10 @@
-//! What gateways share, whatever their protocol: writing records ([`send_records`]) and following a topic.
+//! What gateways share, whatever their protocol: writing records ([`send_records`]) and following a
+//! topic.
 //!
-//! A *feed* fetches a topic for one login into a bounded ring, in the gateway's format ([`Render`]). Each [`Subscriber`]
-//! is only a position: it reads the ring when its connection can take more, and makes fallback fetches while it is
-//! behind the ring. The gateway must limit its subscribers, and end them when their credentials are revoked.
+//! A *feed* fetches a topic for one login into a bounded ring, in the gateway's format
+//! ([`Render`]). Each [`Subscriber`] is only a position: it reads the ring when its connection can
+//! take more, and makes fallback fetches while it is behind the ring. The gateway must limit its
+//! subscribers, and end them when their credentials are revoked.
 //!
 //! ```no_run
 //! # async fn follow(subscription: tailwater_feed::Subscription) -> Result<(), tailwater_feed::FeedError> {

@@ -10,7 +10,8 @@ pub(crate) const PARTITIONS_MAX: usize = 1024;
 /// The length of a topic ID in hexadecimal.
 const TOPIC_ID_DIGITS: usize = 32;
 
-/// A topic's ID and the next offset in each partition. As text: the ID in hexadecimal, then `.OFFSET` for each.
+/// A topic's ID and the next offset in each partition. As text: the ID in hexadecimal, then
+/// `.OFFSET` for each.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Position {
     pub(crate) topic_id: u128,

@@ -24,7 +24,8 @@ const LIMIT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 const LIMIT_AGE_MAX: Duration = Duration::from_secs(5);
 const POLL_BYTES: usize = 4 << 20;
 
-/// A gateway's counters of the records that its share groups may not deliver, and the gaps that it has reported.
+/// A gateway's counters of the records that its share groups may not deliver, and the gaps that it
+/// has reported.
 #[derive(Clone)]
 pub struct QueueMetrics {
     undecodable_records: Counter,
@@ -93,7 +94,8 @@ struct KnownLimit {
 struct SlowStart {
     /// The number of records that all polls have returned.
     returned: usize,
-    /// The time of the first delivery, for as long as all records have been redeliveries under a limit.
+    /// The time of the first delivery, for as long as all records have been redeliveries under a
+    /// limit.
     started_at: Option<Instant>,
 }
 
@@ -126,7 +128,8 @@ impl SlowStart {
 pub struct QueueMember {
     /// The consumer, for acknowledgements. Fetch with [`Self::poll`].
     pub consumer: ShareConsumer<Tokio>,
-    /// The check for deleted records, which the gateway must run. A partition waits until its notice is confirmed.
+    /// The check for deleted records, which the gateway must run. A partition waits until its
+    /// notice is confirmed.
     pub gaps: Arc<GapDetector>,
     caller: Caller,
     limit: Option<KnownLimit>,
@@ -137,8 +140,8 @@ pub struct QueueMember {
 }
 
 impl QueueMember {
-    /// Creates a member, which joins at its first poll. Expensive batches wait in the [`decode_queue`] of `principal`.
-    /// `client` must be one of `caller`.
+    /// Creates a member, which joins at its first poll. Expensive batches wait in the
+    /// [`decode_queue`] of `principal`. `client` must be one of `caller`.
     #[must_use]
     pub fn new(
         client: Client<Tokio>,
@@ -184,8 +187,9 @@ impl QueueMember {
         self.slow_start.prefetch_max(unsettled, Instant::now)
     }
 
-    /// Calls [`ShareConsumer::poll_once`], and logs and counts the records at risk. If it returns any records, the caller
-    /// must reserve their memory and then call [`ShareConsumer::release_buffers`].
+    /// Calls [`ShareConsumer::poll_once`], and logs and counts the records at risk. If it returns
+    /// any records, the caller must reserve their memory and then call
+    /// [`ShareConsumer::release_buffers`].
     ///
     /// # Errors
     /// A request has failed. The member remains usable.
@@ -220,7 +224,8 @@ impl QueueMember {
         result
     }
 
-    /// Returns the delivery count at which the broker may skip an unacknowledged record of the last poll, if there is one.
+    /// Returns the delivery count at which the broker may skip an unacknowledged record of the last
+    /// poll, if there is one.
     #[must_use]
     pub fn delivery_limit(&self) -> Option<i16> {
         // Tailwater has either waived the limit, or keeps the records in a dead-letter topic.

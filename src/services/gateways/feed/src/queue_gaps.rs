@@ -85,7 +85,8 @@ impl ConfirmedGaps {
     }
 }
 
-/// Gaps that have been logged and counted, and that a client must be told of. It displays as their description.
+/// Gaps that have been logged and counted, and that a client must be told of. It displays as their
+/// description.
 pub struct GapNotice {
     group: Arc<str>,
     topic: Arc<str>,
@@ -94,7 +95,8 @@ pub struct GapNotice {
 }
 
 impl GapNotice {
-    /// Records that a client is told, which lets the gateway's members of the group pass these gaps.
+    /// Records that a client is told, which lets the gateway's members of the group pass these
+    /// gaps.
     pub fn confirm(&self) {
         for gap in &self.gaps {
             self.confirmed.insert(&self.group, *gap);
@@ -141,7 +143,8 @@ pub struct GapDetector {
 struct DetectorState {
     /// For each partition, the offset before which records are known to be delivered or reported.
     next_offsets: BTreeMap<i32, i64>,
-    /// For each partition, the part of the backlog at the first check that has not been examined for compaction.
+    /// For each partition, the part of the backlog at the first check that has not been examined
+    /// for compaction.
     backlogs: BTreeMap<i32, Range<i64>>,
     /// Whether a leader does not stop at gaps, so that the backlogs must be examined.
     may_skip_gaps: bool,
@@ -181,8 +184,8 @@ impl DetectorState {
         }
     }
 
-    /// Adds a gap if the log now starts after a partition's next offset. Returns the offsets that must
-    /// be examined for compaction, if any.
+    /// Adds a gap if the log now starts after a partition's next offset. Returns the offsets that
+    /// must be examined for compaction, if any.
     fn handle_observation(
         &mut self,
         topic: &Topic,
@@ -202,7 +205,8 @@ impl DetectorState {
         let next = next.max(reached).max(log.start);
         self.next_offsets.insert(partition, next);
 
-        // Examine the part of the first backlog that the group has passed since, and is still in the log.
+        // Examine the part of the first backlog that the group has passed since, and is still in
+        // the log.
         let backlog = self
             .backlogs
             .entry(partition)
@@ -328,7 +332,8 @@ impl GapDetector {
         };
         let topic = describe(&mut connected, &self.topic).await?;
 
-        // Read the group first. The bounds then include every deletion that has moved the group's offsets.
+        // Read the group first. The bounds then include every deletion that has moved the group's
+        // offsets.
         let offsets = connected.share_offsets(&self.group).await?;
         let bounds = connected.bounds(&topic).await?;
 
@@ -360,7 +365,8 @@ impl GapDetector {
         Ok(())
     }
 
-    /// Examines the first `offsets` of a backlog for compaction. If a fetch fails, the next check continues there.
+    /// Examines the first `offsets` of a backlog for compaction. If a fetch fails, the next check
+    /// continues there.
     async fn scan_backlog(
         &self,
         client: &mut Client<Tokio>,

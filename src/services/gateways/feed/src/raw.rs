@@ -23,11 +23,12 @@ const UNDECODABLE: u8 = 1;
 pub struct RawFormat;
 
 impl RawFormat {
-    /// Returns the partition and the record of an [`Event`](crate::Event). The record shares `bytes`, which count against the
-    /// feeds' memory for as long as any part of it is kept.
+    /// Returns the partition and the record of an [`Event`](crate::Event). The record shares
+    /// `bytes`, which count against the feeds' memory for as long as any part of it is kept.
     ///
     /// # Errors
-    /// The record could not be decoded. The feed has logged that, and the event's position is after it.
+    /// The record could not be decoded. The feed has logged that, and the event's position is after
+    /// it.
     ///
     /// # Panics
     /// If `bytes` were rendered in another format.

@@ -19,11 +19,12 @@ pub struct Page {
 
 /// A gateway's record format. A feed renders each record once for all its subscribers.
 pub trait Render: Send + Sync {
-    /// Identifies the format and its settings. A login's subscribers share a feed only if this is equal.
+    /// Identifies the format and its settings. A login's subscribers share a feed only if this is
+    /// equal.
     fn format_id(&self) -> u32;
 
-    /// Renders at least the first record, if there is one. The records after the page are fetched again. An
-    /// undecodable record must be rendered too, so that subscribers learn of it.
+    /// Renders at least the first record, if there is one. The records after the page are fetched
+    /// again. An undecodable record must be rendered too, so that subscribers learn of it.
     ///
     /// # Errors
     /// An error ends the feed's subscriptions, unless it is transient.

@@ -21,7 +21,8 @@ pub fn is_valid_name(name: &str) -> bool {
     is_valid_text(name) && !name.contains(['+', '#'])
 }
 
-/// Returns whether `filter` is an MQTT topic filter: `+` is a whole level, and `#` the whole last one.
+/// Returns whether `filter` is an MQTT topic filter: `+` is a whole level, and `#` the whole last
+/// one.
 #[must_use]
 pub fn is_valid_filter(filter: &str) -> bool {
     if filter == "#" {
@@ -189,10 +190,12 @@ impl Routes {
         self.topics_of("#")
     }
 
-    /// Returns the name under which a record is delivered: its key, if that is text which is routed to `topic`. Other
-    /// records get a fixed name of the topic's first route, so that a writer of one topic cannot forge another's messages.
+    /// Returns the name under which a record is delivered: its key, if that is text which is routed
+    /// to `topic`. Other records get a fixed name of the topic's first route, so that a writer of
+    /// one topic cannot forge another's messages.
     ///
-    /// A Redis channel need not be [a valid MQTT name](is_valid_name). For such a key, MQTT must pass `None`.
+    /// A Redis channel need not be [a valid MQTT name](is_valid_name). For such a key, MQTT must
+    /// pass `None`.
     #[must_use]
     pub fn name_of<'a>(&'a self, topic: &'a str, key: Option<&'a [u8]>) -> &'a str {
         if let Some(name) = key.and_then(|key| str::from_utf8(key).ok())

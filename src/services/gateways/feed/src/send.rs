@@ -27,9 +27,9 @@ pub type Outcome = Result<RecordMetadata, Error>;
 
 /// Writes records in order, and returns the outcome of each.
 ///
-/// The shared producer can fail a valid record: another request's record may be in its batch, or its partition may be
-/// new. Such a record has not been written, so it is resent through a producer of the request's own, if the
-/// caller's name gets a permit of `own_clients`.
+/// The shared producer can fail a valid record: another request's record may be in its batch, or
+/// its partition may be new. Such a record has not been written, so it is resent through a producer
+/// of the request's own, if the caller's name gets a permit of `own_clients`.
 ///
 /// # Errors
 /// Fails like [`Caller::producer`], and has then written nothing.

@@ -116,7 +116,8 @@ impl Cursor {
     }
 }
 
-/// A subscriber whose position is known. It has no queue: it reads the ring, or fetches, when it is asked for events.
+/// A subscriber whose position is known. It has no queue: it reads the ring, or fetches, when it is
+/// asked for events.
 pub struct Subscriber {
     feed: Arc<Feed>,
     changes: watch::Receiver<Option<FeedError>>,
@@ -161,7 +162,8 @@ impl Subscriber {
         &self.cursor.position
     }
 
-    /// Moves one partition of the position to `offset`, to continue after [`Self::next`] has found it out of range.
+    /// Moves one partition of the position to `offset`, to continue after [`Self::next`] has found
+    /// it out of range.
     pub fn seek(&mut self, partition: usize, offset: i64) {
         self.cursor.position.offsets[partition] = offset;
         self.current = None;
@@ -170,8 +172,8 @@ impl Subscriber {
     /// Waits for the next events. `subscription` must be the one that created this subscriber.
     ///
     /// # Errors
-    /// Fails if the topic is gone, the position is out of range, access is lost, or no new feed can start. Failed
-    /// fetches are otherwise retried.
+    /// Fails if the topic is gone, the position is out of range, access is lost, or no new feed can
+    /// start. Failed fetches are otherwise retried.
     pub async fn next(&mut self, subscription: &Subscription) -> Result<Vec<Event>, FeedError> {
         loop {
             let failure = self.changes.borrow_and_update().clone();

@@ -22,8 +22,8 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 pub enum Start {
     /// The position of an earlier event.
     Resume(Position),
-    /// The start, the end or a time, in every partition. For only new records, use [`OffsetQuery::HighWatermark`]: an
-    /// open transaction holds [`OffsetQuery::Latest`] back.
+    /// The start, the end or a time, in every partition. For only new records, use
+    /// [`OffsetQuery::HighWatermark`]: an open transaction holds [`OffsetQuery::Latest`] back.
     Query(OffsetQuery),
 }
 
@@ -52,7 +52,8 @@ impl Subscription {
     /// Checks the caller's access, and resolves the starting position.
     ///
     /// # Errors
-    /// Fails if the caller may not read the topic, or it is unknown, recreated, unavailable or has too many partitions.
+    /// Fails if the caller may not read the topic, or it is unknown, recreated, unavailable or has
+    /// too many partitions.
     pub fn locate(&self) -> BoxFuture<'_, Result<Position, FeedError>> {
         Box::pin(async move {
             let Located {
@@ -138,8 +139,8 @@ impl Subscription {
             Vec::from_iter(partitions.map(|index| (Arc::clone(&self.topic), *index as i32, at)))
         };
 
-        // Look up the ends first. They apply where no record is at or after the time, and a record that
-        // is written between the two lookups must not be skipped.
+        // Look up the ends first. They apply where no record is at or after the time, and a record
+        // that is written between the two lookups must not be skipped.
         let end_query = match at {
             OffsetQuery::HighWatermark => at,
             _ => OffsetQuery::Latest,
@@ -169,12 +170,14 @@ impl Subscription {
         })
     }
 
-    /// Joins or starts a feed. `position` must come from [`Subscription::locate`], which checks the caller's access.
+    /// Joins or starts a feed. `position` must come from [`Subscription::locate`], which checks the
+    /// caller's access.
     ///
     /// # Errors
     /// Fails with [`FeedError::TooManyFeeds`].
     pub fn subscribe(&self, position: Position) -> Result<Subscriber, FeedError> {
-        // The offsets of a query come from the brokers, but a resumed position comes from the client.
+        // The offsets of a query come from the brokers, but a resumed position comes from the
+        // client.
         let is_confirmed = matches!(self.start, Start::Query(_));
         Subscriber::new(self, position, is_confirmed)
     }

@@ -18,7 +18,8 @@ const PROPAGATION_POLL: Duration = Duration::from_millis(20);
 /// Returns a topic's current metadata.
 ///
 /// # Errors
-/// Fails if no broker responds, and without retrying if the topic is unknown or the user is not authorized.
+/// Fails if no broker responds, and without retrying if the topic is unknown or the user is not
+/// authorized.
 pub async fn describe(client: &mut Client<Tokio>, name: &str) -> Result<Arc<Topic>, FeedError> {
     let topic = client.describe(Some(&[name])).await?.topics.remove(name);
 
@@ -30,7 +31,8 @@ pub async fn describe(client: &mut Client<Tokio>, name: &str) -> Result<Arc<Topi
     Ok(topic)
 }
 
-/// Returns a topic's current metadata. If it is missing, creates it with the broker's defaults first.
+/// Returns a topic's current metadata. If it is missing, creates it with the broker's defaults
+/// first.
 ///
 /// # Errors
 /// Fails like [`describe`], or if the user may not create the topic.
@@ -41,7 +43,8 @@ pub async fn ensure_topic(client: &mut Client<Tokio>, name: &str) -> Result<Arc<
     }
 }
 
-/// Creates a topic unless it exists, and waits for its metadata. Without `partitions`, the broker's default applies.
+/// Creates a topic unless it exists, and waits for its metadata. Without `partitions`, the broker's
+/// default applies.
 ///
 /// # Errors
 /// Same as [`ensure_topic`].

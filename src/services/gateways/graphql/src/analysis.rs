@@ -66,7 +66,8 @@ pub(crate) fn check_limit(value: usize, max: usize, what: &str) -> Result<(), Ap
     }
 }
 
-/// Checks the nesting and the names of a document without recursion. Syntax errors are left to the parser.
+/// Checks the nesting and the names of a document without recursion. Syntax errors are left to the
+/// parser.
 pub(crate) fn check_tokens(source: &str) -> Result<(), ApiError> {
     let mut depth = 0_usize;
     for token in Lexer::new(source).map_while(Result::ok) {
@@ -115,7 +116,8 @@ fn check_block_string(literal: &str) -> Result<(), ApiError> {
 /// What a document costs apart from the data that it reads.
 #[derive(Debug)]
 pub(crate) struct Cost {
-    /// The most times that aliases and fragments select the same data below one root field. At least 1.
+    /// The most times that aliases and fragments select the same data below one root field. At
+    /// least 1.
     pub(crate) repeats: usize,
     /// The memory for copies of arguments, and for introspection.
     pub(crate) bytes: usize,

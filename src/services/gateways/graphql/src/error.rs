@@ -1,4 +1,5 @@
-//! Errors in GraphQL's format. Their extensions have a name for the cause, and the HTTP API's error code.
+//! Errors in GraphQL's format. Their extensions have a name for the cause, and the HTTP API's error
+//! code.
 
 use axum::http::StatusCode;
 use juniper::{FieldError, GraphQLError, IntoFieldError, Object, ScalarValue, Value};
@@ -62,7 +63,8 @@ impl<S: ScalarValue> IntoFieldError<S> for ResolverError {
 /// The failure of a whole operation, which then has no data.
 #[derive(Debug)]
 pub(crate) struct RequestError {
-    /// The HTTP status, or `None` if the document is at fault and the status depends on the media type.
+    /// The HTTP status, or `None` if the document is at fault and the status depends on the media
+    /// type.
     pub(crate) status: Option<StatusCode>,
     /// An array of at least one error.
     pub(crate) errors: serde_json::Value,

@@ -1,4 +1,5 @@
-//! The GraphQL gateway's configuration keys. `src/main.rs` also compiles this file, so it may use only `tailwater_settings`.
+//! The GraphQL gateway's configuration keys. `src/main.rs` also compiles this file, so it may use
+//! only `tailwater_settings`.
 
 use tailwater_settings::Key;
 

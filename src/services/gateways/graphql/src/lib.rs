@@ -1,7 +1,8 @@
 //! The GraphQL gateway: [`tailwater_feed::api`] as queries, mutations and subscriptions.
 //!
-//! `http` and `websocket` receive requests and hand them to `operation`. `operation` checks their size with `analysis`, and runs the
-//! resolvers of `schema`, which spend the budget of their `context`.
+//! `http` and `websocket` receive requests and hand them to `operation`. `operation` checks their
+//! size with `analysis`, and runs the resolvers of `schema`, which spend the budget of their
+//! `context`.
 //!
 //! ```
 //! use tailwater_service_host::Service;

@@ -157,7 +157,8 @@ impl<'a> Operation<'a> {
         Ok(Output { data, errors })
     }
 
-    /// Starts a subscription. Returns its field's response name and values, or `None` if a directive skips it.
+    /// Starts a subscription. Returns its field's response name and values, or `None` if a
+    /// directive skips it.
     pub(crate) async fn subscribe(
         &'a self,
     ) -> Result<Option<(String, ValuesStream<'a>)>, RequestError> {
@@ -189,7 +190,8 @@ impl<'a> Operation<'a> {
     }
 }
 
-/// Parses and validates `input` as a JSON request, or else as a document. Returns whether it is valid.
+/// Parses and validates `input` as a JSON request, or else as a document. Returns whether it is
+/// valid.
 pub fn fuzz(input: &[u8]) -> bool {
     let request = Request::parse(input).unwrap_or_else(|_| Request {
         query: String::from_utf8_lossy(input).into_owned(),

@@ -201,7 +201,8 @@ async fn inflate(
 
     // Wait for the pool in a separate task, so that a stalled stream keeps no place in the pool.
     // The result has a reservation until this function takes it.
-    // A task, so that a stalled stream keeps no place in the pool. Until it is taken, the result has a reservation.
+    // A task, so that a stalled stream keeps no place in the pool. Until it is taken, the result
+    // has a reservation.
     let mut task = JoinSet::from_iter([async move {
         let inflated = WorkerPool::Compute
             .run(&principal, move |_| read(bytes_max))

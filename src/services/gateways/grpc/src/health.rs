@@ -66,8 +66,8 @@ pub(crate) async fn watch(
     let permit = gateway.health_watchers.try_acquire(limit_key(address));
     let permit = permit.ok_or_else(|| too_many("health watchers"))?;
 
-    // Poll the status, and yield it when it differs from the last one sent. The stream's state holds
-    // the permit for as long as the call lasts.
+    // Poll the status, and yield it when it differs from the last one sent. The stream's state
+    // holds the permit for as long as the call lasts.
     let changes = stream::unfold(
         (gateway, permit, None),
         move |(gateway, permit, sent)| async move {

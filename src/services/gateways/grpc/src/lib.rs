@@ -1,7 +1,8 @@
 //! The gRPC gateway: [`tailwater_feed::api`] in the form of `proto/tailwater/v1/tailwater.proto`.
 //!
-//! `http2` is the transport, `connection` authenticates each call, `framing` reads and writes its messages within the
-//! caller's memory, and `produce`, `consume`, `topics`, `health` and `reflection` implement the methods.
+//! `http2` is the transport, `connection` authenticates each call, `framing` reads and writes its
+//! messages within the caller's memory, and `produce`, `consume`, `topics`, `health` and
+//! `reflection` implement the methods.
 //!
 //! ```
 //! use tailwater_service_host::Service;

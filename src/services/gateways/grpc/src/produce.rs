@@ -183,7 +183,8 @@ pub(crate) async fn once(call: &Call, reader: MessageReader) -> Result<ProduceRe
         return Ok(ProduceResponse { results });
     }
 
-    // Report the first error, but prefer UNAVAILABLE, which says that a record may have been written.
+    // Report the first error, but prefer UNAVAILABLE, which says that a record may have been
+    // written.
     let unavailable = i32::from(tonic::Code::Unavailable);
     let errors = || results.iter().filter_map(|result| result.error.as_ref());
     let error = errors()

@@ -82,7 +82,8 @@ struct NewSite {
     labels: Option<BTreeMap<String, String>>,
     /// The topics that the site may download, each a name or `PREFIX*`.
     read: Option<Vec<String>>,
-    /// The addresses at which the site reaches the cluster. The default is those that this service uses.
+    /// The addresses at which the site reaches the cluster. The default is those that this service
+    /// uses.
     upstream: Option<String>,
 }
 

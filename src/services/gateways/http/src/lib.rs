@@ -1,7 +1,8 @@
 //! The HTTP API: Confluent's REST Proxy v2, a stateless API, and live streams.
 //!
-//! `routes` lists the handlers of `/v1`, and `openapi` describes them. `idempotency` explains its design.
-//! The service has no Kafka identity: every request to a broker or the registry uses the caller's credentials.
+//! `routes` lists the handlers of `/v1`, and `openapi` describes them. `idempotency` explains its
+//! design. The service has no Kafka identity: every request to a broker or the registry uses the
+//! caller's credentials.
 //!
 //! ```no_run
 //! # async fn run(service: tailwater_service::ServiceConfig) -> std::io::Result<()> {

@@ -26,7 +26,8 @@ pub(crate) struct ReadParams {
     /// The first offset. Without it or `timestamp`, reading starts at the earliest record.
     #[param(minimum = 0)]
     offset: Option<i64>,
-    /// Starts at the first record at or after this time, in Unix milliseconds. Ignored if `offset` is given.
+    /// Starts at the first record at or after this time, in Unix milliseconds. Ignored if `offset`
+    /// is given.
     #[param(minimum = 0)]
     timestamp: Option<i64>,
     /// The most records to return.

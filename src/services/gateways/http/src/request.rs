@@ -82,7 +82,8 @@ impl RawBody {
         }
     }
 
-    /// Like [`RawBody::json`], but rejects an array, which serde would accept as a struct's fields in order.
+    /// Like [`RawBody::json`], but rejects an array, which serde would accept as a struct's fields
+    /// in order.
     pub(crate) fn json_object<'a, T: Deserialize<'a>>(&'a self) -> Result<T, ApiError> {
         match self.0.trim_ascii_start().first() {
             Some(b'{') => self.json(),

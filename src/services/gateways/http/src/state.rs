@@ -48,7 +48,8 @@ impl HttpState {
 
     /// Returns the registry client of the caller's login, or `None` if no registry is configured.
     ///
-    /// It carries the caller's credentials and has its own cache, so the registry decides what each caller may see.
+    /// It carries the caller's credentials and has its own cache, so the registry decides what each
+    /// caller may see.
     pub(crate) fn registry(&self, caller: &Caller) -> Option<Arc<RegistryClient>> {
         let registry = self.registry.as_ref()?;
         Some(caller.state(|| registry.with_authorization(caller.authorization())))

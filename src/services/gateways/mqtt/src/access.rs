@@ -166,8 +166,8 @@ impl AccessTable {
             let logins = lock(&self.by_login).len() as u32;
             sleep(CHECK_INTERVAL_MIN.max(CHECK_INTERVAL_PER_LOGIN * logins)).await;
 
-            // Stop when only the table and this task refer to the login. Wait until its rate has recovered,
-            // so that reconnecting does not reset the limit.
+            // Stop when only the table and this task refer to the login. Wait until its rate has
+            // recovered, so that reconnecting does not reset the limit.
             let mut by_login = lock(&self.by_login);
             let is_unused = Arc::strong_count(&access) == 2;
             if is_unused && lock(&access.limits.clock).used_until <= Instant::now() {
@@ -359,7 +359,8 @@ impl Device {
         Ok(topics)
     }
 
-    /// Checks that the device may join a shared subscription's group. The check is repeated while the returned ID is kept.
+    /// Checks that the device may join a shared subscription's group. The check is repeated while
+    /// the returned ID is kept.
     pub(crate) async fn authorize_group(&self, filter: &Filter) -> Result<Arc<str>> {
         let group = filter.group_id();
         if let Some(allowed) = lock(&self.access.groups).get(&group) {
@@ -382,7 +383,8 @@ impl Device {
         MqttError::NotAuthorized("a shared subscription requires Read on its share group")
     }
 
-    /// Fails if the device has lost the permission for anything in its session. A forbidden will is removed.
+    /// Fails if the device has lost the permission for anything in its session. A forbidden will is
+    /// removed.
     pub(crate) fn reauthorize(&self, session: &mut Session) -> Result<()> {
         if let Some(will) = &session.will
             && let Err(error @ MqttError::NotAuthorized(_)) =

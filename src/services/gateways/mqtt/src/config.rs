@@ -75,7 +75,8 @@ impl Prefixes {
         Ok(Self(rules))
     }
 
-    /// Returns what all names and filters of a user must begin with. Fails if that could overlap another user's prefix.
+    /// Returns what all names and filters of a user must begin with. Fails if that could overlap
+    /// another user's prefix.
     pub(crate) fn of(&self, user: &str) -> Result<String> {
         let prefix = self
             .0

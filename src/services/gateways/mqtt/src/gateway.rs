@@ -21,7 +21,8 @@ use crate::store::STATE_TOPIC;
 
 /// The time for which the gateway's requests are retried. It covers the election of a new leader.
 pub(crate) const KAFKA_TIMEOUT: Duration = Duration::from_secs(20);
-/// The time after which a new client also tries the other bootstrap servers, because the first may hang.
+/// The time after which a new client also tries the other bootstrap servers, because the first may
+/// hang.
 const CONNECT_FALLBACK_DELAY: Duration = Duration::from_millis(500);
 const SUPERVISION_INTERVAL: Duration = Duration::from_secs(5);
 /// The time for storing sessions at shutdown. The process exits after one second.
@@ -140,7 +141,8 @@ impl Gateway {
         self.environment.context.set_unready(reason);
     }
 
-    /// Keeps an instance running once any gateway has had a client, because wills may be due. Closes it at `shutdown`.
+    /// Keeps an instance running once any gateway has had a client, because wills may be due.
+    /// Closes it at `shutdown`.
     pub(crate) async fn supervise(self: Arc<Self>, shutdown: impl Future<Output = ()>) {
         let gateway = Arc::clone(&self);
         let supervisor = tokio::spawn(async move {

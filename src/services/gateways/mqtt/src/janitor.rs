@@ -70,7 +70,8 @@ async fn fence_silent_instances(instance: &Instance) {
     }
 }
 
-/// Ends another instance's transactions for good, and then releases its claims. Returns their number.
+/// Ends another instance's transactions for good, and then releases its claims. Returns their
+/// number.
 async fn fence(instance: &Instance, id: InstanceId) -> Result<usize> {
     let store = &instance.store;
     // Once the fence has been read, the other instance commits nothing more: see `write::producer`.

@@ -17,7 +17,8 @@ pub(crate) struct Mailbox {
     pub(crate) leases: Mutex<VecDeque<Lease>>,
     /// The number of further leases that the connection may take.
     pub(crate) credit: Arc<Semaphore>,
-    /// The records that a shared subscription has lost, until the connection has noted that in its session.
+    /// The records that a shared subscription has lost, until the connection has noted that in its
+    /// session.
     pub(crate) gap: Mutex<Option<Arc<GapNotice>>>,
     closed: OnceLock<MqttError>,
 }

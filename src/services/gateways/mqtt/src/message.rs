@@ -222,7 +222,8 @@ impl Message {
         }
     }
 
-    /// Converts any record, and omits the headers that MQTT cannot carry. Copies the data, to free the fetch's buffer.
+    /// Converts any record, and omits the headers that MQTT cannot carry. Copies the data, to free
+    /// the fetch's buffer.
     pub(crate) fn from_record(routes: &Routes, topic: &Arc<str>, record: &Record) -> Self {
         let key = record
             .key

@@ -71,7 +71,8 @@ impl Filter {
         self.split().map_or(&*self.0, |(_, pattern)| pattern)
     }
 
-    /// Returns the ID of a shared subscription's share group. An ACL can name its prefix up to the share name.
+    /// Returns the ID of a shared subscription's share group. An ACL can name its prefix up to the
+    /// share name.
     pub(crate) fn group_id(&self) -> Arc<str> {
         let (name, pattern) = self.split().unwrap_or_default();
         let hash = digest(&SHA256, pattern.as_bytes());
@@ -511,8 +512,8 @@ impl Session {
                 continue;
             }
 
-            // Overlapping subscriptions get one copy, with the highest QoS and all their identifiers
-            // (section 3.3.4).
+            // Overlapping subscriptions get one copy, with the highest QoS and all their
+            // identifiers (section 3.3.4).
             let options = subscription.options_for(message);
             match &mut selected {
                 None => selected = Some(options),

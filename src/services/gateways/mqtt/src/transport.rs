@@ -59,7 +59,8 @@ impl Transport {
         self.input.capacity() + self.kept_bytes
     }
 
-    /// Waits until all of `output` is sent, or something is received. Nothing is lost if it is cancelled.
+    /// Waits until all of `output` is sent, or something is received. Nothing is lost if it is
+    /// cancelled.
     pub(crate) async fn transfer(&mut self, output: &mut BytesMut, may_read: bool) -> Result<()> {
         poll_fn(|cx| {
             let has_output = self.needs_flush || !output.is_empty();
@@ -69,8 +70,8 @@ impl Transport {
                 Poll::Pending
             };
 
-            // Fail after a write error, unless the client has reset the connection. Its last packets can
-            // then still be read, and after them reading fails too.
+            // Fail after a write error, unless the client has reset the connection. Its last
+            // packets can then still be read, and after them reading fails too.
             if let Poll::Ready(Err(error)) = &written
                 && !matches!(
                     error.kind(),

@@ -59,8 +59,8 @@ impl Default for UserLimits {
 }
 
 impl UserLimits {
-    /// Yields before a bounded piece of expensive work. The user's other connections wait outside the scheduler's queue,
-    /// so that their number does not increase the user's share of the CPU.
+    /// Yields before a bounded piece of expensive work. The user's other connections wait outside
+    /// the scheduler's queue, so that their number does not increase the user's share of the CPU.
     pub(crate) async fn take_turn(&self) {
         let _permit = self.turns.acquire().await;
         tokio::task::yield_now().await;

@@ -128,7 +128,8 @@ impl Command {
         }
     }
 
-    /// Returns whether a RESP2 subscriber, which cannot tell replies from messages, may send the command.
+    /// Returns whether a RESP2 subscriber, which cannot tell replies from messages, may send the
+    /// command.
     pub(crate) fn is_allowed_while_subscribed(&self) -> bool {
         matches!(
             self,

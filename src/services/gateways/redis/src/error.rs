@@ -10,7 +10,8 @@ const QUOTED_BYTES_MAX: usize = 128;
 
 pub(crate) type Result<T, E = RedisError> = std::result::Result<T, E>;
 
-/// The reason why a command fails, or a connection is closed. Where Redis has the same error, the text is the same.
+/// The reason why a command fails, or a connection is closed. Where Redis has the same error, the
+/// text is the same.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum RedisError {
     #[error("the connection is closed")]

@@ -23,7 +23,8 @@ pub const SEEDS: &[&str] = &[
 /// Gives a client's bytes to every parser.
 ///
 /// # Panics
-/// If the result depends on how the input is split, a request exceeds its limit, or an entry does not round-trip.
+/// If the result depends on how the input is split, a request exceeds its limit, or an entry does
+/// not round-trip.
 pub fn check_input(input: &[u8]) {
     let whole = decode(input, usize::MAX);
     assert_eq!(whole, decode(input, 1));

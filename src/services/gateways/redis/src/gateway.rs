@@ -162,7 +162,8 @@ impl User {
         }
     }
 
-    /// Returns a topic's current metadata, or `None` if it does not exist. A denial is reported for `operation`.
+    /// Returns a topic's current metadata, or `None` if it does not exist. A denial is reported for
+    /// `operation`.
     pub(crate) async fn find_topic(
         &self,
         operation: &'static str,

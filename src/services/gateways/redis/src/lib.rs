@@ -1,8 +1,10 @@
-//! The Redis gateway: publish and subscribe, and streams, on Kafka topics. `docs/redis.md` describes the mapping.
+//! The Redis gateway: publish and subscribe, and streams, on Kafka topics. `docs/redis.md`
+//! describes the mapping.
 //!
-//! `resp` turns a connection's bytes into arguments, `command` parses the arguments, and the connection's `session` executes
-//! the commands in order, using `write`, `transaction`, `stream` and `pubsub`. The gateway has no Kafka identity, so every request
-//! to a broker uses the caller's credentials.
+//! `resp` turns a connection's bytes into arguments, `command` parses the arguments, and the
+//! connection's `session` executes the commands in order, using `write`, `transaction`, `stream`
+//! and `pubsub`. The gateway has no Kafka identity, so every request to a broker uses the caller's
+//! credentials.
 //!
 //! ```
 //! use tailwater_service_host::Service;

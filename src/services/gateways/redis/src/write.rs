@@ -177,8 +177,9 @@ impl TopicBatch {
             return outcomes;
         }
 
-        // The write is slow, perhaps because the topic was deleted after it was cached. The producer
-        // then retries until the topic exists, so resolve the destination again to recreate it.
+        // The write is slow, perhaps because the topic was deleted after it was cached. The
+        // producer then retries until the topic exists, so resolve the destination again to
+        // recreate it.
         let destination = &self.commands[0].destination;
         let resolved = destination.resolve(user, self.may_create, METADATA_AGE_MAX);
         let (outcomes, _) = join(sent, resolved).await;

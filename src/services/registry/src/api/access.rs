@@ -50,14 +50,16 @@ impl Call {
         Ok(!allowed.contains(&false))
     }
 
-    /// Fails unless the caller may perform the operation on a subject, or on the cluster for [`GLOBAL`].
+    /// Fails unless the caller may perform the operation on a subject, or on the cluster for
+    /// [`GLOBAL`].
     pub(super) async fn require(&self, operation: Operation, scope: &str) -> Result<(), ApiError> {
         if scope == GLOBAL {
             let operations = Box::pin(self.caller.cluster_operations()).await?;
             if operations.contains(&operation) {
                 return Ok(());
             }
-            // The broker reports a caller's operations on the cluster only if it may describe the cluster.
+            // The broker reports a caller's operations on the cluster only if it may describe the
+            // cluster.
             let reason = match operation {
                 Operation::Describe => "this request needs Describe on the cluster".to_owned(),
                 _ => format!("this request needs Describe and {operation:?} on the cluster"),

@@ -35,7 +35,8 @@ use crate::subject::{self, GLOBAL};
 /// The endpoint that Karapace's client polls before it sends requests.
 pub(crate) const MASTER_AVAILABLE_PATH: &str = "/master_available";
 
-/// The labels of the request metrics. All lead to one handler, which decodes and matches the path itself.
+/// The labels of the request metrics. All lead to one handler, which decodes and matches the path
+/// itself.
 const ROUTES: [&str; 7] = [
     "/",
     "/{*path}",
@@ -190,7 +191,8 @@ async fn route_write(call: &Call, method: &str, path: &[&str]) -> Reply {
     }
 }
 
-/// Returns the error for a request that matches no route. Clients probe for optional features and expect 404.
+/// Returns the error for a request that matches no route. Clients probe for optional features and
+/// expect 404.
 fn unrouted(path: &[&str]) -> ApiError {
     match path {
         []

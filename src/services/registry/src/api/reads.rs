@@ -1,4 +1,5 @@
-//! The GET endpoints. They are served from memory, after catching up with the topic if something is not found.
+//! The GET endpoints. They are served from memory, after catching up with the topic if something is
+//! not found.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -22,7 +23,8 @@ impl Call {
         read(&self.registry.store.catalog.read())
     }
 
-    /// Reads the state. On a miss it catches up and reads again, because another instance may just have written.
+    /// Reads the state. On a miss it catches up and reads again, because another instance may just
+    /// have written.
     pub(super) async fn read<T>(
         &self,
         read: impl Fn(&State) -> Result<T, ApiError>,
@@ -264,8 +266,8 @@ impl Call {
         self.params.page()?.of(ids)
     }
 
-    /// Authorizes reading a setting, and returns whether the scope must have a value of its own. Every caller may read
-    /// the global settings, because they apply to every subject.
+    /// Authorizes reading a setting, and returns whether the scope must have a value of its own.
+    /// Every caller may read the global settings, because they apply to every subject.
     async fn authorize_setting(&self, scope: &str) -> Result<bool, ApiError> {
         if scope != GLOBAL {
             self.require(Operation::Describe, scope).await?;

@@ -355,7 +355,8 @@ impl Call {
         self.require(Operation::AlterConfigs, scope).await?;
         let mode = parse_mode(&self.headers, &self.body)?;
         if mode == Mode::Import {
-            // All subjects share the ids. An import could use them up, or give a deleted one a new meaning.
+            // All subjects share the ids. An import could use them up, or give a deleted one a new
+            // meaning.
             self.require(Operation::AlterConfigs, GLOBAL).await?;
         }
         let command = Command::SetMode {

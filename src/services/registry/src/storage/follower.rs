@@ -18,11 +18,13 @@ use super::topic::{StorageError, check_compaction, check_partitions};
 use crate::planner::STATE_BYTES_MAX;
 use crate::record::Change;
 
-/// The interval at which the topic's existence, id and end are checked when no request asks for them.
+/// The interval at which the topic's existence, id and end are checked when no request asks for
+/// them.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const FETCH_WAIT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The time for which a loaded topic must be missing to count as deleted. A restarting broker may briefly not know it.
+/// The time for which a loaded topic must be missing to count as deleted. A restarting broker may
+/// briefly not know it.
 const MISSING_GRACE: Duration = Duration::from_secs(3);
 /// The number of skipped records that are logged. The metric counts all.
 const WARNINGS_MAX: u64 = 100;
@@ -218,7 +220,8 @@ async fn wait_for_next_probe(store: &Store, served_tickets: u64) {
     timeout(PROBE_INTERVAL, requested).await.unwrap_or(());
 }
 
-/// Finds the end of the topic for [`Store::catch_up`], and reports readiness once it has been reached.
+/// Finds the end of the topic for [`Store::catch_up`], and reports readiness once it has been
+/// reached.
 async fn probe(
     store: &Store,
     mut client: Client<Tokio>,

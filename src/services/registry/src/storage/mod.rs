@@ -26,7 +26,8 @@ use crate::catalog::Catalog;
 use crate::error::ApiError;
 use crate::metrics::Metrics;
 
-/// The time for which the Kafka client retries one call. The follower and the writer retry beyond it.
+/// The time for which the Kafka client retries one call. The follower and the writer retry beyond
+/// it.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which a read waits for the end of the topic.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,7 +41,8 @@ struct Progress {
     failure: Option<String>,
     cluster_id: Option<String>,
     has_topic: bool,
-    /// The number of times that the state was reset. Offsets are comparable only within a generation.
+    /// The number of times that the state was reset. Offsets are comparable only within a
+    /// generation.
     generation: u64,
     /// The offset of the next record to apply.
     position: i64,
@@ -54,7 +56,8 @@ struct Progress {
     is_awaited_applied: bool,
 }
 
-/// The state and its relation to the topic, shared by the follower, the writer and the request handlers.
+/// The state and its relation to the topic, shared by the follower, the writer and the request
+/// handlers.
 pub(crate) struct Store {
     pub(crate) catalog: Catalog,
     context: Arc<ServiceContext>,
@@ -139,8 +142,8 @@ impl Store {
         read(&progress.expect("the store owns the sender"))
     }
 
-    /// Waits until the state has every write that any instance acknowledged before this call. Concurrent calls share
-    /// one request for the end offset.
+    /// Waits until the state has every write that any instance acknowledged before this call.
+    /// Concurrent calls share one request for the end offset.
     pub(crate) async fn catch_up(&self) -> Result<(), ApiError> {
         let caught_up = async {
             loop {
@@ -152,7 +155,8 @@ impl Store {
                     .wait_for(is_probed, |progress| (progress.generation, progress.end))
                     .await;
 
-                // Wait for the follower to reach it. A reset makes the offset meaningless, so start again after one.
+                // Wait for the follower to reach it. A reset makes the offset meaningless, so start
+                // again after one.
                 let is_done = |progress: &Progress| {
                     progress.position >= end || progress.generation != generation
                 };

@@ -15,7 +15,8 @@ pub(super) enum StorageError {
     Transient(String),
 }
 
-/// Returns the prefix for an error that a caller could mistake for a problem with their own credentials.
+/// Returns the prefix for an error that a caller could mistake for a problem with their own
+/// credentials.
 fn identity_prefix(error: &Error) -> &'static str {
     use ErrorCode::{SaslAuthenticationFailed, UnsupportedSaslMechanism};
     let is_denial = |error: &Error| {

@@ -38,8 +38,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The response body of a write, or `None` for a stale registration.
 type Reply = Result<Option<Value>, ApiError>;
 
-/// Records a change in the audit log, given its response, or `None` if the outcome of its commit is unknown. The writer
-/// calls it, because a caller that disconnects cancels its request but not a commit.
+/// Records a change in the audit log, given its response, or `None` if the outcome of its commit is
+/// unknown. The writer calls it, because a caller that disconnects cancels its request but not a
+/// commit.
 pub(crate) type Audit = Box<dyn FnOnce(Option<&Value>) + Send + Sync>;
 
 /// A queued command, with the means to report its outcome.
@@ -84,7 +85,8 @@ struct TopicEnd {
 pub(crate) struct WriteQueue(mpsc::Sender<Write>);
 
 impl WriteQueue {
-    /// Waits until a command is committed and applied, or rejected. The writer retries until this future is dropped.
+    /// Waits until a command is committed and applied, or rejected. The writer retries until this
+    /// future is dropped.
     pub(crate) async fn submit(&self, command: Command, audit: Audit) -> Reply {
         let unavailable = |reason: &str| ApiError::Unavailable(reason.to_owned());
         let (reply, receiver) = oneshot::channel();
@@ -106,7 +108,8 @@ pub(crate) struct Writer {
     waiting: VecDeque<Write>,
     /// The writes of the current transaction, with their responses.
     in_flight: Vec<InFlight>,
-    /// The offset of the current transaction's last record, from when its commit is sent until the outcome is known.
+    /// The offset of the current transaction's last record, from when its commit is sent until the
+    /// outcome is known.
     in_doubt: Option<i64>,
     /// The producer, once this instance has taken over. Any failure discards it.
     producer: Option<TransactionalProducer>,
@@ -137,8 +140,8 @@ impl Writer {
     pub(crate) async fn run(mut self) {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
-            // Drop the writes whose callers have given up. Only a transaction that is in doubt has writes in flight here,
-            // so their outcome is audited as unknown.
+            // Drop the writes whose callers have given up. Only a transaction that is in doubt has
+            // writes in flight here, so their outcome is audited as unknown.
             self.waiting.retain(|write| !write.reply.is_closed());
             let is_abandoned = |in_flight: &mut InFlight| in_flight.write.reply.is_closed();
             for InFlight { write, .. } in self.in_flight.extract_if(.., is_abandoned) {
@@ -176,7 +179,8 @@ impl Writer {
             self.read_back(offset).await?;
         }
 
-        // If another instance may have written, take over and plan again against the state that includes its records.
+        // If another instance may have written, take over and plan again against the state that
+        // includes its records.
         let mut batch = self.plan();
         let current_end = TopicEnd {
             generation: self.store.progress.borrow().generation,
@@ -241,7 +245,8 @@ impl Writer {
         }
     }
 
-    /// Creates the topic if necessary, fences the previous writer, and reads all that it has written.
+    /// Creates the topic if necessary, fences the previous writer, and reads all that it has
+    /// written.
     async fn take_over(&mut self) -> Result<(), StorageError> {
         let store = Arc::clone(&self.store);
         let mut client = store.connect().await?;
@@ -320,8 +325,8 @@ impl Writer {
         Ok(last_offset)
     }
 
-    /// Waits until the follower has passed the transaction. Responds to its writes if it was committed, and queues
-    /// them again if not.
+    /// Waits until the follower has passed the transaction. Responds to its writes if it was
+    /// committed, and queues them again if not.
     async fn read_back(&mut self, last_offset: i64) -> Result<(), StorageError> {
         let store = Arc::clone(&self.store);
         let generation = self.expected_end.generation;

@@ -1,4 +1,5 @@
-//! Validates the extents found in the WAL, and collects the leader epochs and producer state that their batches imply.
+//! Validates the extents found in the WAL, and collects the leader epochs and producer state that
+//! their batches imply.
 
 use bytes::Bytes;
 use tailwater_record::{EndTxnMarker, batches};
@@ -34,7 +35,8 @@ impl Partition {
                 .take_batches(header, describe(body))
                 .map(|_| (header.body_len, None)),
         };
-        // The checksum matches, so an extent without the declared batches cannot have been written by the broker.
+        // The checksum matches, so an extent without the declared batches cannot have been written
+        // by the broker.
         let Some((len, external)) = found else {
             let what = "WAL extent does not contain the record batches that its header declares";
             let corruption = Corrupt {
@@ -58,8 +60,8 @@ impl Partition {
         });
     }
 
-    /// Takes the batches of an external entry up to the header's end offset, which a truncation may have lowered. Returns
-    /// their size, or `None` if the entry is invalid.
+    /// Takes the batches of an external entry up to the header's end offset, which a truncation may
+    /// have lowered. Returns their size, or `None` if the entry is invalid.
     fn take_external(
         &mut self,
         header: &EntryHeader,
@@ -87,8 +89,8 @@ impl Partition {
         Some((u32::try_from(len).ok()?, Some(external)))
     }
 
-    /// Collects the gaps, epochs and producer state of an extent's batches. Returns their size, or `None` if they are
-    /// not the batches that the header declares.
+    /// Collects the gaps, epochs and producer state of an extent's batches. Returns their size, or
+    /// `None` if they are not the batches that the header declares.
     fn take_batches(
         &mut self,
         header: &EntryHeader,

@@ -72,8 +72,8 @@ impl Replay {
         discarded
     }
 
-    /// Returns the log and the offset at which it was truncated, if the entry is an extent of an earlier timeline that
-    /// starts below that offset and is still needed.
+    /// Returns the log and the offset at which it was truncated, if the entry is an extent of an
+    /// earlier timeline that starts below that offset and is still needed.
     pub(super) fn truncated_at(&mut self, header: &EntryHeader) -> Option<(&mut Partition, i64)> {
         if !self.is_cluster_node || !header.kind.is_extent() {
             return None;
@@ -84,10 +84,12 @@ impl Replay {
         (header.base < end).then_some((partition, end))
     }
 
-    /// Returns whether a WAL entry with this timeline belongs to the partition's log. If the entry's timeline is newer
-    /// than the log's, records that the checkpoint of a truncation or a drop is missing.
+    /// Returns whether a WAL entry with this timeline belongs to the partition's log. If the
+    /// entry's timeline is newer than the log's, records that the checkpoint of a truncation or a
+    /// drop is missing.
     pub(super) fn counts(&mut self, tp: TopicPartition, timeline: Timeline) -> bool {
-        // A tombstone rules out all entries, except those of a new log that a cluster node has created since.
+        // A tombstone rules out all entries, except those of a new log that a cluster node has
+        // created since.
         if let Some(returns_from) = self.dropped.get(&tp) {
             let can_return = self.is_cluster_node && *returns_from != Timeline::FIRST;
             if !can_return || timeline < *returns_from {
@@ -97,7 +99,8 @@ impl Replay {
 
         let known = self.partitions.get(&tp).map(|partition| partition.timeline);
         if known.is_none() && self.is_cluster_node && timeline > Timeline::FIRST {
-            // A cluster node's new log can start in any timeline, and has no checkpoint entry at first.
+            // A cluster node's new log can start in any timeline, and has no checkpoint entry at
+            // first.
             self.partitions.entry(tp).or_default().timeline = timeline;
             return true;
         }

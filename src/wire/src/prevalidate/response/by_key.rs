@@ -7,7 +7,8 @@ use kafka_protocol::protocol::{Decodable, Message, Request};
 
 use crate::error::WireError;
 
-/// The decoders of one API's response; see [`ApiKey::response_codec`](crate::ApiKey::response_codec).
+/// The decoders of one API's response; see
+/// [`ApiKey::response_codec`](crate::ApiKey::response_codec).
 #[derive(Debug)]
 pub struct ResponseCodec {
     /// The versions that `kafka-protocol` can decode.

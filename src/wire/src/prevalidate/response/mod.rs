@@ -1,7 +1,7 @@
 //! Decoding of responses, with the same prevalidation as requests.
 //!
-//! A remote broker is as untrusted as a client. Its responses may reach the decoders of `kafka-protocol` only through
-//! this module. The schemas are in `responses.txt`.
+//! A remote broker is as untrusted as a client. Its responses may reach the decoders of
+//! `kafka-protocol` only through this module. The schemas are in `responses.txt`.
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod by_key;

@@ -1,4 +1,5 @@
-//! Tests the response schemas against `kafka-protocol`, and the memory limits against forged responses.
+//! Tests the response schemas against `kafka-protocol`, and the memory limits against forged
+//! responses.
 
 use bytes::{BufMut, BytesMut};
 use kafka_protocol::messages;

@@ -1,4 +1,5 @@
-//! The loom models. Each runs a few operations on a few threads, in every interleaving within its preemption bound.
+//! The loom models. Each runs a few operations on a few threads, in every interleaving within its
+//! preemption bound.
 
 mod inbox;
 mod mesh;

@@ -51,7 +51,8 @@ fn full_ring_rejects_push_until_pop() {
     });
 }
 
-/// A value that counts its drops. Uses std atomics, so that counting adds no synchronization to the model.
+/// A value that counts its drops. Uses std atomics, so that counting adds no synchronization to the
+/// model.
 struct Counted(Arc<AtomicUsize>);
 
 impl Drop for Counted {

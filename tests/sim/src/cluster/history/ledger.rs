@@ -94,7 +94,8 @@ pub(super) struct Ledger {
     pub(super) offsets: BTreeMap<String, OffsetBounds>,
     /// The leader of each generation of the classic group.
     pub(super) generations: BTreeMap<i32, String>,
-    /// The member of the consumer group that was assigned a partition, by member epoch and partition.
+    /// The member of the consumer group that was assigned a partition, by member epoch and
+    /// partition.
     pub(super) assignments: BTreeMap<(i32, i32), String>,
     /// The highest offset of a DeleteRecords request.
     pub(super) deleted_before: i64,

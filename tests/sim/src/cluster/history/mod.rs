@@ -1,4 +1,5 @@
-//! Random cluster histories: a seed chooses the cluster, its clients' operations and a sequence of faults.
+//! Random cluster histories: a seed chooses the cluster, its clients' operations and a sequence of
+//! faults.
 //!
 //! | module | contents |
 //! |---|---|
@@ -59,7 +60,8 @@ pub struct HistoryStats {
 /// Runs the history of `seed`, optionally with a deliberate bug.
 ///
 /// # Errors
-/// The report of the first violation: a line with the seed and the property, then the events and all replicas.
+/// The report of the first violation: a line with the seed and the property, then the events and
+/// all replicas.
 pub fn run_history(
     seed: u64,
     features: Features,
@@ -218,8 +220,8 @@ impl Run {
         done
     }
 
-    /// Runs until `is_done` with all nodes running, for at most [`WAIT_MAX`]. Restarts nodes that exit, as an operator
-    /// would, and replaces a corrupt disk that keeps its node from running.
+    /// Runs until `is_done` with all nodes running, for at most [`WAIT_MAX`]. Restarts nodes that
+    /// exit, as an operator would, and replaces a corrupt disk that keeps its node from running.
     fn wait_restarting(&mut self, mut is_done: impl FnMut(&SimCluster) -> bool) -> bool {
         let end = self.cluster.elapsed() + WAIT_MAX;
         let stopped =
@@ -253,7 +255,8 @@ impl Run {
                 .all(|node| !cluster.node(node).is_stopping)
                 && cluster.is_in_sync()
         };
-        // A lost disk and crashes of all other replicas leave no replica that is known to have the cached records.
+        // A lost disk and crashes of all other replicas leave no replica that is known to have the
+        // cached records.
         let is_damaged = self.damaged.is_some();
         let needs_election = |cluster: &SimCluster| {
             let state = cluster.partition_state(CACHED.0, CACHED.1);
@@ -273,7 +276,8 @@ impl Run {
             .fail("liveness: the ISRs are not full after the faults");
     }
 
-    /// Reads all replicas of the damaged node, so that it finds corruption in records that nobody has read.
+    /// Reads all replicas of the damaged node, so that it finds corruption in records that nobody
+    /// has read.
     fn scrub_damaged_node(&mut self) {
         let Some(node) = self.damaged else { return };
         self.wait_until_recovered();

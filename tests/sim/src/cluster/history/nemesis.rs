@@ -1,4 +1,5 @@
-//! The seeded choice of faults. Most hit a current leader, and the next often follows as soon as it is replaced.
+//! The seeded choice of faults. Most hit a current leader, and the next often follows as soon as it
+//! is replaced.
 
 use std::time::Duration;
 
@@ -88,7 +89,8 @@ const FAULTS: [Fault; 30] = {
 impl Run {
     /// Injects a random sequence of faults, and then repairs all of them. Returns their number.
     pub(super) fn inject_faults(&mut self) -> u64 {
-        // Each history uses a subset of the faults, so that rare combinations become likely in some.
+        // Each history uses a subset of the faults, so that rare combinations become likely in
+        // some.
         let mut mix = vec![Fault::Kill];
         mix.extend(FAULTS.into_iter().filter(|_| self.rng.one_in(3)));
         mix.extend(self.features.is_balanced.then_some(Fault::LongAbsence));

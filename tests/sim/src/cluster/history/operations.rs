@@ -8,8 +8,8 @@ use super::topics::{ALL, COMPACTED, PLAIN, TRANSACTIONAL};
 use super::{Run, verify};
 use crate::cluster::{Election, Isolation};
 
-/// The most that partitions may be under-replicated in mild trouble. A leader bypasses a follower for a second at its
-/// first pause, and the history's administrator keeps replacing the leaders.
+/// The most that partitions may be under-replicated in mild trouble. A leader bypasses a follower
+/// for a second at its first pause, and the history's administrator keeps replacing the leaders.
 const UNDER_REPLICATED_PERCENT_MAX: usize = 25;
 
 const fn ms(millis: u64) -> Duration {
@@ -87,7 +87,8 @@ impl Run {
         self.snapshots = self.cluster.snapshot_all();
     }
 
-    /// Starts the cluster from its snapshots, if there are any, and checks that the bucket loses no records.
+    /// Starts the cluster from its snapshots, if there are any, and checks that the bucket loses no
+    /// records.
     pub(super) fn check_restore_drill(&mut self) {
         let has_snapshots = !self.snapshots.is_empty() && self.damaged.is_none();
         let Some(bucket) = self.cluster.bucket.clone().filter(|_| has_snapshots) else {
@@ -118,8 +119,8 @@ impl Run {
         }
     }
 
-    /// Waits until the cluster reports full health, and checks that a consumer then gets all committed records, also
-    /// where the damaged node leads. The clients must have stopped.
+    /// Waits until the cluster reports full health, and checks that a consumer then gets all
+    /// committed records, also where the damaged node leads. The clients must have stopped.
     pub(super) fn check_healthy_means_readable(&mut self) {
         self.wait_until_recovered();
         for tp in ALL {
@@ -145,7 +146,8 @@ impl Run {
         }
     }
 
-    /// Gives a node network jitter and a pause of 250 ms every 6 s, and checks that the partitions stay replicated.
+    /// Gives a node network jitter and a pause of 250 ms every 6 s, and checks that the partitions
+    /// stay replicated.
     pub(super) fn check_mild_trouble(&mut self, node: i32) {
         self.cluster.delay_links(node, Some(ms(0)..ms(10)));
         let mut under_replicated = 0;

@@ -23,7 +23,8 @@ pub(super) const ALL: [Tp; 6] = [
 
 /// The dead letters of the share groups.
 pub(super) const DEAD_LETTERS: Tp = ("dead-letters", 0);
-/// The partition on which tiered storage is disabled and enabled. Only histories with tiered storage have it.
+/// The partition on which tiered storage is disabled and enabled. Only histories with tiered
+/// storage have it.
 pub(super) const TOGGLED: Tp = ("toggled", 0);
 
 /// Returns the configuration that makes a topic tiered, or nothing if the cluster has no bucket.
@@ -92,7 +93,8 @@ pub(super) fn create(cluster: &mut SimCluster, rng: &mut Rng, features: Features
         configs.extend(is_diskless(features, topic).then_some(DISKLESS));
         cluster.create_topic(topic, &assignment, &configs);
     }
-    // A dead letter has the time of its source's leader, and the nodes' clocks differ by up to two hours.
+    // A dead letter has the time of its source's leader, and the nodes' clocks differ by up to two
+    // hours.
     let skew = ("message.timestamp.after.max.ms", "10800000");
     cluster.create_topic(DEAD_LETTERS.0, &[&pick_replicas(rng, &nodes)], &[skew]);
     if cluster.bucket.is_some() {

@@ -114,7 +114,8 @@ fn check_once_and_in_order(ledger: &Ledger, tp: Tp, log: &Log) -> Result<(), Str
     Ok(())
 }
 
-/// Checks that each consumer was shown a prefix of the final log, and so missed nothing and saw nothing aborted.
+/// Checks that each consumer was shown a prefix of the final log, and so missed nothing and saw
+/// nothing aborted.
 fn check_readings(ledger: &Ledger, tp: Tp, contents: &Contents) -> Result<(), String> {
     for reading in ledger.readings.iter().filter(|reading| reading.tp == tp) {
         let mut expected = match reading.isolation {
@@ -134,7 +135,8 @@ fn check_readings(ledger: &Ledger, tp: Tp, contents: &Contents) -> Result<(), St
     Ok(())
 }
 
-/// Checks that each transaction is visible in full or not at all. Returns the last visible one of each group, or -1.
+/// Checks that each transaction is visible in full or not at all. Returns the last visible one of
+/// each group, or -1.
 fn check_transactions<'a>(
     ledger: &'a Ledger,
     committed: &BTreeSet<RecordId>,

@@ -26,7 +26,8 @@ fn restore_cluster(tiered: &mut Tiered, node: i32) {
     tiered.power_off(node);
 }
 
-/// Checks that the cluster gets its replicas and voters, and then survives the loss of the `restored` node.
+/// Checks that the cluster gets its replicas and voters, and then survives the loss of the
+/// `restored` node.
 fn check_replicated(tiered: &mut Tiered, restored: i32) {
     for (topic, index) in [PARTITION, (TABLE, 0), (OFFSETS, 0), (OFFSETS, 1)] {
         tiered.wait_for_isr(topic, index, &VOTERS);

@@ -10,7 +10,8 @@ use tailwater_sim::cluster::{ClusterSpec, RequestError, ResponseError};
 use super::*;
 use crate::log_capture::assert_logged;
 
-/// Stopped nodes with disks from offset 6, and a bucket at offset 12. Also returns the disks at offset 12.
+/// Stopped nodes with disks from offset 6, and a bucket at offset 12. Also returns the disks at
+/// offset 12.
 fn roll_back(replicas: &[i32]) -> (Tiered, Vec<DiskBackup>) {
     let mut tiered = Tiered::cluster();
     populate(&mut tiered, replicas);
@@ -186,8 +187,9 @@ fn standalone_copy_rejects_writes_until_it_is_detached() {
     }
 }
 
-/// Lets a standalone broker and a copy of its disk `write` in the same leader epoch, the copy twice and during an outage.
-/// Returns the copy as the only node of a cluster, after checking that it has left the bucket alone.
+/// Lets a standalone broker and a copy of its disk `write` in the same leader epoch, the copy twice
+/// and during an outage. Returns the copy as the only node of a cluster, after checking that it has
+/// left the bucket alone.
 fn fork(table_configs: &[(&str, &str)], write: fn(&mut Tiered)) -> Tiered {
     let mut tiered = Tiered::new(ClusterSpec::new(1), false);
     let mut cluster = tiered.config_mut(BROKER).cluster.take().unwrap();
@@ -248,7 +250,8 @@ fn copy_that_wrote_past_a_snapshot_in_the_same_epoch_does_not_extend_it() {
     assert_eq!(values(&mut tiered), written);
 }
 
-/// Returns a running standalone broker, and a stopped node with a copy of its disk that is not behind the bucket.
+/// Returns a running standalone broker, and a stopped node with a copy of its disk that is not
+/// behind the bucket.
 fn prepare_current_copy() -> (Tiered, i32) {
     let mut tiered = Tiered::standalone();
     populate(&mut tiered, &[BROKER]);

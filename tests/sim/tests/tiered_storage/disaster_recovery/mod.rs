@@ -155,7 +155,8 @@ fn committed_offset(tiered: &mut Tiered, partition: PartitionName<'static>) -> i
     })
 }
 
-/// Creates [`TOPIC`] and [`TABLE`] with records and a committed offset of 2, and waits until all are in the bucket.
+/// Creates [`TOPIC`] and [`TABLE`] with records and a committed offset of 2, and waits until all
+/// are in the bucket.
 fn populate(tiered: &mut Tiered, replicas: &[i32]) {
     tiered.create_on(replicas, &[]);
     tiered.create_topic(TABLE, &[replicas], &COMPACTED);

@@ -204,7 +204,8 @@ fn aborts_transactions_whose_markers_were_not_uploaded() {
     populate(&mut tiered, &[BROKER]);
     let first = begin_transaction(&mut tiered, "first");
     tiered.run_for(ms(400));
-    // The second transaction holds the last stable offset between the first one's record and its marker.
+    // The second transaction holds the last stable offset between the first one's record and its
+    // marker.
     begin_transaction(&mut tiered, "second");
     tiered.retry("commit", async move |client| {
         client.end_txn(BROKER, &first, true).await
@@ -285,7 +286,8 @@ fn interrupt_restores(is_encrypted: bool) {
     };
     for nth in (1 + seed % 3..).step_by(3) {
         tiered.wipe(BROKER);
-        // A backup of the killed broker may still be in flight, and a restore rejects a concurrent writer.
+        // A backup of the killed broker may still be in flight, and a restore rejects a concurrent
+        // writer.
         tiered.run_for(crate::fixture::ms(10));
         let kind = [CutKind::Kill, CutKind::PowerCut][((seed + nth) % 2) as usize];
         tiered

@@ -36,7 +36,8 @@ fn compact(tiered: &mut Tiered, node: i32) {
     });
 }
 
-/// Deletes the snapshot's key during a bucket outage, and compacts until the tombstone is gone. Returns what remains.
+/// Deletes the snapshot's key during a bucket outage, and compacts until the tombstone is gone.
+/// Returns what remains.
 fn expire_tombstone(tiered: &mut Tiered, node: i32) -> Vec<Record> {
     tiered.bucket.inject(BucketFault::Down);
     put(tiered, "deleted", None);

@@ -19,7 +19,8 @@ use crate::pausing_store::PausingStore;
 
 const DISKLESS: (&str, &str) = ("storage.mode", "diskless");
 
-/// Starts encrypted nodes that neither roll segments nor sweep, and writes one record to a diskless [`TOPIC`] on `leader`.
+/// Starts encrypted nodes that neither roll segments nor sweep, and writes one record to a diskless
+/// [`TOPIC`] on `leader`.
 fn start(spec: ClusterSpec, leader: i32) -> (Tiered, BTreeMap<i32, PausingStore>) {
     start_with(spec, leader, true)
 }

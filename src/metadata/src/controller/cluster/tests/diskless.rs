@@ -58,7 +58,8 @@ fn partition_moves_to_the_most_suitable_broker_in_a_new_epoch() {
     assert_eq!((state.leader_epoch, state.reset), (epoch + 4, None));
 }
 
-/// Sends a mark for the topic `t`, as its leader but for `edit`, and returns whether it was accepted.
+/// Sends a mark for the topic `t`, as its leader but for `edit`, and returns whether it was
+/// accepted.
 fn send_mark(
     cluster: &mut Cluster,
     end_offset: i64,

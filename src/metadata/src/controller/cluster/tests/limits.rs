@@ -50,7 +50,8 @@ fn deleted_topic_leaves_no_scheduled_elections() {
     cluster
         .configure("1", "broker.maintenance", Some("true"))
         .unwrap();
-    // Broker 2 leads, and the preferred replica waits in the ISR. The first topic would fill ten rounds of elections.
+    // Broker 2 leads, and the preferred replica waits in the ISR. The first topic would fill ten
+    // rounds of elections.
     for (name, partitions) in [("deleted", 1000), ("t", 1)] {
         let request = CreateTopic {
             assignments: (0..partitions).map(|index| (index, vec![1, 2])).collect(),

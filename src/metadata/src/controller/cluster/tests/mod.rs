@@ -239,7 +239,8 @@ impl Cluster {
         self.call(request).remove(0).1
     }
 
-    /// Returns the leader's request to change the ISR of partition 0 of `t`, with the current epochs.
+    /// Returns the leader's request to change the ISR of partition 0 of `t`, with the current
+    /// epochs.
     fn proposal(&self, isr: &[i32]) -> AlterPartitionRequest {
         let state = self.state();
         AlterPartitionRequest {

@@ -1,4 +1,5 @@
-//! Random histories of one partition, checked against a model of which replicas have all committed records.
+//! Random histories of one partition, checked against a model of which replicas have all committed
+//! records.
 
 use std::collections::BTreeSet;
 

@@ -59,7 +59,8 @@ fn read_exactly(source: impl io::Read, length: usize) -> io::Result<Bytes> {
     }
 }
 
-/// Decompresses the rows or the statement in an event of MariaDB: the size of a length, that length, and a zlib stream.
+/// Decompresses the rows or the statement in an event of MariaDB: the size of a length, that
+/// length, and a zlib stream.
 pub(super) fn inflate(bytes: &[u8]) -> io::Result<Bytes> {
     let (first, rest) = bytes.split_first().ok_or_else(malformed)?;
     let (length, stream) = rest
@@ -86,7 +87,8 @@ pub(super) struct Binlog {
 }
 
 impl Binlog {
-    /// Requests the events after a position, and possibly earlier ones. The server disconnects others with this replica ID.
+    /// Requests the events after a position, and possibly earlier ones. The server disconnects
+    /// others with this replica ID.
     pub(super) fn open(
         mut connection: Connection,
         replica_id: u32,
@@ -154,7 +156,8 @@ impl Binlog {
                 *offset = (*offset).max(end.into())
             }
             Ok(EventType::HEARTBEAT_EVENT) => {}
-            // An event that is not at this place in the file has no offset. That of the others wraps in a file over 4 GiB.
+            // An event that is not at this place in the file has no offset. That of the others
+            // wraps in a file over 4 GiB.
             _ if end != 0 => *offset += u64::from(end.wrapping_sub(*offset as u32)),
             _ => {}
         }

@@ -1,7 +1,8 @@
 //! The processor, which alternates between the stream and a snapshot.
 //!
-//! **Invariants:** the position and the tables' states are committed with the records that they cover. A snapshot is written when
-//! the stream has reached its point, so each topic is in log order.
+//! **Invariants:** the position and the tables' states are committed with the records that they
+//! cover. A snapshot is written when the stream has reached its point, so each topic is in log
+//! order.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

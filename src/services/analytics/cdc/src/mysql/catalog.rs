@@ -100,7 +100,8 @@ pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo
             is_nullable: nullable == "YES",
         });
     }
-    // The key is the first index. Without a primary key, a unique index on NOT NULL columns takes that place.
+    // The key is the first index. Without a primary key, a unique index on NOT NULL columns takes
+    // that place.
     let indexed = connection.query::<5>(&format!("SHOW INDEX FROM {}", quoted(name)))?;
     key_names.sort_by_key(|key| indexed.iter().position(|[.., column]| column == key));
     let key = key_names
@@ -117,7 +118,8 @@ pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo
     })
 }
 
-/// Takes the names and expressions of the virtual columns, in the table's order, in which each follows those that it uses.
+/// Takes the names and expressions of the virtual columns, in the table's order, in which each
+/// follows those that it uses.
 fn volatile_columns(columns: &[Column], expressions: Vec<(String, String)>) -> Vec<String> {
     // An expression sees a TIMESTAMP in the session's time zone.
     let timestamps = columns

@@ -1,7 +1,8 @@
-//! A checksum of a table that does not depend on the order of its rows, so that each logged change can update it.
+//! A checksum of a table that does not depend on the order of its rows, so that each logged change
+//! can update it.
 //!
-//! It is a sum of hashes (Bellare and Micciancio, "A New Paradigm for Collision-free Hashing: Incrementality at Reduced Cost",
-//! 1997). With 64 bits it detects accidents, not forgeries.
+//! It is a sum of hashes (Bellare and Micciancio, "A New Paradigm for Collision-free Hashing:
+//! Incrementality at Reduced Cost", 1997). With 64 bits it detects accidents, not forgeries.
 
 use std::collections::BTreeMap;
 use std::num::Wrapping;
@@ -26,13 +27,15 @@ pub(super) struct Checksum {
     whole_rows: WholeRowSum,
 }
 
-/// The sum of one hash for each row. Unlike the sums of the columns, it depends on which values are in a row together.
+/// The sum of one hash for each row. Unlike the sums of the columns, it depends on which values are
+/// in a row together.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct WholeRowSum {
     sum: Sum,
     /// See [`TableInfo::volatile_columns`].
     omitted_columns: Vec<String>,
-    /// If not, as after a column was dropped, it still follows the changes but is off by an unknown constant.
+    /// If not, as after a column was dropped, it still follows the changes but is off by an unknown
+    /// constant.
     is_calibrated: bool,
 }
 
@@ -103,7 +106,8 @@ impl Checksum {
             && !self.has_dropped_column(table)
     }
 
-    /// Makes the sum of whole rows comparable again, if it can. `scanned` is its earlier state at the point of `actual`.
+    /// Makes the sum of whole rows comparable again, if it can. `scanned` is its earlier state at
+    /// the point of `actual`.
     pub(super) fn calibrate(&mut self, scanned: &Self, actual: &Self, table: &TableInfo) {
         // The scan can already lack a column that the changes since then still had.
         let is_behind_ddl = self.has_dropped_column(table) && self != scanned;
@@ -113,14 +117,16 @@ impl Checksum {
         self.retain_columns(&table.definition);
         let whole_rows = &mut self.whole_rows;
         whole_rows.sum += actual.whole_rows.sum - scanned.whole_rows.sum;
-        // Otherwise the changes since the scan were hashed with other columns, and it takes another comparison.
+        // Otherwise the changes since the scan were hashed with other columns, and it takes another
+        // comparison.
         whole_rows.is_calibrated = whole_rows.omitted_columns == table.volatile_columns;
         whole_rows
             .omitted_columns
             .clone_from(&table.volatile_columns);
     }
 
-    /// Describes the mismatch if the table, whose checksum is `actual`, has other keys than this one.
+    /// Describes the mismatch if the table, whose checksum is `actual`, has other keys than this
+    /// one.
     pub(super) fn compare_keys(&self, actual: &Self) -> Option<String> {
         if self.rows != actual.rows {
             Some(format!(
@@ -258,7 +264,8 @@ mod tests {
         );
     }
 
-    /// Applies a logged update that has an unlogged value in the last column, and compares with the row after that was restored.
+    /// Applies a logged update that has an unlogged value in the last column, and compares with the
+    /// row after that was restored.
     fn notices_restored_value(mut logged: Checksum, table: &TableInfo) -> bool {
         assert_eq!(logged.compare(&checksum(table, &["1,1,0"]), table), None);
         apply(

@@ -1,6 +1,7 @@
 //! The checksums that a job keeps of its tables.
 //!
-//! **Invariant:** each has exactly the changes before the job's position, including skipped ones, and is committed with it.
+//! **Invariant:** each has exactly the changes before the job's position, including skipped ones,
+//! and is committed with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -111,7 +112,8 @@ impl Checksums {
         }
     }
 
-    /// Hashes the next change. After a restart, it must also see those of the open transaction that were already applied.
+    /// Hashes the next change. After a restart, it must also see those of the open transaction that
+    /// were already applied.
     pub(super) fn hash(
         &mut self,
         name: &str,
@@ -168,7 +170,8 @@ impl Checksums {
         self.uncommitted.insert(name.to_owned());
     }
 
-    /// Does the same after a snapshot without a TRUNCATE, which removes no key from the topic. Returns the mismatch in the keys.
+    /// Does the same after a snapshot without a TRUNCATE, which removes no key from the topic.
+    /// Returns the mismatch in the keys.
     pub(super) fn end_repeated_snapshot(&mut self, name: &str) -> Option<String> {
         let snapshot = std::mem::take(&mut self.snapshot);
         let mismatch = self.get(name)?.checksum.compare_keys(&snapshot);

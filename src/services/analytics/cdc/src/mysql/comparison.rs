@@ -1,8 +1,10 @@
-//! One comparison of a table with its checksum. A thread reads the table, while the stream continues.
+//! One comparison of a table with its checksum. A thread reads the table, while the stream
+//! continues.
 //!
-//! Only a lock gives the exact point of a MySQL snapshot in the log. Without one, the table must equal its checksum at any point
-//! between two ends of the log: one from shortly before the snapshot, and one from just after it. Such a match proves the table
-//! right. Its absence proves nothing, because the server may commit in another order than it logs.
+//! Only a lock gives the exact point of a MySQL snapshot in the log. Without one, the table must
+//! equal its checksum at any point between two ends of the log: one from shortly before the
+//! snapshot, and one from just after it. Such a match proves the table right. Its absence proves
+//! nothing, because the server may commit in another order than it logs.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak};
@@ -43,13 +45,15 @@ struct Scan {
 
 pub(super) enum Outcome {
     Equal,
-    /// The columns are equal, but the sum of whole rows needs an exact comparison before it can be used again.
+    /// The columns are equal, but the sum of whole rows needs an exact comparison before it can be
+    /// used again.
     Uncalibrated,
     /// The table differs in this way. Unless the comparison was exact, a race may be the cause.
     Different(String),
 }
 
-/// The reason for a comparison. All but `Check` are exact: they find the snapshot's point, with the locks that this needs.
+/// The reason for a comparison. All but `Check` are exact: they find the snapshot's point, with the
+/// locks that this needs.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Purpose {
     Check,
@@ -110,7 +114,8 @@ impl Comparison {
         }
     }
 
-    /// Takes the next step. Returns `None` until the table is read and the stream has reached that point.
+    /// Takes the next step. Returns `None` until the table is read and the stream has reached that
+    /// point.
     pub(super) fn poll(
         &mut self,
         endpoint: &Endpoint,
@@ -136,7 +141,8 @@ impl Comparison {
         }
     }
 
-    /// Compares the candidates with the scanned table, and calibrates its checksum if one is certain to be of the same point.
+    /// Compares the candidates with the scanned table, and calibrates its checksum if one is
+    /// certain to be of the same point.
     fn conclude(&self, actual: &Checksum, table: &TableInfo, checksums: &mut Checksums) -> Outcome {
         let mismatch = |candidate: &Checksum| candidate.compare(actual, table);
         let Some(scanned) = self
@@ -147,7 +153,8 @@ impl Comparison {
             let last = self.candidates.back().and_then(mismatch);
             return last.map_or(Outcome::Equal, Outcome::Different);
         };
-        // Without a key, the columns also match at a point where the same values were in other rows.
+        // Without a key, the columns also match at a point where the same values were in other
+        // rows.
         if self.is_exact() || !table.definition.key.is_empty() {
             checksums.calibrate(scanned, actual, table);
         }

@@ -36,7 +36,8 @@ const RSA_MESSAGE_BYTES_MAX: usize = 214;
 /// The PEM of an RSA key of 8,192 bits is smaller.
 const PUBLIC_KEY_BYTES_MAX: usize = 2048;
 
-/// The settings that must not depend on the server's defaults. Writers queue behind a request for a lock, so it waits briefly.
+/// The settings that must not depend on the server's defaults. Writers queue behind a request for a
+/// lock, so it waits briefly.
 const SETTINGS: &str = "SET NAMES utf8mb4, time_zone = '+00:00', sql_mode = '', autocommit = 1, sql_select_limit = 18446744073709551615, \
     sql_big_selects = 1, sql_quote_show_create = 1, lock_wait_timeout = 2, net_write_timeout = 600, wait_timeout = 28800";
 

@@ -13,7 +13,8 @@ use crate::endpoint::Endpoint;
 
 /// The most tables that are locked individually, since each takes a connection.
 pub(super) const TABLES_MAX: usize = 16;
-/// The time after which no further table is locked, because the writers of the first one are waiting.
+/// The time after which no further table is locked, because the writers of the first one are
+/// waiting.
 const LOCKING_TIME_MAX: Duration = Duration::from_secs(1);
 const REMEDY: &str = "set --global-lock, with which a first snapshot or `tailwater cdc snapshot` takes a lock that can stall queries of other tables";
 
@@ -28,7 +29,8 @@ pub(super) enum Locking {
     Global,
 }
 
-/// Returns the connections that hold the locks. On MySQL, more than [`TABLES_MAX`] tables need [`Locking::Global`].
+/// Returns the connections that hold the locks. On MySQL, more than [`TABLES_MAX`] tables need
+/// [`Locking::Global`].
 pub(super) fn acquire(
     endpoint: &Endpoint,
     names: &[String],
@@ -36,7 +38,8 @@ pub(super) fn acquire(
     locking: Locking,
 ) -> Result<Vec<Connection>> {
     let allows_global = locking == Locking::Global;
-    // MariaDB's table locks do not cover prepared XA transactions, and its global lock does not wait for queries.
+    // MariaDB's table locks do not cover prepared XA transactions, and its global lock does not
+    // wait for queries.
     if !is_mariadb && names.len() <= TABLES_MAX {
         let locks = lock_tables(endpoint, names);
         if locks.is_ok() || !allows_global {
@@ -47,9 +50,11 @@ pub(super) fn acquire(
     Ok(vec![lock_server(endpoint)?])
 }
 
-/// Waits for a moment at which no open or prepared transaction has written a table. Nothing queues behind that wait.
+/// Waits for a moment at which no open or prepared transaction has written a table. Nothing queues
+/// behind that wait.
 ///
-/// A session that locks several tables could deadlock with a transaction, which the server would then abort.
+/// A session that locks several tables could deadlock with a transaction, which the server would
+/// then abort.
 fn lock_tables(endpoint: &Endpoint, names: &[String]) -> Result<Vec<Connection>> {
     let mut connections = names
         .iter()
@@ -76,8 +81,8 @@ fn lock_tables(endpoint: &Endpoint, names: &[String]) -> Result<Vec<Connection>>
 
 /// Keeps all transactions from committing.
 ///
-/// Unlike table locks, the global one neither waits for open transactions nor deadlocks with them. But in MySQL all users of a table then
-/// wait for its running queries, even after a timeout.
+/// Unlike table locks, the global one neither waits for open transactions nor deadlocks with them.
+/// But in MySQL all users of a table then wait for its running queries, even after a timeout.
 fn lock_server(endpoint: &Endpoint) -> Result<Connection> {
     let mut connection = Connection::open(endpoint)?;
     let is_awaited = if connection.is_mariadb {

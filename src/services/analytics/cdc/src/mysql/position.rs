@@ -40,7 +40,8 @@ impl Coordinates {
     }
 }
 
-/// MySQL's global transaction identifiers: for each `UUID[:TAG]`, the last number of each interval by its first.
+/// MySQL's global transaction identifiers: for each `UUID[:TAG]`, the last number of each interval
+/// by its first.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct GtidSet(BTreeMap<String, BTreeMap<u64, u64>>);
 
@@ -104,16 +105,20 @@ pub(super) struct Position {
     pub(super) server: String,
     /// A point between transactions.
     pub(super) coordinates: Coordinates,
-    /// When that file was created, in Unix seconds. After a reset of the log, another file has its name.
+    /// When that file was created, in Unix seconds. After a reset of the log, another file has its
+    /// name.
     pub(super) file_created: Option<u32>,
-    /// The transactions before that point, if all have a GTID. They identify the point on other servers.
+    /// The transactions before that point, if all have a GTID. They identify the point on other
+    /// servers.
     pub(super) gtids: Option<GtidSet>,
     /// The changes of each table that have been captured from the next transaction, and its GTID.
     pub(super) changes: BTreeMap<String, u64>,
     pub(super) next_gtid: Option<String>,
-    /// The start of prepared XA transactions, by XID. The log is searched for those that are not here.
+    /// The start of prepared XA transactions, by XID. The log is searched for those that are not
+    /// here.
     pub(super) prepared: BTreeMap<String, Coordinates>,
-    /// Whether the stored checksums belong to it. A version that does not update them drops this field.
+    /// Whether the stored checksums belong to it. A version that does not update them drops this
+    /// field.
     #[serde(default)]
     pub(super) has_checksums: bool,
 }

@@ -8,7 +8,8 @@ use twox_hash::XxHash64;
 use super::types::{Cell, Definition, Kind};
 use crate::envelope::Change;
 
-/// The memory for the rows of one transaction, and an estimate of that for a row besides its columns.
+/// The memory for the rows of one transaction, and an estimate of that for a row besides its
+/// columns.
 const TRANSACTION_BYTES_MAX: usize = 32 << 20;
 const ROW_OVERHEAD_BYTES: usize = 100;
 /// The significant digits that the server prints of a double.
@@ -60,9 +61,11 @@ impl HashedChange {
     }
 }
 
-/// The rows that the open transaction has updated or deleted. When it is full, it starts again empty.
+/// The rows that the open transaction has updated or deleted. When it is full, it starts again
+/// empty.
 ///
-/// If a statement and its cascade both change a row, MySQL 9.6 logs the original row for both, and may delete it twice.
+/// If a statement and its cascade both change a row, MySQL 9.6 logs the original row for both, and
+/// may delete it twice.
 #[derive(Default)]
 pub(super) struct TransactionRows {
     /// By a hash of the table's name and the key. A deleted row is `None`.
@@ -71,7 +74,8 @@ pub(super) struct TransactionRows {
 }
 
 impl TransactionRows {
-    /// Replaces the old row of a change in a table with a key by what the transaction has left of it.
+    /// Replaces the old row of a change in a table with a key by what the transaction has left of
+    /// it.
     pub(super) fn correct(&mut self, table: &str, change: &mut HashedChange) {
         let id = |row: &RowHashes| XxHash64::oneshot(row.key, table.as_bytes());
         let Some(old) = change.removed.take() else {
@@ -91,7 +95,8 @@ impl TransactionRows {
     }
 }
 
-/// Returns the same bytes for a value from a query and from the log, also after a conversion to another character set.
+/// Returns the same bytes for a value from a query and from the log, also after a conversion to
+/// another character set.
 fn canonical<'a>(kind: &Kind, value: &'a [u8]) -> Cow<'a, [u8]> {
     let converted = match kind {
         Kind::Float | Kind::Double => float_bytes(value).map(|bytes| bytes.to_vec().into()),
@@ -111,7 +116,8 @@ fn float_bytes(text: &[u8]) -> Option<[u8; 8]> {
     Some((number + 0.0).to_le_bytes())
 }
 
-/// Removes the spaces between tokens, the line breaks in the server's Base64, and the notation of doubles.
+/// Removes the spaces between tokens, the line breaks in the server's Base64, and the notation of
+/// doubles.
 fn canonical_json(mut text: &[u8]) -> Vec<u8> {
     let mut canonical = Vec::with_capacity(text.len());
     while !text.is_empty() {

@@ -121,7 +121,8 @@ pub(super) fn current_position(connection: &mut Connection) -> Result<Position> 
 
 /// Returns whether commits must wait while a snapshot finds its point.
 ///
-/// MariaDB reports that point by itself, but it logs an XA COMMIT before snapshots see the rows, which would then be lost.
+/// MariaDB reports that point by itself, but it logs an XA COMMIT before snapshots see the rows,
+/// which would then be lost.
 pub(super) fn needs_lock(connection: &mut Connection) -> Result<bool> {
     if !connection.is_mariadb {
         return Ok(true);
@@ -139,7 +140,8 @@ pub(super) fn files(connection: &mut Connection) -> Result<Vec<Coordinates>> {
         .collect()
 }
 
-/// Checks that the server has all changes up to a position, and still logs those after it. Adapts it to another server.
+/// Checks that the server has all changes up to a position, and still logs those after it. Adapts
+/// it to another server.
 pub(super) fn locate(connection: &mut Connection, position: &mut Position) -> Result<()> {
     let variables = Variables::load(connection)?;
     let files = files(connection)?;

@@ -15,11 +15,13 @@ use crate::Result;
 use crate::endpoint::Endpoint;
 use crate::transport::QUERY_TIMEOUT;
 
-/// The errors for a missing privilege: on a database, for a command, on a table, on a column, and a global one.
+/// The errors for a missing privilege: on a database, for a command, on a table, on a column, and a
+/// global one.
 const ACCESS_DENIED: [u16; 5] = [DATABASE_ACCESS_DENIED, 1045, 1142, 1143, 1227];
 const DATABASE_ACCESS_DENIED: u16 = 1044;
 
-/// Interprets an attempt, which shows the privileges including those of roles. Other errors of the server do not matter.
+/// Interprets an attempt, which shows the privileges including those of roles. Other errors of the
+/// server do not matter.
 fn is_denied<T>(attempt: io::Result<T>) -> Result<bool> {
     attempt.map_or_else(
         |error| {

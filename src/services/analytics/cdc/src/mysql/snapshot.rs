@@ -63,7 +63,8 @@ impl Snapshot {
         }
         let point = server::current_position(&mut connection)?;
         let mut order = Vec::new();
-        // This keeps them from being altered. Empty tables are read first, so that the last table has the last row.
+        // This keeps them from being altered. Empty tables are read first, so that the last table
+        // has the last row.
         for name in names.iter().rev() {
             order.push((
                 connection
@@ -103,12 +104,14 @@ impl Snapshot {
         })
     }
 
-    /// Returns whether the stream has passed its point, since MariaDB sends a transaction before snapshots see it.
+    /// Returns whether the stream has passed its point, since MariaDB sends a transaction before
+    /// snapshots see it.
     pub(super) fn is_behind(&self, position: &Position) -> bool {
         (&self.point.coordinates, 0) < (&position.coordinates, position.changes.len())
     }
 
-    /// Fails if a new query of its tables would wait. Seeing the waiting session itself would need more privileges.
+    /// Fails if a new query of its tables would wait. Seeing the waiting session itself would need
+    /// more privileges.
     pub(super) fn check_locks(&self, control: &mut Connection) -> Result<()> {
         match control.try_query::<0>(&self.probe) {
             Err(error) if error_code(&error) == Some(LOCK_WAIT_TIMEOUT) => {

@@ -1,7 +1,7 @@
 //! What a logged statement does to a table's rows.
 //!
-//! Table maps describe the columns, so this is no parser of DDL. It recognizes the statements that leave rows as they are, and
-//! takes all others that name the table for a rewrite.
+//! Table maps describe the columns, so this is no parser of DDL. It recognizes the statements that
+//! leave rows as they are, and takes all others that name the table for a rewrite.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -11,7 +11,8 @@ use regex::Regex;
 
 use super::types::Family;
 
-/// The first group is a token. The server executes the contents of `/*! */`. The second pattern is for `NO_BACKSLASH_ESCAPES`.
+/// The first group is a token. The server executes the contents of `/*! */`. The second pattern is
+/// for `NO_BACKSLASH_ESCAPES`.
 static TOKEN: LazyLock<[Regex; 2]> = LazyLock::new(|| {
     [r"\\.|", ""].map(|escape| {
         let pattern = format!(r#"(?s)/\*M?!\d*|\*/|/\*.*?\*/|(?:--\s|#)[^\n]*|(`(?:``|[^`])*`|'(?:{escape}''|[^'])*'|"(?:{escape}""|[^"])*"|[0-9A-Za-z_$[:^ascii:]]+|[^\s;])"#);
@@ -82,7 +83,8 @@ pub(super) fn has_cascade(definition: &str) -> bool {
     count(&tokens(definition, SqlMode::empty()), CASCADE) > 0
 }
 
-/// Returns whether the expression of a generated column depends on the session, the time, or any of these columns.
+/// Returns whether the expression of a generated column depends on the session, the time, or any of
+/// these columns.
 pub(super) fn is_volatile<'a>(
     expression: &str,
     mut columns: impl Iterator<Item = &'a String>,
@@ -193,7 +195,8 @@ pub(super) struct Target<'a> {
 }
 
 impl Target<'_> {
-    /// Returns whether a name is that of a column in another case. The server then renames the column.
+    /// Returns whether a name is that of a column in another case. The server then renames the
+    /// column.
     fn is_respelled(&self, name: &str) -> bool {
         let mut spellings = self.spellings.into_iter().flatten();
         spellings.any(|spelling| spelling != name && spelling.to_lowercase() == name.to_lowercase())
@@ -209,7 +212,8 @@ pub(super) struct Statement {
     /// The session's default.
     database: String,
     is_strict: bool,
-    /// Whether the server has marked it as specific to its session. A name may then be that of a temporary table.
+    /// Whether the server has marked it as specific to its session. A name may then be that of a
+    /// temporary table.
     pub(super) uses_temporary_table: bool,
 }
 
@@ -235,7 +239,8 @@ impl Statement {
         format!("{:.20}", self.tokens.first().map_or("", String::as_str)).to_uppercase()
     }
 
-    /// Returns whether it changes rows and was not logged as rows. Through views, triggers and functions it can reach any table.
+    /// Returns whether it changes rows and was not logged as rows. Through views, triggers and
+    /// functions it can reach any table.
     pub(super) fn is_unlogged_change(&self) -> bool {
         let Some(rest) = after(
             &self.tokens,

@@ -153,7 +153,8 @@ pub(super) enum Message {
     Statement(Statement),
     /// Some logged rows of this transaction have been undone.
     Rollback,
-    /// The end of the first phase of an XA transaction, and its outcome. A commit in one phase has only the latter.
+    /// The end of the first phase of an XA transaction, and its outcome. A commit in one phase has
+    /// only the latter.
     Prepare(String),
     Complete {
         xid: String,

@@ -178,7 +178,8 @@ impl TableWriter {
         Ok(row)
     }
 
-    /// Adds all records of a change, or returns why it cannot. For `only_removals`, see [`TableEncoder::records`].
+    /// Adds all records of a change, or returns why it cannot. For `only_removals`, see
+    /// [`TableEncoder::records`].
     pub(super) fn write(
         &self,
         change: &Change<Vec<Cell<'_>>>,

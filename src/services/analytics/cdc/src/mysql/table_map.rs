@@ -139,7 +139,8 @@ pub(super) struct TableMap {
 }
 
 impl TableMap {
-    /// Interprets an event. `declared` returns the type of a column that is logged as BINARY, if it is another.
+    /// Interprets an event. `declared` returns the type of a column that is logged as BINARY, if it
+    /// is another.
     pub(super) fn new(
         event: &TableMapEvent<'_>,
         collations: &Collations,

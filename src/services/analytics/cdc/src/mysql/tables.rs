@@ -1,4 +1,5 @@
-//! A job's tables: what it remembers of them, and how snapshots, logged rows and statements reach their topics.
+//! A job's tables: what it remembers of them, and how snapshots, logged rows and statements reach
+//! their topics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -45,9 +46,11 @@ pub(super) struct TableState {
     altered_columns: BTreeSet<String>,
     /// See [`Target::auto_increment`]. Only a snapshot finds it, because table maps lack it.
     auto_increment: Option<String>,
-    /// How it has differed from its checksum. The topic may stay wrong even if they agree again, so only a TRUNCATE clears this.
+    /// How it has differed from its checksum. The topic may stay wrong even if they agree again, so
+    /// only a TRUNCATE clears this.
     pub(super) mismatch: Option<String>,
-    /// Whether its last snapshot has followed an interrupted one, whose rows no checksum covers. The next comparison moves this to the last warning.
+    /// Whether its last snapshot has followed an interrupted one, whose rows no checksum covers.
+    /// The next comparison moves this to the last warning.
     #[serde(default)]
     pub(super) was_interrupted: bool,
 }
@@ -172,7 +175,8 @@ impl Tables {
         state.stage == Stage::Streaming && state.divergence.is_none() && state.mismatch.is_none()
     }
 
-    /// Returns whether a table's key has the columns of its topic's key. A unique index can change it.
+    /// Returns whether a table's key has the columns of its topic's key. A unique index can change
+    /// it.
     pub(super) fn has_same_key(&self, table: &TableInfo) -> bool {
         let Definition { columns, key } = &table.definition;
         let known = self.states[&table.name].key.iter().flatten();
@@ -200,7 +204,8 @@ impl Tables {
             .filter(|(_, divergence)| divergence.response(&self.spec) != Response::ReadAgain)
     }
 
-    /// Returns the tables that have differed from their checksums, unless comparisons have been turned off since.
+    /// Returns the tables that have differed from their checksums, unless comparisons have been
+    /// turned off since.
     fn mismatches(&self) -> impl Iterator<Item = (&str, &str)> {
         let is_verified = settings(&self.spec).verify_interval().is_some();
         self.states
@@ -217,7 +222,8 @@ impl Tables {
 
     /// Requests a snapshot for each mismatch that the job may repair.
     ///
-    /// It starts with a TRUNCATE, because even a mismatch in one column can stand for a key that only the topic has.
+    /// It starts with a TRUNCATE, because even a mismatch in one column can stand for a key that
+    /// only the topic has.
     pub(super) fn repair_mismatches(&mut self, outputs: &Outputs) {
         let is_allowed = settings(&self.spec).auto_snapshot == Some(true);
         let repairable = Vec::from_iter(
@@ -284,7 +290,8 @@ impl Tables {
         check_divergences(&self.spec, self.divergences())
     }
 
-    /// Notes that any row of these tables may differ from their topics. Fails if that stops the job.
+    /// Notes that any row of these tables may differ from their topics. Fails if that stops the
+    /// job.
     pub(super) fn invalidate(&mut self, names: Vec<String>, cause: &str) -> Result<()> {
         for name in names {
             self.diverge(&name, Divergence::new(cause, true));

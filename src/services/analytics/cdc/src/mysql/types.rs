@@ -30,7 +30,8 @@ pub(super) struct Definition {
     pub(super) key: Vec<usize>,
 }
 
-/// The types between which a strict server converts without changing a value, and those that the log does not name.
+/// The types between which a strict server converts without changing a value, and those that the
+/// log does not name.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(super) enum Family {
     Integer,
@@ -114,7 +115,8 @@ pub(super) fn similar_encoding(charset: &str) -> Option<&'static Encoding> {
 }
 
 impl Kind {
-    /// Parses a type as the catalog declares it, such as `decimal(5,2) unsigned`. Returns `None` if the log's form is unknown.
+    /// Parses a type as the catalog declares it, such as `decimal(5,2) unsigned`. Returns `None` if
+    /// the log's form is unknown.
     pub(super) fn declared(text: &str, charset: &str) -> Option<Self> {
         let mut parts = text.split(['(', ',', ')', ' ']);
         let name = parts.next()?;
@@ -248,7 +250,8 @@ impl Kind {
         }
     }
 
-    /// Returns a value as text, which is hexadecimal for binary types. Returns `None` if it is not valid in its character set.
+    /// Returns a value as text, which is hexadecimal for binary types. Returns `None` if it is not
+    /// valid in its character set.
     pub(super) fn text<'a>(&self, bytes: &'a [u8]) -> Option<Cow<'a, str>> {
         match self {
             Self::Text(encoding) => {

@@ -26,7 +26,8 @@ pub(super) struct Storage {
 impl Storage {
     /// Returns `None` if the value is malformed.
     pub(super) fn read<'a>(&'a self, kind: &Kind, data: &mut ParseBuf<'a>) -> Option<Vec<u8>> {
-        // The library is wrong for a negative MEDIUMINT or TIME(2), the year 0000, a TIMESTAMP after 2038, and empty JSON.
+        // The library is wrong for a negative MEDIUMINT or TIME(2), the year 0000, a TIMESTAMP
+        // after 2038, and empty JSON.
         let text = match *kind {
             Kind::Integer { bytes, is_unsigned } => {
                 let bits = data.0.try_get_uint_le(bytes.into()).ok()?;
@@ -129,7 +130,8 @@ fn fraction(micros: i64, digits: u8) -> String {
     }
 }
 
-/// Reads one biased big-endian number, with three bytes for hours, minutes and seconds, and one for each pair of digits.
+/// Reads one biased big-endian number, with three bytes for hours, minutes and seconds, and one for
+/// each pair of digits.
 fn time(data: &mut ParseBuf<'_>, digits: u8) -> Option<String> {
     let pairs = u32::from(digits.div_ceil(2));
     let signed =

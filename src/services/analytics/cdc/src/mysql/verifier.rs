@@ -1,7 +1,9 @@
-//! The search for changes of rows that are not in the log: writes with `sql_log_bin=0`, and side effects of DDL.
+//! The search for changes of rows that are not in the log: writes with `sql_log_bin=0`, and side
+//! effects of DDL.
 //!
-//! One table at a time is compared with its checksum. A difference counts once an exact comparison has confirmed it, so a healthy
-//! table is normally never locked, except to calibrate its checksum. A comparison that fails is a warning, and never stops the job.
+//! One table at a time is compared with its checksum. A difference counts once an exact comparison
+//! has confirmed it, so a healthy table is normally never locked, except to calibrate its checksum.
+//! A comparison that fails is a warning, and never stops the job.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,7 +19,8 @@ use crate::recovery::Stage;
 
 /// The first delay after a failure. It doubles up to the job's interval.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
-/// The time from a table's last DDL to its comparison, which would otherwise hold up the next step of a migration.
+/// The time from a table's last DDL to its comparison, which would otherwise hold up the next step
+/// of a migration.
 const DDL_DELAY: Duration = Duration::from_secs(30);
 
 /// The last attempt to compare a table, which has failed.
@@ -105,7 +108,8 @@ impl Verifier {
         }
     }
 
-    /// Returns the table that is most overdue, and forgets the failures of those that have been read since.
+    /// Returns the table that is most overdue, and forgets the failures of those that have been
+    /// read since.
     fn next_due(&mut self, tables: &Tables, interval: Duration) -> Option<String> {
         let now_ms = tailwater_service::now_ms();
         // A time in the future must not prevent comparisons until then.

@@ -1,7 +1,8 @@
 //! XA transactions, whose changes the log has at XA PREPARE, and which take effect at XA COMMIT.
 //!
-//! **Invariant:** their changes count as those of the committing transaction, so positions and snapshots need no special case.
-//! They come from memory, or else from the log at their stored start, or else from a search of the log for that start.
+//! **Invariant:** their changes count as those of the committing transaction, so positions and
+//! snapshots need no special case. They come from memory, or else from the log at their stored
+//! start, or else from a search of the log for that start.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -19,7 +20,8 @@ use crate::endpoint::Endpoint;
 const HELD_BYTES_MAX: usize = 16 << 20;
 /// The prepared transactions that are remembered. Further ones need a search.
 const PREPARED_MAX: usize = 1000;
-/// Estimates of the memory for a message besides its event, and for each byte of a tokenized statement.
+/// Estimates of the memory for a message besides its event, and for each byte of a tokenized
+/// statement.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 const STATEMENT_EXPANSION: usize = 64;
 
@@ -210,7 +212,8 @@ impl XaTransactions {
         ))
     }
 
-    /// Starts a pass over more files than were `searched`, up to the commit that `main` has just read.
+    /// Starts a pass over more files than were `searched`, up to the commit that `main` has just
+    /// read.
     fn search(&self, searched: usize, main: &Stream, position: &Position) -> Result<Replay> {
         let (mut all, connection) = self.connect(position)?;
         all.retain(|log| log.number <= main.binlog.coordinates.number);
@@ -244,7 +247,8 @@ impl XaTransactions {
                 .next(deadline)
                 .map_err(failed)?
                 .filter(|_| stream.binlog.coordinates > *start),
-            // It includes the commit's first event, because all events of a compressed transaction have the offset of its end.
+            // It includes the commit's first event, because all events of a compressed transaction
+            // have the offset of its end.
             Replay::Search(search)
                 if search.stream.binlog.coordinates <= main.transaction_start() =>
             {

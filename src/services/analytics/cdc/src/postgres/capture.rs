@@ -1,7 +1,8 @@
 //! The processor, which alternates between the stream and a snapshot.
 //!
-//! **Invariants:** the position and the tables' stages are committed with the records that they cover, and the database learns of
-//! a position only after that. A snapshot is written when the stream has reached its point, so each topic is in log order.
+//! **Invariants:** the position and the tables' stages are committed with the records that they
+//! cover, and the database learns of a position only after that. A snapshot is written when the
+//! stream has reached its point, so each topic is in log order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -27,7 +28,8 @@ use crate::envelope::Change;
 use crate::job_type::settings;
 use crate::recovery::{Divergence, Response, Stage, StoredState, WARNINGS_MAX, gap};
 
-/// The time between checks of the catalog: at least this, and this multiple of the last one's duration up to the maximum.
+/// The time between checks of the catalog: at least this, and this multiple of the last one's
+/// duration up to the maximum.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL_FACTOR: u32 = 20;
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(30);
@@ -114,7 +116,8 @@ impl Capture {
         }
     }
 
-    /// Checks that the database has published all changes of the tables, and adds new tables to the state.
+    /// Checks that the database has published all changes of the tables, and adds new tables to the
+    /// state.
     fn check_tables(&mut self) -> Result<()> {
         let began = Instant::now();
         self.check_slot()?;
@@ -257,7 +260,8 @@ impl Capture {
         Ok(())
     }
 
-    /// Notes `change` if the log has a column or a partition that has come and gone between two checks of the catalog.
+    /// Notes `change` if the log has a column or a partition that has come and gone between two
+    /// checks of the catalog.
     fn expect_in_layout(
         &mut self,
         oid: u32,
@@ -276,7 +280,8 @@ impl Capture {
         Ok(())
     }
 
-    /// Notes a divergence if a change has a label or an attribute that has come and gone between two checks of the catalog.
+    /// Notes a divergence if a change has a label or an attribute that has come and gone between
+    /// two checks of the catalog.
     fn expect_in_types(&mut self, oid: u32, change: &Change<Tuple<'_>>) -> Result<()> {
         let find = |this: &Self| this.writers.outdated_value(&this.tables[&oid], change);
         if find(self).is_some_and(|divergence| !self.known(oid).covers(&divergence)) {

@@ -21,7 +21,8 @@ pub(super) struct TableInfo {
     pub(super) is_partitioned: bool,
     /// The columns of the index that is the replica identity, or else of the primary key.
     pub(super) key: Vec<String>,
-    /// The versions of the publication and of its entry there, which differ even after a change has been undone.
+    /// The versions of the publication and of its entry there, which differ even after a change has
+    /// been undone.
     pub(super) membership: Option<String>,
     /// Whether the publication has all its rows and columns, under its own name.
     pub(super) is_fully_published: bool,
@@ -32,7 +33,8 @@ pub(super) struct TableInfo {
     pub(super) generated: Option<String>,
     pub(super) unprotected_arrays: Option<String>,
     pub(super) estimated_rows: u64,
-    /// The quoted names of the table or its partitions that lack a suitable replica identity, or that are not logged.
+    /// The quoted names of the table or its partitions that lack a suitable replica identity, or
+    /// that are not logged.
     pub(super) without_identity: Vec<String>,
     pub(super) unlogged: Vec<String>,
 }
@@ -65,7 +67,8 @@ pub(super) fn publication(spec: &JobSpec) -> String {
     CdcSpec::publication(&spec.name)
 }
 
-/// Returns a query of the OIDs of a table and its partitions. Unlike `pg_partition_tree`, it waits for no lock.
+/// Returns a query of the OIDs of a table and its partitions. Unlike `pg_partition_tree`, it waits
+/// for no lock.
 pub(super) fn partition_tree(oid: &str) -> String {
     format!(
         "WITH RECURSIVE tree(id) AS (SELECT {oid}::oid UNION ALL
@@ -74,7 +77,8 @@ pub(super) fn partition_tree(oid: &str) -> String {
     )
 }
 
-/// Returns an expression for the key columns of a row of `pg_class`. A deferrable key is not unique after every change.
+/// Returns an expression for the key columns of a row of `pg_class`. A deferrable key is not unique
+/// after every change.
 fn key_of(class: &str) -> String {
     format!(
         "ARRAY(SELECT attname FROM pg_index, unnest(indkey) WITH ORDINALITY k(number, place), pg_attribute

@@ -1,4 +1,5 @@
-//! A blocking connection with the simple query protocol, which is the only one that replication allows.
+//! A blocking connection with the simple query protocol, which is the only one that replication
+//! allows.
 
 use std::io::{self, ErrorKind};
 use std::time::Instant;
@@ -38,7 +39,8 @@ const SETTINGS: [(&str, &str); 12] = [
     ("idle_in_transaction_session_timeout", "0"),
 ];
 
-/// A blocking connection to PostgreSQL. After an error, also one of a statement, it must not be used again.
+/// A blocking connection to PostgreSQL. After an error, also one of a statement, it must not be
+/// used again.
 pub struct Connection {
     transport: Transport,
 }
@@ -156,7 +158,8 @@ impl Connection {
         self.send(|out| frontend::query(sql, out)).map_err(failed)
     }
 
-    /// Returns the next message other than a notice, or `None` if it has not arrived by the deadline.
+    /// Returns the next message other than a notice, or `None` if it has not arrived by the
+    /// deadline.
     pub(super) fn receive(&mut self, deadline: Instant) -> Result<Option<Message>> {
         self.read(deadline, MESSAGE_BYTES_MAX).map_err(failed)
     }

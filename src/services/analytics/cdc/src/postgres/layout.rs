@@ -1,4 +1,5 @@
-//! The changes of a table's rows that are not in the log, as two versions of its catalog entries reveal them.
+//! The changes of a table's rows that are not in the log, as two versions of its catalog entries
+//! reveal them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,10 +14,12 @@ const NUMERIC_OID: u32 = 1700;
 /// `smallint`, `integer` and `bigint`.
 const INTEGER_OIDS: [u32; 3] = [21, 23, 20];
 
-/// A possible change of rows. If it has a transaction ID, it is none provided that the log has a TRUNCATE in that transaction.
+/// A possible change of rows. If it has a transaction ID, it is none provided that the log has a
+/// TRUNCATE in that transaction.
 pub(super) type Finding = (Divergence, Option<u32>);
 
-/// How a table is stored. A file's number changes when it is truncated or rewritten, and is at first its table's OID.
+/// How a table is stored. A file's number changes when it is truncated or rewritten, and is at
+/// first its table's OID.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Layout {
     file: u32,
@@ -51,7 +54,8 @@ struct ColumnVersion {
 }
 
 impl ColumnVersion {
-    /// Returns whether `new` is a larger integer, or a `numeric` with more digits and the same scale.
+    /// Returns whether `new` is a larger integer, or a `numeric` with more digits and the same
+    /// scale.
     fn widens_to(&self, new: &Self) -> bool {
         if (self.type_oid, new.type_oid) == (NUMERIC_OID, NUMERIC_OID) {
             // The upper half has the precision, and the lower half the scale.
@@ -86,9 +90,11 @@ impl Divergence {
 }
 
 impl Layout {
-    /// Returns an expression for the layout of `c`, a row of `pg_class`, where `tree` is an array of its OID and its partitions'.
+    /// Returns an expression for the layout of `c`, a row of `pg_class`, where `tree` is an array
+    /// of its OID and its partitions'.
     ///
-    /// ATTACH PARTITION updates the entries of all columns with the command that links the table. Only CREATE TABLE leaves earlier ones.
+    /// ATTACH PARTITION updates the entries of all columns with the command that links the table.
+    /// Only CREATE TABLE leaves earlier ones.
     pub(super) fn expression() -> String {
         let used = used_by("SELECT a.atttypid");
         format!("json_strip_nulls(json_build_object(
@@ -187,7 +193,8 @@ impl Layout {
             None if self.generated.contains(&number) => ("is no longer generated", true),
             None if column.is_filled => ("was added with a default", true),
             None if self.has_column(&column.name) => ("was dropped and added again", true),
-            // VACUUM FULL and CLUSTER alter only the filled columns, as every rewrite does. That looks the same as USING.
+            // VACUUM FULL and CLUSTER alter only the filled columns, as every rewrite does. That
+            // looks the same as USING.
             _ if is_rewritten && old.is_none_or(|old| old.xmin != column.xmin) => {
                 transaction = (old.is_some() && new.xmin != column.xmin).then_some(new.xmin);
                 (
@@ -209,7 +216,8 @@ impl Layout {
         Some((divergence, transaction))
     }
 
-    /// Becomes `new`, but keeps dropped columns. Returns what may have changed existing rows in between.
+    /// Becomes `new`, but keeps dropped columns. Returns what may have changed existing rows in
+    /// between.
     pub(super) fn advance(&mut self, new: &Self, key: &[String]) -> Vec<Finding> {
         let mut found = self.compare_partitions(new);
         // Its name is unknown, and a later column may have it.

@@ -1,7 +1,8 @@
 //! Capture from PostgreSQL by logical replication (docs/decisions/cdc.md).
 //!
-//! `setup` checks the database against its `catalog`. In the worker, `capture` alternates between the `stream` of a `slot` and a
-//! `snapshot`, and keeps each table's `state` and `layout`. Both give rows as text, which a `table` converts by their `types`.
+//! `setup` checks the database against its `catalog`. In the worker, `capture` alternates between
+//! the `stream` of a `slot` and a `snapshot`, and keeps each table's `state` and `layout`. Both
+//! give rows as text, which a `table` converts by their `types`.
 
 mod capture;
 mod catalog;

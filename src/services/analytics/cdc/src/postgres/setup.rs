@@ -1,4 +1,5 @@
-//! The checks of a database before a job is created or changed, and the creation of its publication.
+//! The checks of a database before a job is created or changed, and the creation of its
+//! publication.
 
 use std::collections::BTreeSet;
 

@@ -12,7 +12,8 @@ use crate::Result;
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RELEASE_POLLS_MAX: usize = 200;
 
-/// The state of the log and of a slot. Positions are log sequence numbers (LSNs), which count bytes.
+/// The state of the log and of a slot. Positions are log sequence numbers (LSNs), which count
+/// bytes.
 #[derive(Deserialize)]
 pub(crate) struct LogStatus {
     pub(crate) end_lsn: u64,

@@ -28,7 +28,8 @@ pub(super) struct Snapshot {
     connection: Connection,
     process_id: u32,
     temporary_slot: String,
-    /// The point in the log, once it is known. The snapshot has the transactions that commit before it.
+    /// The point in the log, once it is known. The snapshot has the transactions that commit before
+    /// it.
     pub(super) point: Option<Transaction>,
     /// A lower bound for the point, up to which the stream can continue while that is unknown.
     pub(super) earliest_lsn: u64,
@@ -66,7 +67,8 @@ impl Snapshot {
         })
     }
 
-    /// Waits for the point, which the database gives once its open transactions have ended. Creates `new_slot` there.
+    /// Waits for the point, which the database gives once its open transactions have ended. Creates
+    /// `new_slot` there.
     pub(super) fn establish(
         &mut self,
         control: &mut Connection,
@@ -146,7 +148,8 @@ impl Snapshot {
         Ok(())
     }
 
-    /// Fails if another session waits for the snapshot. If the point waits for a transaction, it will be after the log's current end.
+    /// Fails if another session waits for the snapshot. If the point waits for a transaction, it
+    /// will be after the log's current end.
     pub(super) fn check_locks(&mut self, control: &mut Connection) -> Result<()> {
         if self.point.is_none() {
             let end_lsn = log_status(control, &self.temporary_slot)?.end_lsn;

@@ -16,7 +16,8 @@ const SUSPICIONS_MAX: usize = 1000;
 /// The stream is rarely more than one TRUNCATE ahead of the catalog.
 const TRUNCATIONS_KEPT: usize = 8;
 
-/// A divergence, unless the log has a TRUNCATE of the table in this transaction, which has committed before this LSN.
+/// A divergence, unless the log has a TRUNCATE of the table in this transaction, which has
+/// committed before this LSN.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Suspicion {
     transaction: u32,
@@ -68,7 +69,8 @@ impl TableState {
         }
     }
 
-    /// Compares it with the catalog, which was read before `lsn`. The error says what keeps the capture from continuing.
+    /// Compares it with the catalog, which was read before `lsn`. The error says what keeps the
+    /// capture from continuing.
     pub(super) fn update(&mut self, table: &TableInfo, lsn: u64) -> Result<(), String> {
         let name = &self.name;
         let is_same = table.membership.is_some() && table.membership == self.membership;
@@ -115,7 +117,8 @@ impl TableState {
         self.truncations.truncate(TRUNCATIONS_KEPT);
     }
 
-    /// Notes a change in a partition. After a TRUNCATE in the same transaction, truncating the partition again leaves no trace.
+    /// Notes a change in a partition. After a TRUNCATE in the same transaction, truncating the
+    /// partition again leaves no trace.
     pub(super) fn note_partition_change(&mut self, transaction: Option<u32>) {
         if self.is_truncated && transaction.is_some_and(|id| self.truncations.contains(&id)) {
             let cause = "one transaction has truncated and filled it, which would hide the TRUNCATE of a partition";
@@ -191,7 +194,8 @@ pub(super) struct State {
 }
 
 impl State {
-    /// Applies the job's policy to the divergences, once the log has been captured up to `lsn`. Fails if one stops the job.
+    /// Applies the job's policy to the divergences, once the log has been captured up to `lsn`.
+    /// Fails if one stops the job.
     pub(super) fn review(&mut self, spec: &JobSpec, lsn: u64) -> crate::Result<()> {
         for table in self.tables.values_mut() {
             let is_read_again =

@@ -78,7 +78,8 @@ impl Stream {
         })
     }
 
-    /// Counts a change from the log record at `lsn`, and returns its transaction and the position after it.
+    /// Counts a change from the log record at `lsn`, and returns its transaction and the position
+    /// after it.
     pub(super) fn count_change(&mut self, lsn: u64) -> Result<(Transaction, Position)> {
         let transaction = self
             .transaction

@@ -94,7 +94,8 @@ fn tuples<'a, 'b>(change: &'a Change<Tuple<'b>>) -> impl Iterator<Item = &'a Tup
     both.into_iter().flatten()
 }
 
-/// Returns a header with the field names of an update's placeholders, if one of its real values looks like one.
+/// Returns a header with the field names of an update's placeholders, if one of its real values
+/// looks like one.
 fn unchanged_header(
     change: &Change<Tuple<'_>>,
     columns: &[Column],
@@ -275,7 +276,8 @@ impl TableWriters {
         }
     }
 
-    /// Sets the columns of a table's following changes. Returns the parsers of its key, or `None` if a key column is missing.
+    /// Sets the columns of a table's following changes. Returns the parsers of its key, or `None`
+    /// if a key column is missing.
     pub(super) fn define(
         &mut self,
         catalog: &mut Connection,

@@ -9,7 +9,8 @@ use super::types::NESTING_MAX;
 /// PostgreSQL's `FirstNormalObjectId`. The types below it are built in.
 const FIRST_USER_OID: u32 = 16384;
 
-/// An expression for the types that `t`, a row of `pg_type`, consists of. PostgreSQL 13 has no `rngmultitypid`.
+/// An expression for the types that `t`, a row of `pg_type`, consists of. PostgreSQL 13 has no
+/// `rngmultitypid`.
 const PARTS: &str = "CASE t.typtype
     WHEN 'd' THEN ARRAY[t.typbasetype]
     WHEN 'b' THEN array_remove(ARRAY[t.typelem], 0::oid)
@@ -18,7 +19,8 @@ const PARTS: &str = "CASE t.typtype
     ELSE ARRAY(SELECT rngsubtype FROM pg_range r WHERE t.oid IN (rngtypid, (to_json(r)->>'rngmultitypid')::oid))
 END";
 
-/// Returns an expression for an array of the user-defined types in and below those that the query `roots` selects.
+/// Returns an expression for an array of the user-defined types in and below those that the query
+/// `roots` selects.
 pub(super) fn used_by(roots: &str) -> String {
     format!(
         "ARRAY(WITH RECURSIVE used(id) AS ({roots} UNION SELECT unnest((SELECT {PARTS} FROM pg_type t WHERE t.oid = id)) FROM used WHERE id >= {FIRST_USER_OID})
@@ -49,7 +51,8 @@ impl UserTypes {
         )
     }
 
-    /// Returns whether a value has only the labels and attributes that its type has now. `depth` starts at 0.
+    /// Returns whether a value has only the labels and attributes that its type has now. `depth`
+    /// starts at 0.
     pub(super) fn allows(&self, oid: u32, text: &str, depth: usize) -> bool {
         let Some(of) = self.0.get(&oid).filter(|_| depth < NESTING_MAX) else {
             return true;
@@ -83,7 +86,8 @@ impl UserTypes {
     }
 }
 
-/// Splits a list at its commas, and removes quotes and `brackets`. An unquoted item is `None` if it is empty or `null`.
+/// Splits a list at its commas, and removes quotes and `brackets`. An unquoted item is `None` if it
+/// is empty or `null`.
 fn items(text: &str, brackets: &str, null: &str) -> impl Iterator<Item = Option<String>> {
     let mut rest = text.chars().chain([',']).peekable();
     std::iter::from_fn(move || {

@@ -179,7 +179,8 @@ fn point(text: &str) -> Option<Datum<'static>> {
     ]))
 }
 
-/// Splits off an item that may be quoted, and the delimiter after it. The item is `None` if it is NULL.
+/// Splits off an item that may be quoted, and the delimiter after it. The item is `None` if it is
+/// NULL.
 fn split_item<'a>(text: &'a str, delimiter: &str) -> Option<(Option<String>, &'a str)> {
     let Some(quoted) = text.strip_prefix('"') else {
         let (item, rest) = text.split_once(delimiter).unwrap_or((text, ""));

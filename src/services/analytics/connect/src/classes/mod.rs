@@ -129,7 +129,8 @@ impl Format {
     }
 }
 
-/// Returns a `ConfigKeyInfo` of Kafka Connect's API. The defaults are the job's, so only the documentation has them.
+/// Returns a `ConfigKeyInfo` of Kafka Connect's API. The defaults are the job's, so only the
+/// documentation has them.
 fn definition(name: &str, property: Option<&Property>) -> Value {
     let format = property.map_or(Format::Text, |property| property.format);
     let value_type = match format {

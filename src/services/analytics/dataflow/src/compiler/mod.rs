@@ -43,7 +43,8 @@ pub struct SourceTable {
     pub topic: String,
     /// Whether only the latest record of each key is a row.
     pub is_latest: bool,
-    /// Whether a view writes it. Its record timestamps then increase, but its event times are in no order.
+    /// Whether a view writes it. Its record timestamps then increase, but its event times are in no
+    /// order.
     pub is_view: bool,
     /// Columns in which no two rows agree.
     pub key: Option<Vec<usize>>,

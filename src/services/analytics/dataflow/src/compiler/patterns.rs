@@ -116,7 +116,8 @@ fn shifted(expr: &Expr) -> (&Expr, i64) {
     (expr, 0)
 }
 
-/// Returns a time of each side of a join, and the least and greatest value of right minus left that `filter` allows.
+/// Returns a time of each side of a join, and the least and greatest value of right minus left that
+/// `filter` allows.
 pub(super) fn join_interval<'a>(
     filter: &'a Expr,
     sides: [&DFSchema; 2],

@@ -1,4 +1,5 @@
-//! Aggregates that merge state-based CRDTs (Shapiro et al., "Conflict-free Replicated Data Types", 2011).
+//! Aggregates that merge state-based CRDTs (Shapiro et al., "Conflict-free Replicated Data Types",
+//! 2011).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use crate::store::{decode, encode};
 const INCREMENTS: &str = "+";
 const DECREMENTS: &str = "-";
 
-/// Returns `crdt_counter(replica, increments, decrements)` and `crdt_set(element, tag, is_removed)`.
+/// Returns `crdt_counter(replica, increments, decrements)` and
+/// `crdt_set(element, tag, is_removed)`.
 pub(super) fn all() -> [AggregateUDF; 2] {
     let define = |name, parameters, result: DataType| {
         let is_set = result.is_nested();
@@ -42,8 +44,9 @@ pub(super) fn all() -> [AggregateUDF; 2] {
     ]
 }
 
-/// The greatest number for each pair of names, which depends on neither order nor duplicates. A counter has the total of each
-/// replica and direction. A set has 1 for each element and tag that was removed, and otherwise 0.
+/// The greatest number for each pair of names, which depends on neither order nor duplicates. A
+/// counter has the total of each replica and direction. A set has 1 for each element and tag that
+/// was removed, and otherwise 0.
 #[derive(Debug, Default)]
 struct Maxima {
     is_set: bool,

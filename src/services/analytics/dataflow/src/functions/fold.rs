@@ -29,9 +29,11 @@ pub(crate) enum Fold {
     SessionBound,
     /// `(value, time)`: the increase per second. A decrease is a reset to zero, as in Prometheus.
     CounterRate,
-    /// `(value, alpha)`: the distance from the exponentially weighted mean, in standard deviations (Finch, 2009).
+    /// `(value, alpha)`: the distance from the exponentially weighted mean, in standard deviations
+    /// (Finch, 2009).
     EwmaScore,
-    /// `(value, count)`: the modified z-score among the previous values (Iglewicz and Hoaglin, 1993).
+    /// `(value, count)`: the modified z-score among the previous values (Iglewicz and Hoaglin,
+    /// 1993).
     MadScore,
 }
 

@@ -38,7 +38,8 @@ pub fn last_flagged() -> WindowUDF {
     Fold::LastFlagged.into()
 }
 
-/// Checks the constant parameters of a call of one of these functions, which would otherwise fail for every row.
+/// Checks the constant parameters of a call of one of these functions, which would otherwise fail
+/// for every row.
 ///
 /// # Errors
 /// A parameter is out of range.

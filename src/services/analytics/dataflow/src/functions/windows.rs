@@ -17,7 +17,8 @@ pub(crate) const STARTS: &str = "#window_starts";
 const WINDOWS_PER_ROW_MAX: i64 = 1000;
 const GAP_ROWS_MAX: i64 = 100_000;
 
-/// Defines a function of integers and times. `compute` gets the operands of each row, or `None` if one is null.
+/// Defines a function of integers and times. `compute` gets the operands of each row, or `None` if
+/// one is null.
 fn define<const N: usize, T: 'static>(
     name: &str,
     parameters: [DataType; N],

@@ -15,7 +15,8 @@ pub(crate) struct WindowBound {
     pub(crate) is_end: bool,
 }
 
-/// A grouped aggregate. A group's key is its window's end, if it has one, and its values. Its stored operands follow it.
+/// A grouped aggregate. A group's key is its window's end, if it has one, and its values. Its
+/// stored operands follow it.
 pub(crate) struct Aggregate {
     pub(crate) groups: KeyExprs,
     pub(crate) calls: Vec<AggregateCall>,

@@ -1,6 +1,7 @@
 //! Errors that no single record is at fault for, such as a division by a sum that is zero for now.
 //!
-//! Such a row is left out and counted. Its deletion fails in the same way and lowers the count, so the error ends with its cause.
+//! Such a row is left out and counted. Its deletion fails in the same way and lowers the count, so
+//! the error ends with its cause.
 
 use super::stateless::Union;
 use super::{Operator, Step};
@@ -41,7 +42,8 @@ impl<O: Operator> Operator for CountFailures<O> {
     }
 }
 
-/// Returns the number of aggregated or joined rows for which an expression currently fails, with a message for the user.
+/// Returns the number of aggregated or joined rows for which an expression currently fails, with a
+/// message for the user.
 ///
 /// # Errors
 /// The store has failed.

@@ -16,11 +16,13 @@ use crate::{Changes, DataflowError, Result, RowCodec, StateStore};
 pub(crate) struct JoinSide {
     pub(crate) keys: KeyExprs,
     pub(crate) rows: RowCodec,
-    /// In an interval join, the event time, and the least and greatest distance to the times that match it.
+    /// In an interval join, the event time, and the least and greatest distance to the times that
+    /// match it.
     pub(crate) interval: Option<(PhysicalExprRef, i64, i64)>,
 }
 
-/// A symmetric join. A row is stored under its side, join key, time and content, with its numbers of copies and of matches.
+/// A symmetric join. A row is stored under its side, join key, time and content, with its numbers
+/// of copies and of matches.
 pub(crate) struct Join {
     pub(crate) sides: [JoinSide; 2],
     pub(crate) join_type: JoinType,

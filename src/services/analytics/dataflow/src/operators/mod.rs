@@ -20,7 +20,8 @@ use crate::{Changes, Input, Result, StateStore};
 /// How far an event time may be ahead of the clock, and still move a watermark.
 const CLOCK_SKEW_MAX: Duration = Duration::from_mins(5);
 
-/// A function from the changes of its inputs to those of its output. It keeps all state in the store.
+/// A function from the changes of its inputs to those of its output. It keeps all state in the
+/// store.
 pub(crate) trait Operator {
     fn apply(&self, inputs: &[Changes], step: &mut Step<'_>) -> Result<Changes>;
 

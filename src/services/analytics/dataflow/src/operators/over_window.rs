@@ -1,4 +1,5 @@
-//! Window functions whose result depends only on the earlier rows of a partition. Sessions and as-of joins are planned as these.
+//! Window functions whose result depends only on the earlier rows of a partition. Sessions and
+//! as-of joins are planned as these.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +13,15 @@ use crate::functions::fold::Fold;
 use crate::store::{decode, prefixed};
 use crate::{Changes, DataflowError, Result, RowCodec, StateStore};
 
-/// Folds over sorted partitions. Each row is stored with the folds' states after it, so a change is propagated from its
-/// predecessor only until a row stays the same.
+/// Folds over sorted partitions. Each row is stored with the folds' states after it, so a change is
+/// propagated from its predecessor only until a row stays the same.
 pub(crate) struct OverWindow {
     pub(crate) partitions: KeyExprs,
     pub(crate) order: KeyExprs,
     pub(crate) rows: RowCodec,
     pub(crate) calls: Vec<(Fold, Vec<PhysicalExprRef>)>,
-    /// Whether the first sort key is an event time, by which all rows but a partition's last expire.
+    /// Whether the first sort key is an event time, by which all rows but a partition's last
+    /// expire.
     pub(crate) expires: bool,
 }
 
@@ -46,7 +48,8 @@ struct Output {
 }
 
 impl OverWindow {
-    /// Folds `copies` of a row into `states`, and emits the results that change. Returns whether the row is as before.
+    /// Folds `copies` of a row into `states`, and emits the results that change. Returns whether
+    /// the row is as before.
     fn refold(
         &self,
         key: &[u8],

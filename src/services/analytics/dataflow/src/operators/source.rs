@@ -16,7 +16,8 @@ pub(crate) struct Source {
     pub(crate) keeps_tombstones: bool,
 }
 
-/// The timestamp, the partition and the row of a key's last record in one partition. The greatest is the current one.
+/// The timestamp, the partition and the row of a key's last record in one partition. The greatest
+/// is the current one.
 type Version = (i64, i32, Option<ByteBuf>);
 
 fn unordered() -> DataflowError {

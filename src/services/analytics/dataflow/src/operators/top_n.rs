@@ -13,7 +13,8 @@ use crate::encoding::{EncodedRows, KeyExprs};
 use crate::store::{decode, prefixed};
 use crate::{Changes, Result, RowCodec, StateStore};
 
-/// The first rows of each partition. A row is stored under its partition, sort key and content, with its count and length.
+/// The first rows of each partition. A row is stored under its partition, sort key and content,
+/// with its count and length.
 pub(crate) struct TopN {
     pub(crate) partitions: KeyExprs,
     pub(crate) order: KeyExprs,

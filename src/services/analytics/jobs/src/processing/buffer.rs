@@ -42,7 +42,8 @@ impl BufferUsage {
     /// Updates the parts from the buffer's offsets, which must have been requested after the last
     /// commit.
     pub(super) fn update(&mut self, offsets: Range<i64>, spec: &JobSpec) {
-        // End a part at the current end of the log. Merge it with the previous part if that is still small.
+        // End a part at the current end of the log. Merge it with the previous part if that is
+        // still small.
         if self.recent_bytes > 0 {
             let mut bytes = std::mem::take(&mut self.recent_bytes);
             let part_bytes = bytes_max(spec) / PARTS;

@@ -1,9 +1,9 @@
 //! The loop of a processor's worker.
 //!
-//! [`run_processor`] is the worker's entry point. Its main thread answers the service's messages, while
-//! a second thread runs the [`Driver`]. The driver fences earlier workers, restores the processor from
-//! the state topic, and then repeats: poll the inputs, give their records to the processor, and commit
-//! the outputs in one transaction with a [`Checkpoint`].
+//! [`run_processor`] is the worker's entry point. Its main thread answers the service's messages,
+//! while a second thread runs the [`Driver`]. The driver fences earlier workers, restores the
+//! processor from the state topic, and then repeats: poll the inputs, give their records to the
+//! processor, and commit the outputs in one transaction with a [`Checkpoint`].
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -92,7 +92,8 @@ impl Control {
     }
 }
 
-/// Runs the job that the service sends over the socket on standard input. It takes over the whole process.
+/// Runs the job that the service sends over the socket on standard input. It takes over the whole
+/// process.
 ///
 /// # Errors
 /// Standard input is not such a socket, `load` fails, or the limits cannot be applied.
@@ -185,7 +186,8 @@ impl<'a> Driver<'a> {
         let mut outputs = Outputs::new(setup.spec.state_topic(setup.id));
         refresh_outputs(setup, &mut inputs, &mut outputs).await?;
 
-        // Fence earlier workers before reading the state topic, so that they cannot change it afterwards.
+        // Fence earlier workers before reading the state topic, so that they cannot change it
+        // afterwards.
         let mut config = TransactionConfig::new(&*outputs.state_topic);
         config.producer.batch_bytes_max = outputs.batch_bytes_max();
         let kafka = Config {
@@ -231,7 +233,8 @@ impl<'a> Driver<'a> {
 
     /// Gives the state topic's records to the processor, and loads the last checkpoint among them.
     async fn restore(&mut self) -> Result<(), JobError> {
-        // This client's end offset is the high watermark, so the read waits for any open transaction.
+        // This client's end offset is the high watermark, so the read waits for any open
+        // transaction.
         let topic = TopicSnapshot::load(&mut self.inputs.client, &self.outputs.state_topic).await?;
         let damaged = |what: &str| {
             let name = &topic.name;
@@ -240,8 +243,8 @@ impl<'a> Driver<'a> {
             ))
         };
 
-        // The topic is compacted, so it starts at 0. A processor that has cached its state needs only the
-        // end of the topic, which must at least have a checkpoint.
+        // The topic is compacted, so it starts at 0. A processor that has cached its state needs
+        // only the end of the topic, which must at least have a checkpoint.
         let available = topic.partitions[&0].clone();
         let start = self.processor.restore_offset();
         let has_cached_state = start > 0;
@@ -273,10 +276,11 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Starts to read a topic at the checkpoint. Fails if the topic has lost records since then, unless a
-    /// user has accepted that.
+    /// Starts to read a topic at the checkpoint. Fails if the topic has lost records since then,
+    /// unless a user has accepted that.
     async fn open_input(&mut self, name: &str, input: &InputSetup) -> Result<(), JobError> {
-        // With the ID that the job was created for, the reader fails if the topic has been replaced.
+        // With the ID that the job was created for, the reader fails if the topic has been
+        // replaced.
         let current = TopicSnapshot::load(&mut self.inputs.client, name).await?;
         let topic = TopicSnapshot {
             id: input.id,
@@ -330,7 +334,8 @@ impl<'a> Driver<'a> {
         let Some(retention_ms) = self.tombstone_retention_ms(name).await? else {
             return Ok(());
         };
-        // The checkpoint's age counts as downtime, so an idle job must commit well within the retention.
+        // The checkpoint's age counts as downtime, so an idle job must commit well within the
+        // retention.
         self.checkpoint_age_max_ms =
             (retention_ms / 4).clamp(CHECKPOINT_AGE_MIN_MS, self.checkpoint_age_max_ms);
 
@@ -373,8 +378,8 @@ impl<'a> Driver<'a> {
         Ok(values.get(topic).and_then(|value| value.parse().ok()))
     }
 
-    /// Fails or warns if compaction may have removed unread tombstones while the job lagged. The `chunks`
-    /// are from a poll that began at `polled_ms`.
+    /// Fails or warns if compaction may have removed unread tombstones while the job lagged. The
+    /// `chunks` are from a poll that began at `polled_ms`.
     async fn check_gaps(&mut self, polled_ms: i64, chunks: &[PolledChunk]) -> Result<(), JobError> {
         let mut topics = self.context.setup.inputs.keys();
         if !topics.any(|topic| self.processor.needs_tombstones(topic)) {
@@ -442,11 +447,13 @@ impl<'a> Driver<'a> {
             }
 
             if self.is_buffer_full() {
-                // Read nothing until the pipeline's output has caught up, but keep reporting the status.
+                // Read nothing until the pipeline's output has caught up, but keep reporting the
+                // status.
                 tokio::time::sleep(FULL_BUFFER_WAIT).await;
                 self.commit().await?;
             } else if self.context.setup.inputs.is_empty() {
-                // The processor reads an external system. What it has read before an error is committed.
+                // The processor reads an external system. What it has read before an error is
+                // committed.
                 let polled = self
                     .processor
                     .poll(&mut self.outputs, Instant::now() + COMMIT_INTERVAL);
@@ -459,8 +466,8 @@ impl<'a> Driver<'a> {
         self.commit().await
     }
 
-    /// Polls the input topics once, processes the records, and commits whenever that is due. Leaves the
-    /// remaining records for a later poll if the job is stopped or its buffer fills up.
+    /// Polls the input topics once, processes the records, and commits whenever that is due. Leaves
+    /// the remaining records for a later poll if the job is stopped or its buffer fills up.
     async fn process_poll(&mut self, control: &Control) -> Result<(), JobError> {
         let polled_ms = now_ms();
         let chunks = match Box::pin(self.inputs.poll()).await {
@@ -512,7 +519,8 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Processes some of the first `records`, applies the error policy, and returns how many are done.
+    /// Processes some of the first `records`, applies the error policy, and returns how many are
+    /// done.
     async fn process(
         &mut self,
         input: &InputPartition,
@@ -549,7 +557,8 @@ impl<'a> Driver<'a> {
         Ok(1)
     }
 
-    /// Warns that a record was not processed, and copies the record to `dead_letter_topic` if there is one.
+    /// Warns that a record was not processed, and copies the record to `dead_letter_topic` if there
+    /// is one.
     fn leave_out(
         &mut self,
         input: &InputPartition,
@@ -629,8 +638,8 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Notes in the status the partitions whose last record can no longer be compared with the log. Returns
-    /// whether any is new.
+    /// Notes in the status the partitions whose last record can no longer be compared with the log.
+    /// Returns whether any is new.
     fn report_missing_records(&mut self) -> bool {
         let status = &mut self.checkpoint.status;
         let mut has_changed = false;
@@ -646,8 +655,8 @@ impl<'a> Driver<'a> {
         has_changed
     }
 
-    /// Commits the outputs with a checkpoint at `offsets`, and returns the checkpoint's own offset in the
-    /// state topic.
+    /// Commits the outputs with a checkpoint at `offsets`, and returns the checkpoint's own offset
+    /// in the state topic.
     async fn commit_transaction(
         &mut self,
         offsets: BTreeMap<String, Offsets>,
@@ -664,8 +673,8 @@ impl<'a> Driver<'a> {
 
         let committed = Box::pin(self.outputs.commit(&mut self.producer, record)).await;
         if committed.is_err() {
-            // Abort now, because an open transaction blocks the consumers of the outputs. If this fails too,
-            // the next worker aborts the transaction.
+            // Abort now, because an open transaction blocks the consumers of the outputs. If this
+            // fails too, the next worker aborts the transaction.
             let _ = self.producer.abort().await;
         }
         Ok(committed?)

@@ -1,7 +1,7 @@
 //! Reading all partitions of several topics.
 //!
-//! Each topic has a reader and an [`InputCursor`]. [`Inputs::poll`] always fetches from the cursors, so
-//! records that the caller has not advanced past are returned again.
+//! Each topic has a reader and an [`InputCursor`]. [`Inputs::poll`] always fetches from the
+//! cursors, so records that the caller has not advanced past are returned again.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -69,8 +69,8 @@ impl Inputs {
         })
     }
 
-    /// Starts to read a topic at `positions`. Its other partitions, including those that are added later,
-    /// are read from offset 0.
+    /// Starts to read a topic at `positions`. Its other partitions, including those that are added
+    /// later, are read from offset 0.
     pub async fn add(&mut self, topic: &TopicSnapshot, positions: Offsets) -> Result<(), JobError> {
         let mut cursor = InputCursor::new(Arc::clone(&topic.name), topic.id, LossPolicy::Stop);
         for (partition, position) in positions {
@@ -122,8 +122,8 @@ impl Inputs {
         Ok(())
     }
 
-    /// Returns the next records of some partitions, each with the offset after them. It waits for records
-    /// only if the last call had none.
+    /// Returns the next records of some partitions, each with the offset after them. It waits for
+    /// records only if the last call had none.
     ///
     /// The caller must [`advance`](Self::advance) past the records that it does not want again.
     pub async fn poll(&mut self) -> Result<Vec<(InputPartition, Vec<Record>, i64)>, SourceError> {
@@ -177,8 +177,8 @@ impl Inputs {
         reader.advance(cursor, *partition, records, next_offset);
     }
 
-    /// Returns each partition, and whether it has been processed up to its high watermark. If so, no open
-    /// transaction holds records back.
+    /// Returns each partition, and whether it has been processed up to its high watermark. If so,
+    /// no open transaction holds records back.
     pub fn completion(&self) -> impl Iterator<Item = (&InputPartition, bool)> {
         self.partitions
             .iter()
@@ -224,7 +224,8 @@ impl Inputs {
             .collect()
     }
 
-    /// Describes all partitions for a status, with the name and ID of their topic if `names_topics`.
+    /// Describes all partitions for a status, with the name and ID of their topic if
+    /// `names_topics`.
     pub(super) fn progress(&self, names_topics: bool) -> Vec<PartitionProgress> {
         let mut progress = Vec::new();
         for ((topic, partition), state) in &self.partitions {

@@ -1,10 +1,11 @@
 //! Processors: the jobs that write to topics (docs/decisions/processing.md).
 //!
-//! `provision` creates a processor's topics. The `supervisor` starts a worker process with the owner's credentials. There the
-//! `driver` passes `inputs` to a [`Processor`], and commits its `outputs`.
+//! `provision` creates a processor's topics. The `supervisor` starts a worker process with the
+//! owner's credentials. There the `driver` passes `inputs` to a [`Processor`], and commits its
+//! `outputs`.
 //!
-//! **Invariant:** output, state, dead letters, counts and offsets are committed in one transaction under one transactional ID. A
-//! worker fences that ID before it reads the state topic.
+//! **Invariant:** output, state, dead letters, counts and offsets are committed in one transaction
+//! under one transactional ID. A worker fences that ID before it reads the state topic.
 
 mod buffer;
 mod driver;
@@ -102,7 +103,8 @@ pub enum Processed {
 /// A function from a request to its response, both JSON. It runs on a thread of its own.
 pub type RequestHandler = Box<dyn Fn(&str) -> Result<String, JobError> + Send + Sync>;
 
-/// The part of a processor that runs in its worker. Calls may block. After an error the process ends without a commit.
+/// The part of a processor that runs in its worker. Calls may block. After an error the process
+/// ends without a commit.
 pub trait Processor {
     /// Returns the offset of the state topic from which the processor needs records.
     fn restore_offset(&self) -> i64 {
@@ -129,8 +131,8 @@ pub trait Processor {
         outputs: &mut Outputs,
     ) -> Result<Processed, JobError>;
 
-    /// Reads an external system until `deadline` or until `outputs` is full. It is called before each commit if the job has no
-    /// input topics. What precedes an error is committed.
+    /// Reads an external system until `deadline` or until `outputs` is full. It is called before
+    /// each commit if the job has no input topics. What precedes an error is committed.
     fn poll(&mut self, _outputs: &mut Outputs, _deadline: Instant) -> Result<(), JobError> {
         Ok(())
     }
@@ -149,7 +151,8 @@ pub trait Processor {
         status: &mut JobStatus,
     ) -> Result<(), JobError>;
 
-    /// Notes that all flushed output is committed, with a checkpoint at this offset of the state topic.
+    /// Notes that all flushed output is committed, with a checkpoint at this offset of the state
+    /// topic.
     fn committed(&mut self, _offset: i64) -> Result<(), JobError> {
         Ok(())
     }

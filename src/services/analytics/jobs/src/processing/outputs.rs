@@ -280,7 +280,8 @@ impl Outputs {
         }
     }
 
-    /// Checks that a capture's TRUNCATE would remove all earlier rows of a topic. Rows without keys are all in one partition.
+    /// Checks that a capture's TRUNCATE would remove all earlier rows of a topic. Rows without keys
+    /// are all in one partition.
     ///
     /// # Errors
     /// The reason why it would not, and the remedy.

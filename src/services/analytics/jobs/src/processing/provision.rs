@@ -92,7 +92,8 @@ pub(crate) async fn check(
         other => other?,
     }
 
-    // Try a transactional ID with the same prefix. Using the job's own ID would fence the job if it is running.
+    // Try a transactional ID with the same prefix. Using the job's own ID would fence the job if it
+    // is running.
     let kafka = Config {
         timeout: TRANSACTION_TIMEOUT,
         ..login.kafka.clone()
@@ -146,7 +147,8 @@ pub(crate) async fn create_outputs(
         _ => Vec::new(),
     };
 
-    // An output has as many partitions as the first input, or one if the job reads an external system.
+    // An output has as many partitions as the first input, or one if the job reads an external
+    // system.
     let partitions = inputs.first().map_or(1, |input| input.partitions.len());
     for name in &names {
         if find(client, name).await?.is_none() {
@@ -156,8 +158,9 @@ pub(crate) async fn create_outputs(
     Ok(())
 }
 
-/// Checks that the topics which a capture gains have no records, because those may be rows that no longer exist.
-/// The exception is a table for which a snapshot is requested, since the snapshot deletes the earlier rows.
+/// Checks that the topics which a capture gains have no records, because those may be rows that no
+/// longer exist. The exception is a table for which a snapshot is requested, since the snapshot
+/// deletes the earlier rows.
 pub(crate) async fn check_unused(
     client: &mut Client<Tokio>,
     spec: &JobSpec,

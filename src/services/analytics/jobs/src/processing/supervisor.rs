@@ -31,7 +31,8 @@ const STATE_DIRECTORY: &str = "state";
 const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(500);
 
 type Responder = oneshot::Sender<Result<String, JobError>>;
-/// A request for a worker. Senders wait for room, and the worker's socket bounds the requests in flight.
+/// A request for a worker. Senders wait for room, and the worker's socket bounds the requests in
+/// flight.
 pub(crate) struct Request {
     pub(crate) json: String,
     pub(crate) responder: Responder,
@@ -78,7 +79,8 @@ pub(crate) async fn run(runner: &Runner) -> Result<(), JobError> {
 
 /// Checks against the latest state that this instance may run the job.
 async fn check_assignment(runner: &Runner) -> Result<(), JobError> {
-    // A new worker fences all others. Without this check, an instance that has lost the job would fence its successor.
+    // A new worker fences all others. Without this check, an instance that has lost the job would
+    // fence its successor.
     runner.runtime.log.sync().await?;
     let jobs = runner.runtime.state().jobs();
     let own = &runner.job;

@@ -142,7 +142,8 @@ pub(crate) async fn clean_up(location: &Location, before_ms: i64) -> Result<()> 
     Ok(())
 }
 
-/// Returns the unescaped path of an `add` or `remove` action. Writers differ in which characters they encode.
+/// Returns the unescaped path of an `add` or `remove` action. Writers differ in which characters
+/// they encode.
 pub(super) fn file_name(action: &Value) -> Option<String> {
     Some(
         percent_decode_str(action["path"].as_str()?)
@@ -295,7 +296,8 @@ impl LogState {
         location: &Location,
         options: &TableOptions,
     ) -> Result<Self> {
-        // Unless the previous commit exists, the next version may be free only because the log was cleaned up.
+        // Unless the previous commit exists, the next version may be free only because the log was
+        // cleaned up.
         if self.next_version == 0 || !location.exists(&commit_name(self.next_version - 1)).await? {
             return Self::load(location, options).await;
         }
@@ -348,7 +350,8 @@ impl LogState {
         Ok(())
     }
 
-    /// Applies an action if it is a `txn` with the overwrite marker or with one of the sink's offsets.
+    /// Applies an action if it is a `txn` with the overwrite marker or with one of the sink's
+    /// offsets.
     fn apply_txn(&mut self, action: &Value) -> Result<()> {
         let Some(app_id) = action["txn"]["appId"].as_str() else {
             return Ok(());

@@ -1,6 +1,8 @@
-//! Commits to a Delta Lake table (<https://github.com/delta-io/delta/blob/master/PROTOCOL.md>), at writer version 2.
+//! Commits to a Delta Lake table (<https://github.com/delta-io/delta/blob/master/PROTOCOL.md>), at
+//! writer version 2.
 //!
-//! A commit is a create-only put of the log's next file. It has a `txn` action with the next offset of each partition.
+//! A commit is a create-only put of the log's next file. It has a `txn` action with the next offset
+//! of each partition.
 
 pub(crate) mod checkpoint;
 pub(crate) mod log;
@@ -176,7 +178,8 @@ impl DeltaCommitter {
         actions
     }
 
-    /// Writes a checkpoint if one is due. A table with its own retention settings is left to its owner to clean up.
+    /// Writes a checkpoint if one is due. A table with its own retention settings is left to its
+    /// owner to clean up.
     async fn maintain_log(&mut self) -> Result<()> {
         let setting = |key: &str| self.state.metadata["configuration"][key].as_str();
         let interval = setting("delta.checkpointInterval").and_then(|text| text.parse().ok());

@@ -7,8 +7,8 @@
 //! | `SOURCE.restores`, `SOURCE.gaps` | The same at the last commit for `SOURCE` |
 //! | `SOURCE.PARTITION.INDEX` | One number of a partition's fingerprint |
 //!
-//! A `RESTORE` undoes no `txn` action, and a checkpoint omits the `commitInfo` that names it. With these counts, a sink
-//! only has to search the commits since the last one of any sink.
+//! A `RESTORE` undoes no `txn` action, and a checkpoint omits the `commitInfo` that names it. With
+//! these counts, a sink only has to search the commits since the last one of any sink.
 
 use std::collections::BTreeMap;
 

@@ -21,7 +21,8 @@ const VENDED: [(&str, &str); 6] = [
     ("client.region", "AWS_REGION"),
     ("s3.region", "AWS_REGION"),
 ];
-/// The sink's own variables that still apply. None is a credential, since the catalog can choose the endpoint.
+/// The sink's own variables that still apply. None is a credential, since the catalog can choose
+/// the endpoint.
 const INHERITED: [&str; 4] = [
     "AWS_REGION",
     "AWS_DEFAULT_REGION",
@@ -87,7 +88,8 @@ impl RequestSigner {
     }
 }
 
-/// Returns the variables for a table's bucket, with the credentials that have the longest prefix of its location.
+/// Returns the variables for a table's bucket, with the credentials that have the longest prefix of
+/// its location.
 pub(super) fn vended_variables(
     table: &LoadTableResult,
     own: &StorageVariables,

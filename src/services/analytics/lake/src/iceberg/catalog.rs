@@ -37,10 +37,12 @@ const CREDENTIAL_KEYS: [&str; 7] = [
 ];
 const DELEGATION_KEY: &str = "header.X-Iceberg-Access-Delegation";
 const VENDED_CREDENTIALS: &str = "vended-credentials";
-/// The age at which vended credentials are requested again. AWS issues them for at least 15 minutes.
+/// The age at which vended credentials are requested again. AWS issues them for at least 15
+/// minutes.
 const VENDED_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// A client for one table. Unlike `iceberg::Transaction`, it never reapplies a commit to a table that has changed.
+/// A client for one table. Unlike `iceberg::Transaction`, it never reapplies a commit to a table
+/// that has changed.
 pub(crate) struct RestCatalog {
     http: Client,
     url: String,
@@ -49,7 +51,8 @@ pub(crate) struct RestCatalog {
     credentials: BTreeMap<String, String>,
     token: Option<String>,
     signer: Option<RequestSigner>,
-    /// The variables for the table's bucket, with the last vended credentials if the sink asks for them.
+    /// The variables for the table's bucket, with the last vended credentials if the sink asks for
+    /// them.
     pub(super) variables: StorageVariables,
     vended_at: Option<Instant>,
     /// The catalog's path prefix after `/v1/`. It is empty or ends in a slash.
@@ -259,7 +262,8 @@ impl RestCatalog {
         )
     }
 
-    /// Gets a token with the client credentials grant (RFC 6749, section 4.4). Returns `false` without such credentials.
+    /// Gets a token with the client credentials grant (RFC 6749, section 4.4). Returns `false`
+    /// without such credentials.
     async fn log_in(&mut self) -> Result<bool> {
         #[derive(Deserialize)]
         struct TokenResponse {

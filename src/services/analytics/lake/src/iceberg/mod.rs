@@ -1,8 +1,9 @@
 //! Commits to an Iceberg table of format version 2 (<https://iceberg.apache.org/spec/>).
 //!
-//! The offsets are a table property, because snapshots expire. A catalog cannot make a commit depend on a property, so
-//! the committer loads the table, compares the offsets, and requires that the main branch has not moved since. For
-//! that to be enough, every commit adds a snapshot, even one without rows.
+//! The offsets are a table property, because snapshots expire. A catalog cannot make a commit
+//! depend on a property, so the committer loads the table, compares the offsets, and requires that
+//! the main branch has not moved since. For that to be enough, every commit adds a snapshot, even
+//! one without rows.
 
 mod aws;
 mod catalog;

@@ -30,7 +30,8 @@ const MERGED_MANIFESTS: usize = 50;
 const SMALL_MANIFEST_FILES_MAX: u32 = 200;
 /// The number of added files in one manifest.
 const MANIFEST_FILES_MAX: usize = 1000;
-/// The number of snapshots that are kept, unless the table sets `history.expire.min-snapshots-to-keep`.
+/// The number of snapshots that are kept, unless the table sets
+/// `history.expire.min-snapshots-to-keep`.
 const SNAPSHOTS_KEPT: usize = 100;
 const EXPIRED_PER_COMMIT_MAX: usize = 100;
 /// The entry in a snapshot's summary that marks it as a sink's.
@@ -150,8 +151,9 @@ impl SnapshotWriter {
         Ok(replaced)
     }
 
-    /// Copies the live entries of manifests with one partition spec, and marks the files with the `removed` URLs as deleted.
-    /// Entries keep their sequence numbers, which decide what delete files apply to.
+    /// Copies the live entries of manifests with one partition spec, and marks the files with the
+    /// `removed` URLs as deleted. Entries keep their sequence numbers, which decide what delete
+    /// files apply to.
     async fn copy_manifests(
         &self,
         sources: &[ManifestFile],

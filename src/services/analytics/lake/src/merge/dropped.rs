@@ -1,6 +1,7 @@
 //! The columns of a table that its change events no longer have.
 //!
-//! Their values stay, because a renamed or filtered column looks the same, and the table may have the only copy.
+//! Their values stay, because a renamed or filtered column looks the same, and the table may have
+//! the only copy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ fn is_value_column(column: &FieldRef) -> bool {
         .is_ok_and(|schema| schema.value_column_count() == 1)
 }
 
-/// Returns a warning if `upsert` is a change event whose schema lacks columns of `table`. Blocks on the registry.
+/// Returns a warning if `upsert` is a change event whose schema lacks columns of `table`. Blocks on
+/// the registry.
 pub(super) fn warning(
     options: &RowOptions,
     table: &Schema,

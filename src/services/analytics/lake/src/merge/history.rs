@@ -1,7 +1,8 @@
 //! The search for committed deletes that are newer than pending rows, for `--order-by-timestamp`.
 //!
-//! A table keeps nothing of a deleted row, so a record that arrives late in another partition would restore it. The topic still has
-//! the delete. Only committed records from the time of the oldest pending row on are read again: few, if timestamps ascend.
+//! A table keeps nothing of a deleted row, so a record that arrives late in another partition would
+//! restore it. The topic still has the delete. Only committed records from the time of the oldest
+//! pending row on are read again: few, if timestamps ascend.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -92,7 +93,8 @@ impl DeleteHistory {
         }
     }
 
-    /// Marks the deleted rows among the changes up to `offsets`. Returns a warning if the topic may no longer have their deletes.
+    /// Marks the deleted rows among the changes up to `offsets`. Returns a warning if the topic may
+    /// no longer have their deletes.
     pub(crate) async fn mark(
         &mut self,
         merger: &Arc<Mutex<Merger>>,

@@ -25,7 +25,8 @@ pub(super) struct KeyState {
 }
 
 impl KeyState {
-    /// Fails if a change has another primary key than the table's rows, which it would never replace.
+    /// Fails if a change has another primary key than the table's rows, which it would never
+    /// replace.
     pub(super) fn check_columns(&mut self, change: &Change, columns: Option<&str>) -> Result<()> {
         if *change == Change::Truncate {
             self.columns = None;
@@ -42,7 +43,8 @@ impl KeyState {
     }
 }
 
-/// Returns the error for a moved key. No error policy applies, because skipping would lose most later changes too.
+/// Returns the error for a moved key. No error policy applies, because skipping would lose most
+/// later changes too.
 pub(super) fn moved(subject: &str) -> JobError {
     JobError::Fatal(format!(
         "cannot merge {subject}: {}. If each key's timestamps ascend, set --order-by-timestamp; otherwise write the rows to a new topic and table",
@@ -63,8 +65,8 @@ pub(super) fn admit(merger: &mut Merger, partition: i32, record: &Record) -> Res
     Ok(())
 }
 
-/// Continues with the state that is `stored` in a table. If a merge by timestamp has written the table,
-/// it has no partitioners, and the retained records before `committed` are read again.
+/// Continues with the state that is `stored` in a table. If a merge by timestamp has written the
+/// table, it has no partitioners, and the retained records before `committed` are read again.
 pub(crate) async fn restore_key_state(
     merger: &Arc<Mutex<Merger>>,
     stored: &str,

@@ -31,11 +31,12 @@ use crate::scan::FileReader;
 
 /// The size of the pending changes at which the writer asks for a commit.
 const PENDING_BYTES: usize = 64 << 20;
-/// The size that one chunk must not take them beyond. Nulls make rows much larger than their records.
+/// The size that one chunk must not take them beyond. Nulls make rows much larger than their
+/// records.
 const PENDING_BYTES_MAX: usize = 512 << 20;
 
-/// The changes of a sink in merge mode. For each chunk, call [`Self::classify`], [`Self::add_rows`] and [`Self::apply`],
-/// which block.
+/// The changes of a sink in merge mode. For each chunk, call [`Self::classify`], [`Self::add_rows`]
+/// and [`Self::apply`], which block.
 pub(crate) struct Merger {
     options: Arc<RowOptions>,
     decoder: ChangeDecoder,
@@ -80,8 +81,8 @@ impl Merger {
         size >= PENDING_BYTES || size >= PENDING_BYTES / 16 && is_memory_short()
     }
 
-    /// Counts the delete and the tombstone at the end of `records` whose row continues under another key. With several
-    /// partitions, that can be in another one.
+    /// Counts the delete and the tombstone at the end of `records` whose row continues under
+    /// another key. With several partitions, that can be in another one.
     pub(crate) fn incomplete_records(&self, records: &[Record]) -> usize {
         records
             .iter()
@@ -147,7 +148,8 @@ impl Merger {
         Ok(RecordChunk { records, ..*chunk })
     }
 
-    /// Returns a warning if the source has dropped columns of `table`, which has the records before `offsets`. Blocks.
+    /// Returns a warning if the source has dropped columns of `table`, which has the records before
+    /// `offsets`. Blocks.
     pub(crate) fn check_columns(
         &mut self,
         table: &Schema,
@@ -186,7 +188,8 @@ impl Merger {
         }
     }
 
-    /// Applies the chunk's changes but the `rejected` upserts, and returns all of the chunk's rejections.
+    /// Applies the chunk's changes but the `rejected` upserts, and returns all of the chunk's
+    /// rejections.
     pub(crate) fn apply(&mut self, rejected: Vec<Rejection>) -> Result<Vec<Rejection>> {
         let mut rejected = rejected.into_iter().peekable();
         let mut rejections = Vec::new();
@@ -326,7 +329,8 @@ pub(crate) fn join_warnings(all: impl IntoIterator<Item = Option<String>>) -> Op
         .reduce(|first, second| format!("{first}; {second}"))
 }
 
-/// Writes the replacement of a file. Returns `false` after reading only its keys if none has changed.
+/// Writes the replacement of a file. Returns `false` after reading only its keys if none has
+/// changed.
 async fn rewrite_file(
     rewrite: &Arc<Mutex<Rewrite>>,
     output: &mut TableOutput,

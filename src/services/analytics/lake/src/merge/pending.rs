@@ -19,7 +19,8 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// Returns whether this change is newer than one that was read after it. Offsets order only one partition.
+    /// Returns whether this change is newer than one that was read after it. Offsets order only one
+    /// partition.
     pub(super) fn supersedes(self, other: Self) -> bool {
         self.partition != other.partition && self.timestamp_ms > other.timestamp_ms
     }
@@ -99,7 +100,8 @@ impl PendingChanges {
         let source = |field: &str| {
             let key = old_key.unwrap_or(key);
             match self.versions.get(key) {
-                // A change of the key is a delete and then an insert. The row of any other delete is gone.
+                // A change of the key is a delete and then an insert. The row of any other delete
+                // is gone.
                 Some(last) if last.is_deleted != old_key.is_some() => ValueSource::Missing,
                 Some(last) if last.origin.partition != origin.partition => ValueSource::Missing,
                 None if old_key.is_some() => ValueSource::Missing,
@@ -218,7 +220,8 @@ impl PendingChanges {
         }
     }
 
-    /// Returns whether a file's bounds admit a changed key. A Delta writer may cut the upper bound short.
+    /// Returns whether a file's bounds admit a changed key. A Delta writer may cut the upper bound
+    /// short.
     pub(super) fn overlaps(&self, file: &StoredFile) -> bool {
         file.key_bounds.as_ref().is_none_or(|(lower, upper)| {
             let mut keys = self

@@ -110,7 +110,8 @@ impl Rewrite {
                 if origin.is_some_and(|old| old.partition != version.origin.partition) {
                     self.pending.moved = Some(key.into());
                 }
-                // A delete has arrived after the row, but its timestamp does not confirm that order.
+                // A delete has arrived after the row, but its timestamp does not confirm that
+                // order.
                 let is_disputed = |old: Origin| {
                     old.partition != version.origin.partition && !version.origin.supersedes(old)
                 };
@@ -141,7 +142,8 @@ impl Rewrite {
         Ok(batches)
     }
 
-    /// Removes and returns some of the remaining new rows in the order of their keys, or no batch at the end.
+    /// Removes and returns some of the remaining new rows in the order of their keys, or no batch
+    /// at the end.
     pub(super) fn next_rows(&mut self) -> Result<Option<RecordBatch>> {
         let mut positions = Vec::new();
         let mut completed = Vec::new();
@@ -152,7 +154,8 @@ impl Rewrite {
             if version.is_deleted || self.finished.contains(&key) {
                 continue;
             }
-            // A delete that had nothing to delete may be meant for this row, from a producer whose clock is behind.
+            // A delete that had nothing to delete may be meant for this row, from a producer whose
+            // clock is behind.
             let is_doubtful =
                 version.starts_with_delete && version.oldest.partition != version.origin.partition;
             match version.deletion {

@@ -1,4 +1,5 @@
-//! A table in a temporary directory, with a catalog and with readers that are independent of the committers.
+//! A table in a temporary directory, with a catalog and with readers that are independent of the
+//! committers.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -304,7 +305,8 @@ pub(super) fn chunk(start: i64, values: impl IntoIterator<Item = Value>) -> Arc<
     })
 }
 
-/// Writes and commits the records up to `end`. Every other one is in the same partition, and offset 2 adds a column.
+/// Writes and commits the records up to `end`. Every other one is in the same partition, and offset
+/// 2 adds a column.
 pub(super) async fn advance(writer: &mut SinkWriter, end: i64) -> Result<CommitReport> {
     let start = writer.committed().get(&0).copied().unwrap_or(0);
     if start >= end {

@@ -1,4 +1,5 @@
-//! Tests of the commit protocols. A step is the moment before or after a request to the storage or the catalog.
+//! Tests of the commit protocols. A step is the moment before or after a request to the storage or
+//! the catalog.
 
 mod fixture;
 mod rewrites;
@@ -59,7 +60,8 @@ async fn step() -> Result<()> {
     Ok(())
 }
 
-/// Runs `writer` up to a fault, then `other`, and then the rest of a suspended writer. Returns `false` if it has fewer steps.
+/// Runs `writer` up to a fault, then `other`, and then the rest of a suspended writer. Returns
+/// `false` if it has fewer steps.
 async fn interrupt(
     fault: Fault,
     step: i64,

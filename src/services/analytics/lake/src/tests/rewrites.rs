@@ -54,7 +54,8 @@ async fn job_overwrites_once_when_a_stale_writer_continues_from_any_step() {
             let mut table = table(format, SinkMode::Append).await;
             table.run([3]).await.unwrap();
             table.spec.mode = SinkMode::Overwrite;
-            // This reaches the table's previous offsets, so only the marker fences the stale writer.
+            // This reaches the table's previous offsets, so only the marker fences the stale
+            // writer.
             let other = async {
                 table.run([3]).await.unwrap();
                 advance(&mut table.open("other").await.unwrap(), 1)

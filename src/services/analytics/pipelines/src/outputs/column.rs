@@ -37,8 +37,9 @@ pub(super) struct Column {
 }
 
 impl Column {
-    /// Converts JSON to the text form of the column's type, or to `None` for NULL. `depth` is the number of arrays
-    /// around the value. For `is_typed`, see [`tailwater_table::RowFields::is_typed`].
+    /// Converts JSON to the text form of the column's type, or to `None` for NULL. `depth` is the
+    /// number of arrays around the value. For `is_typed`, see
+    /// [`tailwater_table::RowFields::is_typed`].
     fn text(&self, json: &str, is_typed: bool, depth: usize) -> Result<Option<String>> {
         if json == "null" {
             return Ok(None);
@@ -77,7 +78,8 @@ impl Column {
         Ok(format!("{{{}}}", texts.join(",")))
     }
 
-    /// Converts a value that is neither NULL nor an array of the column. `string` is its content if it is a JSON string.
+    /// Converts a value that is neither NULL nor an array of the column. `string` is its content if
+    /// it is a JSON string.
     fn scalar_text(&self, json: &str, string: Option<String>, is_typed: bool) -> Result<String> {
         let text = match (self.output_function.as_str(), string) {
             ("json_out" | "jsonb_out", _) if !is_typed => json.to_owned(),
@@ -122,7 +124,8 @@ impl Column {
             Some(text) if text.contains('\0') => {
                 return self.unfit("has a NUL character, which PostgreSQL cannot store");
             }
-            // This type's parser ignores an offset, whereas the cast converts to the session's zone, which is UTC.
+            // This type's parser ignores an offset, whereas the cast converts to the session's
+            // zone, which is UTC.
             Some(text) if self.output_function == "timestamp_out" => format!(
                 "{}::timestamptz{1}::timestamp{1}",
                 escape_literal(&text),

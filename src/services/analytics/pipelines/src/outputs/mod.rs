@@ -50,7 +50,8 @@ pub enum Written {
 /// An output that implements only [`write`](Self::write) gets each record at least once. An output
 /// that stores the offset atomically with its records gets each record exactly once.
 pub trait Output: Send {
-    /// Prepares for the pipeline with this ID. Returns the offset of the last commit, at first 0, if the output stores that.
+    /// Prepares for the pipeline with this ID. Returns the offset of the last commit, at first 0,
+    /// if the output stores that.
     ///
     /// # Errors
     /// The system is unavailable.
@@ -108,13 +109,15 @@ struct Batcher {
 }
 
 impl Batcher {
-    /// Writes `records` in batches. A rejected batch is bisected until the unacceptable record is alone.
+    /// Writes `records` in batches. A rejected batch is bisected until the unacceptable record is
+    /// alone.
     fn write(&mut self, records: &[Record]) -> Result<WriteReport> {
         let started = Instant::now();
         let mut report = WriteReport::default();
         let mut index = 0;
         while index < records.len() {
-            // Let the runtime commit, so that a slow output does not repeat a whole chunk after a crash.
+            // Let the runtime commit, so that a slow output does not repeat a whole chunk after a
+            // crash.
             if index > 0 && started.elapsed() >= COMMIT_INTERVAL {
                 report.interruption = Some(Interruption { index, error: None });
                 break;
@@ -135,7 +138,8 @@ impl Batcher {
                     }
                     index += 1;
                 }
-                // Such an output makes records durable only in a commit, so the earlier ones are gone too.
+                // Such an output makes records durable only in a commit, so the earlier ones are
+                // gone too.
                 Err(error) if self.stores_offset => return Err(error),
                 // The earlier records are durable, so the runtime commits them before it fails.
                 Err(error) => {

@@ -51,7 +51,8 @@ pub(super) struct MqttPublisher {
     topic: String,
     retain: bool,
     connection: Option<MqttConnection>,
-    /// The size of the next batch. It starts at 1 and doubles, so that retries isolate a message that causes errors.
+    /// The size of the next batch. It starts at 1 and doubles, so that retries isolate a message
+    /// that causes errors.
     batch_records: usize,
     /// The last batch, so that the search for a rejected record publishes nothing again.
     attempts: VecDeque<Attempt>,
@@ -130,8 +131,8 @@ impl MqttPublisher {
         }))
     }
 
-    /// Publishes some of the first records, and waits for their outcomes. It fills `attempts`, whose indexes are the
-    /// packet IDs minus 1.
+    /// Publishes some of the first records, and waits for their outcomes. It fills `attempts`,
+    /// whose indexes are the packet IDs minus 1.
     fn publish(&mut self, records: &[Record]) -> Result<()> {
         // Nothing sends PINGREQ between calls, so the server may have closed an idle connection.
         let mut connection = match self
@@ -271,7 +272,8 @@ impl Output for MqttPublisher {
     }
 
     fn write(&mut self, records: &[Record]) -> Result<Written> {
-        // Forget the attempts that earlier calls have reported, and publish only when no outcome is left.
+        // Forget the attempts that earlier calls have reported, and publish only when no outcome is
+        // left.
         let reported = self
             .attempts
             .iter()

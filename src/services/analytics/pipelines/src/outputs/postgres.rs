@@ -25,7 +25,8 @@ use crate::{Output, Result, Written, invalid};
 const SETTINGS: &str = r#"SET search_path = "$user", public; SET row_security = on; SET statement_timeout = '25s';
     SET idle_in_transaction_session_timeout = '60s';
     SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'"#;
-/// The SQLSTATEs of failures of the server, the transaction or the role. A type or a trigger can reject a record with any other.
+/// The SQLSTATEs of failures of the server, the transaction or the role. A type or a trigger can
+/// reject a record with any other.
 const SERVER_ERRORS: &str = "^(08|2[58]|40|5[3578]|72|F0|HV|XX00[12]|42501)";
 /// The SQLSTATEs of missing or wrong definitions, which a record can cause only with a type such as
 /// `regclass`. 42601 is bad syntax.
@@ -83,7 +84,8 @@ impl PostgresTable {
 
     /// Creates `tailwater_offsets` if it is missing.
     fn create_offsets_table(&mut self) -> Result<()> {
-        // Look first, because even with IF NOT EXISTS the statement needs the permission to create tables.
+        // Look first, because even with IF NOT EXISTS the statement needs the permission to create
+        // tables.
         let offsets = &self.offsets;
         let is_missing: bool = self
             .connection
@@ -152,7 +154,8 @@ impl PostgresTable {
         }
         self.is_in_transaction = true;
 
-        // Check all constraints at once. A deferred one would fail the commit without naming a record.
+        // Check all constraints at once. A deferred one would fail the commit without naming a
+        // record.
         self.connection
             .execute("BEGIN; SET CONSTRAINTS ALL IMMEDIATE")?;
         if self.lock_offset()? != self.committed {

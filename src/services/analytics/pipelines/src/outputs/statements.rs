@@ -33,7 +33,8 @@ fn equation(cell: &Cell<'_>) -> String {
     format!("{} = {}", cell.name, cell.literal)
 }
 
-/// A statement in three parts, so that consecutive inserts with the same head can share one head and one tail.
+/// A statement in three parts, so that consecutive inserts with the same head can share one head
+/// and one tail.
 #[derive(Default)]
 struct Statement {
     /// The text up to `VALUES`, or all of a statement that cannot be combined.
@@ -151,7 +152,8 @@ impl StatementBuilder {
         }
     }
 
-    /// Rejects a row with Debezium's placeholder for an unchanged value, unless an upsert can keep the old value.
+    /// Rejects a row with Debezium's placeholder for an unchanged value, unless an upsert can keep
+    /// the old value.
     fn check_placeholders(&self, record: &Record, row: &RowFields) -> Result<()> {
         let mut unchanged = row
             .fields
@@ -200,7 +202,8 @@ impl StatementBuilder {
         column.cell(json, row.is_typed || self.capture.is_some())
     }
 
-    /// Converts a record's key, which must be exactly the primary key so that deletes find their rows.
+    /// Converts a record's key, which must be exactly the primary key so that deletes find their
+    /// rows.
     fn key_cells(&self, key: &RowFields) -> Result<Vec<Cell<'_>>> {
         let primary = Vec::from_iter(self.columns.iter().filter(|column| column.is_key));
         let mismatch = || {

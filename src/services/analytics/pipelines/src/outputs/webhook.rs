@@ -14,7 +14,8 @@ use uuid::Uuid;
 use crate::http::{HttpClient, HttpSettings, read_url};
 use crate::{Output, Result, Written};
 
-/// The statuses that blame the record. Others, such as 401 and 404, would reject every record, so they are retried.
+/// The statuses that blame the record. Others, such as 401 and 404, would reject every record, so
+/// they are retried.
 const REJECTIONS: [u16; 4] = [400, 413, 422, 431];
 /// An occasional failure is retried after these delays, before the job's own backoff applies.
 const RETRY_DELAYS_MS: [u64; 2] = [50, 250];

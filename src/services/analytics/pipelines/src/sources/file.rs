@@ -165,7 +165,8 @@ impl FileTail {
             }));
         }
 
-        // The file ends without a line break. Wait for one, unless the file was rotated and is no longer written to.
+        // The file ends without a line break. Wait for one, unless the file was rotated and is no
+        // longer written to.
         let (modified_s, _) = file.entry.modified;
         let now_s = tailwater_client::now_ms() / 1000;
         let is_settled =
@@ -176,7 +177,8 @@ impl FileTail {
         }))
     }
 
-    /// Moves past the NULs with which a truncated file starts if its writer lacks `O_APPEND`. Returns whether there were any.
+    /// Moves past the NULs with which a truncated file starts if its writer lacks `O_APPEND`.
+    /// Returns whether there were any.
     fn skip_hole(&mut self) -> bool {
         let (before, after) = self.chunk.split_at(self.consumed);
         if before.last().is_some_and(|byte| *byte != 0) {
@@ -189,8 +191,8 @@ impl FileTail {
         count > 0
     }
 
-    /// Scans the directory. If lines are lost, returns an item for that, and the round begins only once the error
-    /// policy has moved past the item.
+    /// Scans the directory. If lines are lost, returns an item for that, and the round begins only
+    /// once the error policy has moved past the item.
     fn begin_round(&mut self) -> io::Result<Option<Item>> {
         let is_recent = self
             .scanned
@@ -234,7 +236,8 @@ impl FileTail {
         Ok(None)
     }
 
-    /// Returns the item for the current file's next line, or skips bytes that make no item and returns `None`.
+    /// Returns the item for the current file's next line, or skips bytes that make no item and
+    /// returns `None`.
     fn item_for(&mut self, line: Line) -> Option<Item> {
         if self.skip_hole() {
             return None;

@@ -38,7 +38,8 @@ pub trait Source {
     /// Returns the item at the position without moving past it, or `None` if there is none yet.
     ///
     /// # Errors
-    /// With [`JobError::Unavailable`] the source is opened again after a delay, and with [`JobError::Fatal`] the job fails.
+    /// With [`JobError::Unavailable`] the source is opened again after a delay, and with
+    /// [`JobError::Fatal`] the job fails.
     fn read(&mut self) -> Result<Option<Item>>;
 
     /// Moves past the item that was just read.

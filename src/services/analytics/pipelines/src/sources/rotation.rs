@@ -77,7 +77,8 @@ impl Entry {
         self.name.split(['.', '-', '_']).next()
     }
 
-    /// Returns whether the names differ only in numbers and compression, as `app.9.log` and `app.10.log.gz` do.
+    /// Returns whether the names differ only in numbers and compression, as `app.9.log` and
+    /// `app.10.log.gz` do.
     fn is_in_series_of(&self, other: &Self) -> bool {
         fn parts(name: &str) -> impl Iterator<Item = &str> {
             let plain = COMPRESSED
@@ -173,7 +174,8 @@ pub(super) struct Scan {
     pub(super) version: DirectoryVersion,
 }
 
-/// The files of a source. Methods fail with [`ErrorKind::Interrupted`] if they race with a rotation.
+/// The files of a source. Methods fail with [`ErrorKind::Interrupted`] if they race with a
+/// rotation.
 pub(super) struct Directory {
     pub(super) path: PathBuf,
     pub(super) pattern: String,
@@ -196,8 +198,9 @@ fn read_at(mut file: &File, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
     Ok(content)
 }
 
-/// Returns the entries that can be copies of a position's file, oldest first: those with its name or a rotation of
-/// its name that are not known files. A position without a context cannot be recognized in a copy.
+/// Returns the entries that can be copies of a position's file, oldest first: those with its name
+/// or a rotation of its name that are not known files. A position without a context cannot be
+/// recognized in a copy.
 fn possible_copies<'a>(
     position: &FilePosition,
     entries: &'a [Entry],
@@ -287,7 +290,8 @@ impl Directory {
         Ok(end(copy)? == end(original)?)
     }
 
-    /// Returns the context of a position and up to `bytes` after it, or `None` if the file has other content.
+    /// Returns the context of a position and up to `bytes` after it, or `None` if the file has
+    /// other content.
     pub(super) fn read(
         &self,
         entry: &Entry,
@@ -317,8 +321,8 @@ impl Directory {
             if position.offset > 0 {
                 return entry.inode == old.inode;
             }
-            // Without a context to compare, only the creation time or the name tells a renamed file from one that reuses
-            // the inode.
+            // Without a context to compare, only the creation time or the name tells a renamed file
+            // from one that reuses the inode.
             entry.is_same_file(old)
                 && (entry.created_us.is_some() || self.selects(entry) || entry.stem() == old.stem())
         };
@@ -329,7 +333,8 @@ impl Directory {
             .min_by_key(|entry| !self.selects(entry))
     }
 
-    /// Returns the file that continues a position: the same one under any name, or its copy if it was truncated.
+    /// Returns the file that continues a position: the same one under any name, or its copy if it
+    /// was truncated.
     fn locate(
         &self,
         position: &FilePosition,
@@ -353,8 +358,8 @@ impl Directory {
                 return Ok(Some(entry.clone()));
             }
 
-            // After a truncation, a file can start with the same bytes again, such as a header. A newer copy that has the
-            // context but differs later is then the real continuation.
+            // After a truncation, a file can start with the same bytes again, such as a header. A
+            // newer copy that has the context but differs later is then the real continuation.
             for &copy in &copies {
                 let is_newer_file = copy.inode != entry.inode && copy.modified > old.modified;
                 if is_newer_file
@@ -369,7 +374,8 @@ impl Directory {
         Ok(None)
     }
 
-    /// Returns whether a file was both created and rotated after the last change of the `known` ones.
+    /// Returns whether a file was both created and rotated after the last change of the `known`
+    /// ones.
     fn is_rotation_of_unknown(&self, entry: &Entry, known: &[FilePosition]) -> bool {
         let known = || known.iter().map(|position| &position.entry);
         let last_change = known().map(|old| old.modified).max();
@@ -464,7 +470,8 @@ impl Directory {
         Some(format!("{} {event} {UNOBSERVED}", old.name))
     }
 
-    /// Starts a scan of `entries`, with a warning if a selected file may have come and gone since the version `unobserved_since`.
+    /// Starts a scan of `entries`, with a warning if a selected file may have come and gone since
+    /// the version `unobserved_since`.
     fn begin_scan(
         &self,
         entries: &[Entry],
@@ -488,8 +495,9 @@ impl Directory {
             files: fingerprint(&serde_json::to_vec(&(files, names))?),
         };
 
-        // If the directory's time has changed but its contents have not, something was created and removed. That cannot
-        // have been a selected file if the pattern is the name of an existing one.
+        // If the directory's time has changed but its contents have not, something was created and
+        // removed. That cannot have been a selected file if the pattern is the name of an existing
+        // one.
         let mut warning = None;
         let has_free_name = entries.iter().all(|entry| entry.name != self.pattern);
         if let Some(old) = unobserved_since
@@ -508,7 +516,8 @@ impl Directory {
         })
     }
 
-    /// Finds the `known` files and new ones. `is_recent` says whether the last scan was moments ago.
+    /// Finds the `known` files and new ones. `is_recent` says whether the last scan was moments
+    /// ago.
     pub(super) fn scan(
         &self,
         known: &[FilePosition],
@@ -543,7 +552,8 @@ impl Directory {
             }
         }
 
-        // A listing can miss a file that is being renamed or copied, so confirm that a file is gone.
+        // A listing can miss a file that is being renamed or copied, so confirm that a file is
+        // gone.
         if scan.files.len() < known.len() && self.has_changed_since(&listed)? {
             return Err(ErrorKind::Interrupted.into());
         }

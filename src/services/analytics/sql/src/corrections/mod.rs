@@ -98,7 +98,8 @@ impl Visitor for UnsupportedClauses {
         }
     }
 
-    /// Rejects the outer joins whose shared column DataFusion can take from the side that has no row.
+    /// Rejects the outer joins whose shared column DataFusion can take from the side that has no
+    /// row.
     fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<String> {
         use JoinConstraint::{Natural, Using};
         use JoinOperator::{FullOuter, Left, LeftOuter, Right, RightOuter};
@@ -181,7 +182,8 @@ fn count_references(query: &Query, table: &ast::Ident) -> usize {
     count
 }
 
-/// Makes the filters of an optimized plan evaluate a function only for the rows that need it, as in `n > 0 AND 1 / n < 1`.
+/// Makes the filters of an optimized plan evaluate a function only for the rows that need it, as in
+/// `n > 0 AND 1 / n < 1`.
 pub(crate) fn guard_filters(plan: LogicalPlan) -> Result<LogicalPlan> {
     let guarded = plan.transform_up_with_subqueries(|node| match node {
         LogicalPlan::Filter(_) => {
@@ -240,8 +242,8 @@ pub(crate) fn correct_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
     let mut sources = BTreeMap::<TableReference, Vec<Arc<dyn TableSource>>>::new();
     let corrected = plan.transform_up_with_subqueries(|node| {
         if let LogicalPlan::TableScan(scan) = &node {
-            // Scans are compared by name, and all calls of a table function have the same one. A subquery on
-            // `latest('a')` would be reused for `latest('b')`.
+            // Scans are compared by name, and all calls of a table function have the same one. A
+            // subquery on `latest('a')` would be reused for `latest('b')`.
             let earlier = sources.entry(scan.table_name.clone()).or_default();
             earlier.push(Arc::clone(&scan.source));
             if !Arc::ptr_eq(&earlier[0], &scan.source) {
@@ -270,7 +272,8 @@ pub(crate) fn correct_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
     Ok(corrected.data)
 }
 
-/// Corrects each conjunct of a filter, except a plain `NOT IN`, for which DataFusion has a correct and faster join.
+/// Corrects each conjunct of a filter, except a plain `NOT IN`, for which DataFusion has a correct
+/// and faster join.
 fn correct_filter(filter: Expr) -> Result<Transformed<Expr>> {
     match &filter {
         Expr::BinaryExpr(binary) if binary.op == Operator::And => {
@@ -285,7 +288,8 @@ fn correct_filter(filter: Expr) -> Result<Transformed<Expr>> {
     }
 }
 
-/// Corrects `IN`, `ANY` and `ALL`. `null_is_false` is whether a null result has the same effect as false.
+/// Corrects `IN`, `ANY` and `ALL`. `null_is_false` is whether a null result has the same effect as
+/// false.
 fn correct_expr(expr: Expr, null_is_false: bool) -> Result<Transformed<Expr>> {
     let is_and_or = matches!(
         expr,
@@ -323,7 +327,8 @@ fn correct_expr(expr: Expr, null_is_false: bool) -> Result<Transformed<Expr>> {
     })
 }
 
-/// Spells out the cases in which `IN (list)` is null. The optimizer merges lists as if there were no nulls.
+/// Spells out the cases in which `IN (list)` is null. The optimizer merges lists as if there were
+/// no nulls.
 fn null_aware_list(mut test: InList) -> Result<Expr> {
     let is_negated = test.negated;
     let is_known = test.expr.clone().is_not_null();
@@ -348,7 +353,8 @@ fn is_null(item: &Expr) -> bool {
     item.as_literal().is_some_and(ScalarValue::is_null)
 }
 
-/// Adds the cases in which `IN (subquery)` is null. DataFusion's mark join returns only true or false.
+/// Adds the cases in which `IN (subquery)` is null. DataFusion's mark join returns only true or
+/// false.
 fn null_aware_in(mut test: InSubquery) -> Result<Expr> {
     let is_negated = std::mem::take(&mut test.negated);
     check_correlation(&test.subquery)?;

@@ -89,7 +89,8 @@ fn is_correlated(plan: &LogicalPlan) -> bool {
         && (plan.contains_outer_reference() || plan.inputs().into_iter().any(is_correlated))
 }
 
-/// Hides that columns are unique, which the optimizer would still believe after `unnest` has repeated them.
+/// Hides that columns are unique, which the optimizer would still believe after `unnest` has
+/// repeated them.
 fn without_unique_keys(plan: &Arc<LogicalPlan>) -> Result<LogicalPlan> {
     let keys = plan.schema().functional_dependencies();
     let rows = LogicalPlanBuilder::from(Arc::clone(plan));

@@ -17,7 +17,8 @@ use super::value::{FREE_SCALE, Json, Type, Value, out_of_range};
 use super::{json, times};
 use crate::formats::type_name;
 
-/// The longest text of a number, and its largest exponent. Beyond that, arithmetic would only waste time.
+/// The longest text of a number, and its largest exponent. Beyond that, arithmetic would only waste
+/// time.
 const NUMBER_DIGITS_MAX: usize = 1000;
 /// The fewest significant digits to which a `numeric` without a scale may be rounded.
 const SIGNIFICANT_DIGITS_MIN: u64 = 8;
@@ -90,7 +91,8 @@ fn fit(value: Value, to: &DataType) -> Result<Value> {
             }
             return Ok(Value::Real(narrow));
         }
-        // Use a single NaN, and turn -0 into 0 by adding 0. Arrow would order these values apart from their equals.
+        // Use a single NaN, and turn -0 into 0 by adding 0. Arrow would order these values apart
+        // from their equals.
         (&Value::Float(number), _) => {
             return Ok(Value::Float(if number.is_nan() {
                 f64::NAN
@@ -129,7 +131,8 @@ fn fit(value: Value, to: &DataType) -> Result<Value> {
     Ok(value)
 }
 
-/// Converts a value to a family of types, as for an argument. JSON becomes its content, which must suit the family.
+/// Converts a value to a family of types, as for an argument. JSON becomes its content, which must
+/// suit the family.
 pub(super) fn convert(value: Value, to: Type) -> Result<Value> {
     use Value as V;
     let converted = match (&value, to) {

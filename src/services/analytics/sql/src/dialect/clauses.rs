@@ -149,7 +149,8 @@ impl ClauseRewriter {
         Ok(window)
     }
 
-    /// Names the column of a set-returning function, and returns the `unnest` that replaces it, if any.
+    /// Names the column of a set-returning function, and returns the `unnest` that replaces it, if
+    /// any.
     fn rewrite_function(&self, table: &mut TableFactor) -> Option<TableFactor> {
         let (TableFactor::Table {
             name,
@@ -176,7 +177,8 @@ impl ClauseRewriter {
             _ => rows_as_array(&name, &operands)?,
         };
 
-        // Name the column, unless the alias does. `prepare_unnests` names the remaining columns of `unnest`.
+        // Name the column, unless the alias does. `prepare_unnests` names the remaining columns of
+        // `unnest`.
         let named = alias.get_or_insert_with(|| table_alias(&name));
         let is_series = name == "generate_series";
         let may_be_value = name.contains("array_elements") || is_series && named.name.value == name;
@@ -193,7 +195,8 @@ impl ClauseRewriter {
             });
         }
 
-        // Leave a constant series of integers to DataFusion, which generates it without holding it in memory.
+        // Leave a constant series of integers to DataFusion, which generates it without holding it
+        // in memory.
         let is_streamed = is_series
             && !operands.last().is_some_and(|step| is_interval(step))
             && names::mentioned(&array).is_empty();
@@ -263,7 +266,8 @@ fn name_first_term(cte: &mut Cte) {
     }
 }
 
-/// Names the column of each `unnest` in `FROM` after its alias, and lets its argument be a nested field.
+/// Names the column of each `unnest` in `FROM` after its alias, and lets its argument be a nested
+/// field.
 fn prepare_unnests(select: &mut Select) {
     // The tables seen so far, which tell `table.column` from `column.field`.
     let mut tables = BTreeSet::new();

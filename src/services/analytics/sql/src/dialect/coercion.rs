@@ -35,7 +35,8 @@ use super::{interval_keys, sliding};
 const CHOICES: [&str; 3] = ["coalesce", "nvl", "make_array"];
 /// Like [`CHOICES`], but these functions also compare their arguments.
 const COMPARING_CHOICES: [&str; 3] = ["greatest", "least", "nullif"];
-/// DataFusion's functions that pass JSON on unchanged. Its other functions get the content of a JSON string.
+/// DataFusion's functions that pass JSON on unchanged. Its other functions get the content of a
+/// JSON string.
 const PASS_JSON: [&str; 4] = ["named_struct", "struct", "arrow_typeof", "get_field"];
 /// The functions that would sort JSON as text.
 const SORTING: [&str; 3] = ["array_max", "array_min", "array_sort"];
@@ -49,7 +50,8 @@ pub(super) fn coerce(plan: LogicalPlan) -> Result<LogicalPlan> {
 
 /// Coerces a node whose inputs have been coerced.
 fn coerce_node(original: &LogicalPlan) -> Result<LogicalPlan> {
-    // Coerce the operands within each expression. Keep the expression's name, by which parent nodes refer to it.
+    // Coerce the operands within each expression. Keep the expression's name, by which parent nodes
+    // refer to it.
     let scope = Scope(merge_schema(&original.inputs()));
     let names = NamePreserver::new(original);
     let coerce_operands = |expr: Expr| {
@@ -146,7 +148,8 @@ fn target_type(types: &[DataType], has_text_column: bool) -> Option<DataType> {
             .iter()
             .find(|data_type| data_type.is_nested())?
             .clone(),
-        // DataFusion's lengths and ranks are unsigned. Beside a signed integer it would make them decimals, which divide differently.
+        // DataFusion's lengths and ranks are unsigned. Beside a signed integer it would make them
+        // decimals, which divide differently.
         Type::Int if families.len() == 1 && types.contains(&DataType::UInt64) => DataType::Int64,
         Type::Int | Type::Text if families.len() == 1 => return None,
         // The text may have a fraction.
@@ -418,7 +421,9 @@ impl Scope {
                 results.extend(case.else_expr.as_deref_mut());
                 let result_type = self.unify(&mut results)?;
 
-                // The optimizer turns a boolean CASE into AND and OR, which evaluate every branch. If a branch calls a function, which may fail, compute the result as an integer instead.
+                // The optimizer turns a boolean CASE into AND and OR, which evaluate every branch.
+                // If a branch calls a function, which may fail, compute the result as an integer
+                // instead.
                 let calls_function = |result: &Expr| {
                     result
                         .exists(|node| Ok(matches!(node, Expr::ScalarFunction(_))))
@@ -455,7 +460,8 @@ impl Scope {
         let name = call.func.name();
         let params = &mut call.params;
 
-        // `count` does not return its arguments, so only it can use their normalized form for DISTINCT.
+        // `count` does not return its arguments, so only it can use their normalized form for
+        // DISTINCT.
         if name == "count" && params.distinct {
             for argument in &mut params.args {
                 self.normalize(argument);
@@ -518,7 +524,8 @@ impl Scope {
             return Ok(());
         };
 
-        // Let an outer reference stand in for the subquery's column, because it has a type in any scope.
+        // Let an outer reference stand in for the subquery's column, because it has a type in any
+        // scope.
         let placeholder =
             Expr::OuterReferenceColumn(Arc::clone(subquery.schema().field(0)), column.clone());
         let mut converted = placeholder.clone();
@@ -547,7 +554,8 @@ impl Scope {
         let with_zone = Type::Timestamptz.data_type();
 
         if let (ANY | ALL, [value, DataType::List(item), _]) = (call.func.name(), &types[..]) {
-            // The text can be the value or the elements. Converting the value makes `timestamptz` their common type.
+            // The text can be the value or the elements. Converting the value makes `timestamptz`
+            // their common type.
             let item = item.data_type();
             let value_is_text =
                 value.is_string() && reads_data(&call.args[0]) && is_local(Type::of(item));

@@ -224,7 +224,8 @@ fn expand_call(function: &mut Function) -> Option<Expr> {
         return Some(call("unnest", [array]));
     }
 
-    // Read `_value` as JSON in the functions that build JSON. It has the type text only because it need not be JSON, and as a JSON string it would have no members.
+    // Read `_value` as JSON in the functions that build JSON. It has the type text only because it
+    // need not be JSON, and as a JSON string it would have no members.
     let builds_json = matches!(
         &*name.replace("jsonb", "json"),
         "to_json" | "json_agg" | "json_build_array" | "json_build_object"

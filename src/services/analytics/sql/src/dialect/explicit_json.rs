@@ -103,7 +103,8 @@ pub(super) fn mark_operand(operand: Expr, inputs: &[&LogicalPlan]) -> Result<Exp
     Ok(operand)
 }
 
-/// Makes a subscript count from 0, as in PostgreSQL, if its operand has turned out to be explicit JSON.
+/// Makes a subscript count from 0, as in PostgreSQL, if its operand has turned out to be explicit
+/// JSON.
 pub(super) fn correct_subscript(expr: &mut Expr) {
     if let Expr::ScalarFunction(call) = expr
         && let ("#field", [parent, key]) = (call.name(), &call.args[..])

@@ -166,7 +166,8 @@ pub(crate) struct Overload {
 }
 
 impl Overload {
-    /// Returns the cost of converting arguments of these types, or `None` if the overload does not accept them.
+    /// Returns the cost of converting arguments of these types, or `None` if the overload does not
+    /// accept them.
     fn cost(&self, types: &[DataType]) -> Option<u32> {
         if self.is_variadic {
             return (!types.is_empty()).then_some(0);
@@ -182,7 +183,8 @@ impl Overload {
     }
 }
 
-/// A closure whose parameter and result types make an [`Overload`]. The result is null if an argument is.
+/// A closure whose parameter and result types make an [`Overload`]. The result is null if an
+/// argument is.
 pub(crate) trait Body<Arguments> {
     fn into_overload(self) -> Overload;
 }
@@ -326,7 +328,8 @@ impl ScalarUDFImpl for Function {
 
         Ok(match overload.result {
             Type::Int | Type::Numeric => numbers::result_type(self.name, overload.result, types),
-            // The session's zone is UTC, so one overload serves timestamps with and without a zone. The result has a zone if an argument may have one.
+            // The session's zone is UTC, so one overload serves timestamps with and without a zone.
+            // The result has a zone if an argument may have one.
             Type::Timestamp if has_zoned_argument() => Type::Timestamptz.data_type(),
             Type::Array if Type::of(&types[0]) == Type::Array => types[0].clone(),
             other => other.data_type(),

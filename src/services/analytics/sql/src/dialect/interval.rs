@@ -116,7 +116,8 @@ impl Interval {
         ))
     }
 
-    /// Multiplies or divides each field. Fractions of months become days, and fractions of days become time.
+    /// Multiplies or divides each field. Fractions of months become days, and fractions of days
+    /// become time.
     pub(super) fn scale(self, apply: impl Fn(f64) -> f64) -> Option<Self> {
         let to_micro = |value: f64| (value * 1e6).round_ties_even() / 1e6;
         let months = apply(self.months.into());

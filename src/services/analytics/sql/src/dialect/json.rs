@@ -74,7 +74,8 @@ fn member<'a>(json: &'a str, name: &str) -> Option<&'a str> {
     found
 }
 
-/// Implements `x.name`. As with a struct, it is an error if the name has lost its capitals for lack of quotes.
+/// Implements `x.name`. As with a struct, it is an error if the name has lost its capitals for lack
+/// of quotes.
 fn field(json: Json, name: Text) -> Result<Option<Json>> {
     let found = member(&json.0, &name);
     if found.is_none()
@@ -217,7 +218,8 @@ fn define_functions(functions: &mut Functions) {
     }
 }
 
-/// Returns an object's members in the order of `jsonb`: by the length of the name, and then by the name.
+/// Returns an object's members in the order of `jsonb`: by the length of the name, and then by the
+/// name.
 fn members(json: &str) -> Option<Vec<(String, &str)>> {
     let mut parser = Jiter::new(json.as_bytes());
     let mut members = BTreeMap::new();
@@ -243,7 +245,8 @@ fn object(members: impl Iterator<Item = (String, Text)>) -> Text {
     format!("{{{}}}", Vec::from_iter(members.map(member)).join(",")).into()
 }
 
-/// Returns a text that is the same for equal values, whatever their spaces, escapes, zeros and order of members.
+/// Returns a text that is the same for equal values, whatever their spaces, escapes, zeros and
+/// order of members.
 fn normalized(json: &str) -> Option<Text> {
     if let Some(members) = members(json) {
         let members = members
@@ -337,7 +340,8 @@ fn elements(json: &Json, text: fn(&str) -> Option<Text>) -> Result<Rc<[Value]>> 
         .collect())
 }
 
-/// Passes on any JSON value but a string, of which it is unclear whether its text should have quotes.
+/// Passes on any JSON value but a string, of which it is unclear whether its text should have
+/// quotes.
 fn reject_string(json: Json) -> Result<Json> {
     if is_string(&json.0) {
         return exec_err!(

@@ -47,7 +47,8 @@ pub(super) fn mentioned(node: &impl Visit) -> BTreeSet<String> {
     names
 }
 
-/// Returns the name of a select item without an alias: PostgreSQL's, or the item's text where that is `?column?`.
+/// Returns the name of a select item without an alias: PostgreSQL's, or the item's text where that
+/// is `?column?`.
 fn implicit_name(expr: &Expr) -> String {
     let name = match expr {
         Expr::Identifier(name) => Some(normalized(name)),
@@ -90,14 +91,16 @@ impl OutputColumns {
         Self(select.projection.iter().enumerate().map(column).collect())
     }
 
-    /// Returns the item that a sort key stands for: by its position, by its name, or by being the same expression.
+    /// Returns the item that a sort key stands for: by its position, by its name, or by being the
+    /// same expression.
     fn find(&self, key: &Expr) -> Option<&OutputColumn> {
         let columns = || self.0.iter().flatten();
         let with_same_expr = || columns().find(|column| column.expr == *key);
         match key {
             Expr::Nested(inner) => self.find(inner),
             Expr::Value(position) => {
-                // A position at or after a wildcard cannot be resolved, because the number of the wildcard's columns is unknown.
+                // A position at or after a wildcard cannot be resolved, because the number of the
+                // wildcard's columns is unknown.
                 let index = position.to_string().parse::<usize>().ok()?.checked_sub(1)?;
                 columns().nth(index).filter(|column| column.index == index)
             }
@@ -176,7 +179,8 @@ fn resolve_select(
         let is_implicit = matches!(item, SelectItem::UnnamedExpr(_));
         let is_input = matches!(&expr, Expr::Identifier(column) if normalized(column) == name);
 
-        // Hide the name if another column may have it too, or if it would shadow an input that a key needs.
+        // Hide the name if another column may have it too, or if it would shadow an input that a
+        // key needs.
         let is_duplicate = !taken.insert(name.clone());
         let may_repeat = is_duplicate || has_wildcard && is_implicit && is_outermost;
         let shadows_input = !is_input && inputs.contains(&name);
@@ -210,7 +214,8 @@ fn resolve_select(
         };
     }
 
-    // DataFusion cannot carry a sort key past `unnest`. Select such keys too, and let the enclosing SELECT drop them.
+    // DataFusion cannot carry a sort key past `unnest`. Select such keys too, and let the enclosing
+    // SELECT drop them.
     if !has_wildcard && select.distinct.is_none() && returns_set(&select.projection) {
         needs_restoring |= select_remaining_keys(select, keys, &mut targets);
     }
@@ -220,7 +225,8 @@ fn resolve_select(
         );
     }
 
-    // Sort by position where positions are known. DataFusion finds a name ambiguous if several inputs also have it.
+    // Sort by position where positions are known. DataFusion finds a name ambiguous if several
+    // inputs also have it.
     if !has_wildcard {
         for (key, target) in keys.iter_mut().zip(targets) {
             if let Some(index) = target {
@@ -231,7 +237,8 @@ fn resolve_select(
     Ok(needs_restoring.then_some(restored))
 }
 
-/// Adds a hidden select item for each sort key that has no target, and makes that item its target. Returns whether any item was added.
+/// Adds a hidden select item for each sort key that has no target, and makes that item its target.
+/// Returns whether any item was added.
 fn select_remaining_keys(
     select: &mut Select,
     keys: &[OrderByExpr],
@@ -251,7 +258,8 @@ fn select_remaining_keys(
     select.projection.len() > original_len
 }
 
-/// Replaces the positions in `ROLLUP`, `CUBE` and `GROUPING SETS`, which DataFusion takes for constants.
+/// Replaces the positions in `ROLLUP`, `CUBE` and `GROUPING SETS`, which DataFusion takes for
+/// constants.
 fn resolve_grouping_sets(select: &mut Select, columns: &OutputColumns) {
     let GroupByExpr::Expressions(items, _) = &mut select.group_by else {
         return;

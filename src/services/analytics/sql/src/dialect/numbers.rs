@@ -11,7 +11,8 @@ use super::value::{FREE_SCALE, Text, Type, out_of_range};
 /// The most digits before or after the point to which a number can be rounded.
 const DIGITS_MAX: i64 = 400;
 
-/// Returns the type of a function's integer or numeric result. Arrow needs a scale for the whole column.
+/// Returns the type of a function's integer or numeric result. Arrow needs a scale for the whole
+/// column.
 pub(super) fn result_type(name: &str, result: Type, arguments: &[DataType]) -> DataType {
     let is_narrow = |argument: &DataType| {
         matches!(
@@ -87,8 +88,9 @@ fn to_digits(value: &BigDecimal, digits: i64, mode: RoundingMode) -> BigDecimal 
 
 /// A pattern of `to_char` for numbers, such as `FM9,990.00%`.
 ///
-/// `9` is a digit that is omitted if it is a leading zero, and `0` is a digit that is always shown. The prefix `FM` removes
-/// the padding, and the trailing zeros in the places of `9`s. `G` and `D` are other names for the comma and the point.
+/// `9` is a digit that is omitted if it is a leading zero, and `0` is a digit that is always shown.
+/// The prefix `FM` removes the padding, and the trailing zeros in the places of `9`s. `G` and `D`
+/// are other names for the comma and the point.
 struct NumberPattern<'a> {
     is_padded: bool,
     /// The places before the point, with their commas: `9,990`.
@@ -124,7 +126,8 @@ impl<'a> NumberPattern<'a> {
         })
     }
 
-    /// Puts the digits before the point into their places, from the right. Returns `None` if there are too few places.
+    /// Puts the digits before the point into their places, from the right. Returns `None` if there
+    /// are too few places.
     fn fill_whole(&self, digits: &str) -> Option<String> {
         let mut rest = digits.chars().rev().peekable();
         let mut reversed = String::new();
@@ -159,7 +162,8 @@ fn to_char(number: &BigDecimal, pattern: &str) -> Result<String> {
         decimals.truncate(decimals.trim_end_matches('0').len().max(required));
     }
 
-    // Add leading zeros from the pattern's first `0` on. Show one zero where the number would otherwise have no digit.
+    // Add leading zeros from the pattern's first `0` on. Show one zero where the number would
+    // otherwise have no digit.
     let mut digits_min = pattern
         .whole
         .trim_start_matches(['9', ','])

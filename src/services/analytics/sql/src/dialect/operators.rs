@@ -75,7 +75,8 @@ impl ExprPlanner for OperatorPlanner {
         })
     }
 
-    /// Lets names and subscripts reach into JSON. Subscripts below 1 find nothing, where DataFusion counts from the end.
+    /// Lets names and subscripts reach into JSON. Subscripts below 1 find nothing, where DataFusion
+    /// counts from the end.
     fn plan_field_access(
         &self,
         access: RawFieldAccessExpr,

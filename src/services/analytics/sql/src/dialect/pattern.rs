@@ -41,7 +41,8 @@ pub(super) struct Pattern {
 }
 
 impl Pattern {
-    /// Compiles a pattern in the syntax of the `regex` crate, within that crate's limits on size and nesting.
+    /// Compiles a pattern in the syntax of the `regex` crate, within that crate's limits on size
+    /// and nesting.
     pub(super) fn new(pattern: &str, ignores_case: bool) -> Result<Self> {
         let (pattern, ignores_case) = match pattern.strip_prefix("(?i)") {
             Some(rest) => (rest, true),
@@ -78,7 +79,8 @@ impl Pattern {
         self.regex.is_match(text)
     }
 
-    /// Returns the matches in order. Unlike the crate, PostgreSQL finds an empty match right after another one.
+    /// Returns the matches in order. Unlike the crate, PostgreSQL finds an empty match right after
+    /// another one.
     pub(super) fn matches(&self, text: &str) -> impl Iterator<Item = Range<usize>> {
         let mut from = Some(0);
         std::iter::from_fn(move || {
@@ -154,7 +156,8 @@ impl Subexpression {
         Some(range.end) == self.end_of_match(text, range, true)
     }
 
-    /// Returns the preferred end of a match of at least `len_min` bytes, after which `rest` matches the remainder of `range`.
+    /// Returns the preferred end of a match of at least `len_min` bytes, after which `rest` matches
+    /// the remainder of `range`.
     fn split(&self, rest: &Self, text: &str, range: Range<usize>, len_min: usize) -> Option<usize> {
         let mut ends = range.start + len_min..=self.end_of_match(text, range.clone(), true)?;
         let fits = |&at: &usize| {

@@ -1,7 +1,7 @@
 //! Aggregates of doubles over a moving window frame.
 //!
-//! DataFusion subtracts the values that leave the frame, so a large one leaves its rounding error in all later results.
-//! Like PostgreSQL, this computes each frame from its values.
+//! DataFusion subtracts the values that leave the frame, so a large one leaves its rounding error
+//! in all later results. Like PostgreSQL, this computes each frame from its values.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,7 +34,8 @@ fn variance(values: &[f64], is_sample: bool) -> Option<f64> {
     Some(squares / divisor as f64)
 }
 
-/// Returns the replacement of DataFusion's aggregate `name` for an operand of this type, if it needs one.
+/// Returns the replacement of DataFusion's aggregate `name` for an operand of this type, if it
+/// needs one.
 pub(super) fn replacement(name: &str, operand: &DataType) -> Option<AggregateUDF> {
     let formula: Formula = match name {
         "sum" if operand.is_floating() => |values| Some(values.iter().sum()),

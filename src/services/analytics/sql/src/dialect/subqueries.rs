@@ -70,7 +70,8 @@ pub(super) fn aggregate(plan: LogicalPlan) -> Result<LogicalPlan> {
     Ok(rewritten.data)
 }
 
-/// Returns the order of a sorted subquery's rows. In PostgreSQL, `array_agg` and `string_agg` keep it.
+/// Returns the order of a sorted subquery's rows. In PostgreSQL, `array_agg` and `string_agg` keep
+/// it.
 fn sort_keys(plan: &LogicalPlan) -> Result<Vec<Sort>> {
     // Find the node's input, and the expression over that input for each output column.
     let (input, outputs) = match plan {
@@ -147,7 +148,8 @@ fn count_rows(Exists { subquery, negated }: Exists) -> Result<Expr> {
     })
 }
 
-/// Collects a subquery's values in an array. The result is the first, and without `LIMIT 1` there must be no other.
+/// Collects a subquery's values in an array. The result is the first, and without `LIMIT 1` there
+/// must be no other.
 fn only_value(subquery: Subquery) -> Result<Expr> {
     let limited = below_limit(&subquery.subquery);
     let mut rows = limited.unwrap_or(&subquery.subquery);

@@ -149,7 +149,8 @@ pub(super) fn function_name(function: &Function) -> Option<String> {
     function.name.0.last()?.as_ident().map(normalized)
 }
 
-/// Returns the replacement of an expression whose operands have been rewritten, or changes it in place.
+/// Returns the replacement of an expression whose operands have been rewritten, or changes it in
+/// place.
 fn rewrite(expr: &mut Expr) -> Option<Expr> {
     Some(match expr {
         Expr::Value(_) | Expr::TypedString(_) | Expr::Interval(_) | Expr::Cast { .. } => {
@@ -246,7 +247,8 @@ fn rewrite(expr: &mut Expr) -> Option<Expr> {
     })
 }
 
-/// Returns the replacement of a cast, or of a literal that DataFusion would read differently than PostgreSQL.
+/// Returns the replacement of a cast, or of a literal that DataFusion would read differently than
+/// PostgreSQL.
 fn rewrite_literal_or_cast(expr: &mut Expr) -> Option<Expr> {
     match expr {
         Expr::Value(ValueWithSpan {
@@ -334,7 +336,8 @@ fn decimal_literal(text: &str) -> Option<Expr> {
     Some(cast(CAST, string(text), &whole_number))
 }
 
-/// Turns the intervals in a frame's bounds back into literals, the only form that DataFusion accepts there.
+/// Turns the intervals in a frame's bounds back into literals, the only form that DataFusion
+/// accepts there.
 fn restore_intervals(frame: &mut WindowFrame) {
     for bound in frame.end_bound.iter_mut().chain([&mut frame.start_bound]) {
         if let WindowFrameBound::Preceding(Some(offset)) | WindowFrameBound::Following(Some(offset)) =
@@ -418,7 +421,8 @@ fn rewrite_call(function: &mut Function) -> Option<Expr> {
     Some(call(AGGREGATED, [Expr::Function(function.clone())]))
 }
 
-/// Gives integer constants and lengths 32 bits, as PostgreSQL does. That decides whether their sum is an integer or a `numeric`.
+/// Gives integer constants and lengths 32 bits, as PostgreSQL does. That decides whether their sum
+/// is an integer or a `numeric`.
 fn narrow_integer_literals(operand: &mut Expr) {
     match operand {
         Expr::Value(ValueWithSpan {

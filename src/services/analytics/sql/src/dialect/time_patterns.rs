@@ -62,7 +62,8 @@ enum Token<'a> {
 struct Field<'a> {
     /// The name in [`FIELDS`].
     name: &'static str,
-    /// The name as the pattern has it. Its case decides the case of a word, as in `MON`, `Mon` and `mon`.
+    /// The name as the pattern has it. Its case decides the case of a word, as in `MON`, `Mon` and
+    /// `mon`.
     spelling: &'a str,
     /// The width to pad to, which is 0 after the prefix `FM`.
     width: usize,

@@ -1,4 +1,5 @@
-//! Dates and times: their input formats, arithmetic, fields and time zones. The session's zone is always UTC.
+//! Dates and times: their input formats, arithmetic, fields and time zones. The session's zone is
+//! always UTC.
 
 use std::sync::LazyLock;
 
@@ -49,7 +50,8 @@ pub(super) struct ParsedTime {
     pub(super) instant: DateTime<Utc>,
 }
 
-/// Parses `HH:MM[:SS[.FRACTION]]` as microseconds since midnight. Rounding can make that a whole day.
+/// Parses `HH:MM[:SS[.FRACTION]]` as microseconds since midnight. Rounding can make that a whole
+/// day.
 fn parse_clock(text: &str) -> Option<i64> {
     let found = CLOCK.captures(text)?;
     let field = |index, end: i64| match found.get(index) {
@@ -111,7 +113,8 @@ pub(super) fn parse_offset(text: &str) -> Option<i32> {
     Some(if &found[1] == "-" { -seconds } else { seconds })
 }
 
-/// Returns UTC or a zone such as `Europe/Oslo`. Abbreviations such as `CET` mean different things to different systems.
+/// Returns UTC or a zone such as `Europe/Oslo`. Abbreviations such as `CET` mean different things
+/// to different systems.
 fn named_zone(name: &str) -> Option<Tz> {
     if ["UTC", "GMT", "Z"]
         .iter()

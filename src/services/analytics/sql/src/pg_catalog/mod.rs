@@ -109,7 +109,8 @@ impl PgCatalog {
     }
 }
 
-/// Gives the lists of columns in `pg_index` and `pg_constraint` their type. The library has them as text.
+/// Gives the lists of columns in `pg_index` and `pg_constraint` their type. The library has them as
+/// text.
 fn with_array_columns(schema: &Schema) -> SchemaRef {
     let retype = |field: &FieldRef| match field.name().as_str() {
         "indkey" | "indclass" | "indoption" | "indcollation" | "conkey" | "confkey" => {
@@ -126,7 +127,8 @@ fn with_array_columns(schema: &Schema) -> SchemaRef {
     )))
 }
 
-/// Returns each table's object ID. Clients pass it from one query to the next, so it is derived from the name.
+/// Returns each table's object ID. Clients pass it from one query to the next, so it is derived
+/// from the name.
 fn table_oids(listing: &TableListing) -> impl Iterator<Item = i32> {
     const FIRST: u64 = 1 << 29;
     let mut taken = BTreeSet::new();
@@ -246,7 +248,8 @@ impl Visitor for ColumnListings {
             |table| matches!(table, TableFactor::Table { name, .. } if lists_columns(name)),
         );
 
-        // In a self-join, a condition may be about another table than the one whose columns are listed, so use none.
+        // In a self-join, a condition may be about another table than the one whose columns are
+        // listed, so use none.
         let condition = match &select.selection {
             Some(filter) if listings.count() == 1 => table_condition(filter),
             _ => None,
@@ -276,7 +279,8 @@ fn lists_columns(name: &ObjectName) -> bool {
     name.ends_with("pg_catalog.pg_attribute") || name.ends_with("information_schema.columns")
 }
 
-/// Finds a conjunct that compares a table's name or object ID with a constant, and rewrites it for `pg_class`.
+/// Finds a conjunct that compares a table's name or object ID with a constant, and rewrites it for
+/// `pg_class`.
 fn table_condition(filter: &Expr) -> Option<Expr> {
     let mut condition = match filter {
         Expr::Nested(inner) => return table_condition(inner),

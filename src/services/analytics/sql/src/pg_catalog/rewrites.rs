@@ -1,4 +1,5 @@
-//! The functions that clients use to inspect a database, and rewrites of their queries that DataFusion cannot plan.
+//! The functions that clients use to inspect a database, and rewrites of their queries that
+//! DataFusion cannot plan.
 
 use std::ops::ControlFlow;
 
@@ -28,7 +29,8 @@ const UNREFERENCED_TABLES: [&str; 3] = ["pg_attrdef", "pg_collation", "pg_sequen
 /// PostgreSQL's built-in types have lower object IDs.
 const BUILT_IN_OIDS_END: u32 = 10_000;
 
-/// The replacement of asyncpg's recursive query for types. All types here are scalars or arrays of scalars.
+/// The replacement of asyncpg's recursive query for types. All types here are scalars or arrays of
+/// scalars.
 const TYPE_QUERY: &str = "\
     SELECT t.oid, 'pg_catalog' AS ns, t.typname AS name, t.typtype::bytea AS kind, NULL::int AS basetype, t.typelem AS elemtype, \
     t.typdelim::bytea AS elemdelim, NULL::int AS range_subtype, NULL AS attrtypoids, NULL AS attrnames, 0 AS depth, \
@@ -108,7 +110,8 @@ fn rewrite_expr(expr: &mut Expr) -> Option<Expr> {
             list: vec![Expr::value(Literal::SingleQuotedString(SCHEMA.to_owned()))],
             negated: *negated,
         },
-        // SQLAlchemy looks up the details of each column. DataFusion correlates only subqueries with an aggregate.
+        // SQLAlchemy looks up the details of each column. DataFusion correlates only subqueries
+        // with an aggregate.
         Expr::Subquery(subquery) => {
             let SetExpr::Select(select) = &mut *subquery.body else {
                 return None;

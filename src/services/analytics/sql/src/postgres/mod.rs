@@ -211,7 +211,8 @@ impl PostgresServer {
                 return Ok(Some((socket, decode(packet).map_err(io::Error::other)?)));
             }
 
-            // Accept a request for TLS once. Decline any other request for encryption, after which the client may continue.
+            // Accept a request for TLS once. Decline any other request for encryption, after which
+            // the client may continue.
             let tls = if wants_tls && !socket.is_encrypted {
                 self.tls.as_ref()
             } else {
@@ -221,7 +222,8 @@ impl PostgresServer {
         }
     }
 
-    /// Handles a cancel request, which consists of its length, its code and the session's key. The client gets no response.
+    /// Handles a cancel request, which consists of its length, its code and the session's key. The
+    /// client gets no response.
     fn cancel(&self, packet: &[u8]) {
         let ([_, _, pid, secret], []) = packet.as_chunks() else {
             return;
@@ -259,7 +261,8 @@ impl PostgresServer {
             socket.queue(NegotiateProtocolVersion::new(PROTOCOL_3_0, extensions))?;
         }
 
-        // The service logs in to the broker with the password, so it cannot use a challenge-response method.
+        // The service logs in to the broker with the password, so it cannot use a
+        // challenge-response method.
         let mut password = String::new();
         if self.service.context.requires_credentials() {
             socket.queue(Authentication::CleartextPassword)?;

@@ -27,7 +27,8 @@ use crate::result::ResultRows;
 
 pub(super) type Fields = Arc<Vec<FieldInfo>>;
 
-/// A statement of the extended protocol. It is planned again at each execution, with current offsets and permissions.
+/// A statement of the extended protocol. It is planned again at each execution, with current
+/// offsets and permissions.
 #[derive(Clone)]
 pub(super) struct PreparedStatement {
     pub(super) text: StatementText,
@@ -177,7 +178,8 @@ pub(crate) struct StatementTask {
 }
 
 impl StatementTask {
-    /// Infers the types of the parameters that have none. Outputs all their OIDs and the fields of the result.
+    /// Infers the types of the parameters that have none. Outputs all their OIDs and the fields of
+    /// the result.
     pub(crate) async fn describe(self, query: &Arc<QueryContext>) -> QueryResult<()> {
         let catalog = Arc::new(TopicCatalog::new(Arc::clone(query)));
         let description = catalog
@@ -194,7 +196,8 @@ impl StatementTask {
         let planner =
             QueryPlanner::new(catalog, &self.sql, &decode_parameters(&types, &[], &[])?).await?;
 
-        // Infer the missing types from a plan with placeholders. Not every valid statement has such a plan, and its parameters are then text.
+        // Infer the missing types from a plan with placeholders. Not every valid statement has such
+        // a plan, and its parameters are then text.
         if types.contains(&None)
             && let Ok(plan) = planner.plan(&[]).await
         {
@@ -204,7 +207,8 @@ impl StatementTask {
                     continue;
                 }
                 *pg_type = if self.sql.contains(&format!("${number}::oid[]")) {
-                    // In plans, object IDs are integers. If told that, asyncpg would look up the integer array type with this same query.
+                    // In plans, object IDs are integers. If told that, asyncpg would look up the
+                    // integer array type with this same query.
                     Some(Type::OID_ARRAY)
                 } else {
                     inferred.get(&format!("${number}")).map(column_type)

@@ -40,7 +40,8 @@ const STATEMENTS_BYTES_MAX: usize = 4 << 20;
 const PORTALS_MAX: usize = 16;
 const NAME_BYTES_MAX: usize = 256;
 
-/// The state of a session. Transactions only determine how long portals live: each query sees the current offsets.
+/// The state of a session. Transactions only determine how long portals live: each query sees the
+/// current offsets.
 pub(super) struct Session<'a> {
     engine: &'a Arc<QueryEngine>,
     caller: &'a Caller,
@@ -139,7 +140,8 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Reads the next message. An open portal counts as a running query, so the session may not idle past its time limit.
+    /// Reads the next message. An open portal counts as a running query, so the session may not
+    /// idle past its time limit.
     async fn read_message(&mut self) -> QueryResult<Request> {
         let running = self
             .portals
@@ -369,7 +371,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Fails if a topic's columns have changed since the client last asked for the statement's fields.
+    /// Fails if a topic's columns have changed since the client last asked for the statement's
+    /// fields.
     fn check_described_types(&self, portal: &mut Portal) -> QueryResult<()> {
         let statement = portal
             .statement_name

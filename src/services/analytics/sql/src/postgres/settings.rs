@@ -11,7 +11,8 @@ use crate::catalog::SCHEMA;
 use crate::error::{ErrorKind, QueryError, QueryResult};
 use crate::query::QueryOptions;
 
-/// The settings that cannot be changed. Drivers set many of them when they connect, so an attempt is not an error.
+/// The settings that cannot be changed. Drivers set many of them when they connect, so an attempt
+/// is not an error.
 const FIXED: [(&str, &str); 19] = [
     ("application_name", ""),
     ("client_encoding", "UTF8"),
@@ -87,7 +88,8 @@ impl Settings {
         }
     }
 
-    /// Changes or resets a setting. Returns a warning if the value has no effect although results could depend on it.
+    /// Changes or resets a setting. Returns a warning if the value has no effect although results
+    /// could depend on it.
     pub(super) fn set(&mut self, name: &str, value: Option<&str>) -> QueryResult<Option<String>> {
         let invalid =
             |value| ErrorKind::InvalidValue.error(format!("invalid value for {name}: {value}"));

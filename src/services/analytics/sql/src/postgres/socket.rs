@@ -78,7 +78,8 @@ impl MessageSocket {
             .write_all(if tls.is_some() { b"S" } else { b"N" })
             .await?;
         let Some(tls) = tls else { return Ok(self) };
-        // Input that arrived before the handshake is discarded, because anyone could have injected it (CVE-2021-23214).
+        // Input that arrived before the handshake is discarded, because anyone could have injected
+        // it (CVE-2021-23214).
         Ok(Self {
             is_encrypted: true,
             ..Self::new(Box::pin(tls.accept(self.stream)).await?)
@@ -159,8 +160,8 @@ impl MessageSocket {
         Ok(())
     }
 
-    /// Waits for `work`, unless the client cancels it or leaves. Pipelined messages are read ahead to detect that, up
-    /// to the size of one message.
+    /// Waits for `work`, unless the client cancels it or leaves. Pipelined messages are read ahead
+    /// to detect that, up to the size of one message.
     pub(super) async fn interruptible<T>(
         &mut self,
         work: impl Future<Output = QueryResult<T>>,

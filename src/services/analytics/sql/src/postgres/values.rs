@@ -159,7 +159,8 @@ pub(super) fn encode_rows(fields: &[FieldInfo], batch: &RecordBatch) -> QueryRes
         .collect())
 }
 
-/// Appends a value with its length. The binary formats are those of the `send` functions in PostgreSQL's sources.
+/// Appends a value with its length. The binary formats are those of the `send` functions in
+/// PostgreSQL's sources.
 fn encode_value(value: &Value, pg_type: &Type, format: FieldFormat, out: &mut BytesMut) {
     let micros = |span: TimeDelta| span.num_microseconds().unwrap_or(i64::MAX);
 
@@ -214,7 +215,8 @@ fn encode_value(value: &Value, pg_type: &Type, format: FieldFormat, out: &mut By
 /// sign, the decimal places, and then the digits. For example, 12345.6 is `3, 1, 0, 1` and the
 /// digits `1, 2345, 6000`.
 fn encode_numeric(number: &BigDecimal, out: &mut BytesMut) {
-    // Pad the fraction to whole digits of base 10,000, so that four decimal characters make one digit.
+    // Pad the fraction to whole digits of base 10,000, so that four decimal characters make one
+    // digit.
     let scale = number.fractional_digit_count().max(0);
     let fraction_digits = (scale + 3) / 4;
     let (unscaled, _) = number

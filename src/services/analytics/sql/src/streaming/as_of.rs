@@ -87,7 +87,8 @@ pub(crate) fn replace_marked(plan: LogicalPlan) -> Result<LogicalPlan> {
     Ok(replaced.data)
 }
 
-/// Splits a condition into an operand from each side. Its operator, read from left to right, must be one of `allowed`.
+/// Splits a condition into an operand from each side. Its operator, read from left to right, must
+/// be one of `allowed`.
 fn split(condition: &Expr, join: &Join, allowed: &[Operator]) -> Result<Comparison> {
     let usage = || plan_datafusion_err!("{USAGE}");
     let Expr::BinaryExpr(BinaryExpr {
@@ -121,7 +122,8 @@ fn split(condition: &Expr, join: &Join, allowed: &[Operator]) -> Result<Comparis
     })
 }
 
-/// Returns the name of the column for a comparison's operands. Comparison 0 is of the times, and the others are of the keys.
+/// Returns the name of the column for a comparison's operands. Comparison 0 is of the times, and
+/// the others are of the keys.
 fn operand_name(index: usize) -> String {
     format!("#operand{index}")
 }
@@ -136,7 +138,8 @@ fn carried_name(index: usize) -> String {
     format!("#column2_{index}")
 }
 
-/// Returns one side's rows with the columns of the union: the operands, the side, and the columns of both sides, of which the other side's are null.
+/// Returns one side's rows with the columns of the union: the operands, the side, and the columns
+/// of both sides, of which the other side's are null.
 fn padded(join: &Join, side: Side, comparisons: &[Comparison]) -> Result<LogicalPlanBuilder> {
     let mut exprs = Vec::new();
     for (index, comparison) in comparisons.iter().enumerate() {

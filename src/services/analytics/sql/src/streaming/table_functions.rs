@@ -174,7 +174,8 @@ pub(super) fn expand(table: &mut TableFactor, catalog: &TopicCatalog) -> QueryRe
         return Ok(());
     };
 
-    // If the source is a windowed view, the new bounds replace its own. Ignore an unknown table here: it may be a WITH query, and otherwise the planner reports it.
+    // If the source is a windowed view, the new bounds replace its own. Ignore an unknown table
+    // here: it may be a WITH query, and otherwise the planner reports it.
     let source_name = column_name(&call.source);
     let mut replaced = Vec::new();
     if let Some(name) = &source_name

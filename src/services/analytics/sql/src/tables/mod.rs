@@ -49,7 +49,8 @@ pub(crate) struct TopicTable {
     pub(crate) examined: Offsets,
     pub(crate) references: Arc<FieldReferences>,
     pub(crate) selection: RecordSelection,
-    /// Present if the columns are not inferred: for a view, and for the tables of a continuous query.
+    /// Present if the columns are not inferred: for a view, and for the tables of a continuous
+    /// query.
     pub(crate) stored: Option<Arc<StoredTable>>,
 }
 

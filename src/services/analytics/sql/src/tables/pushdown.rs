@@ -26,7 +26,8 @@ const UNBOUNDED: Range<i64> = i64::MIN..i64::MAX;
 /// Partitions, each with offsets to read.
 pub(super) type OffsetRanges = Vec<(i32, Range<i64>)>;
 
-/// Returns how far [`offset_ranges`] applies a filter. DataFusion pushes a limit down only past exact filters.
+/// Returns how far [`offset_ranges`] applies a filter. DataFusion pushes a limit down only past
+/// exact filters.
 pub(super) fn support(filter: &Expr) -> TableProviderFilterPushDown {
     if is_partition_filter(filter) || comparison(filter, OFFSET).is_some() {
         TableProviderFilterPushDown::Exact
@@ -130,7 +131,8 @@ fn retain_partitions(
     Ok(())
 }
 
-/// Returns a range that contains `column` in every row that matches. For timestamps, only its start is valid.
+/// Returns a range that contains `column` in every row that matches. For timestamps, only its start
+/// is valid.
 fn bounds(filter: &Expr, column: &str) -> Range<i64> {
     match filter {
         Expr::BinaryExpr(BinaryExpr {

@@ -28,9 +28,11 @@ use crate::query::{BATCH_ROWS, QueryContext};
 use crate::views::{FOREIGN_RECORD, is_written_by};
 use crate::worker::{SearchHit, WorkerMessage};
 
-/// The memory that `latest` needs for a key besides its record: hash table slots and allocation headers.
+/// The memory that `latest` needs for a key besides its record: hash table slots and allocation
+/// headers.
 const KEY_OVERHEAD_BYTES: usize = 256;
-/// The factor by which the range of offsets grows if the previous range had too few records for the limit.
+/// The factor by which the range of offsets grows if the previous range had too few records for the
+/// limit.
 const WINDOW_GROWTH: u64 = 16;
 
 /// Sends the table's rows in `ranges` to `output`.
@@ -82,8 +84,8 @@ async fn read_all(
     Ok(())
 }
 
-/// Reads the newest record of each key: by offset within a partition, and by timestamp between partitions. Records
-/// that have been replaced are never decoded.
+/// Reads the newest record of each key: by offset within a partition, and by timestamp between
+/// partitions. Records that have been replaced are never decoded.
 async fn read_latest(
     table: &TopicTable,
     ranges: OffsetRanges,
@@ -128,7 +130,8 @@ async fn read_latest(
         }
     }
 
-    // Partitions have no common order, so it is unknown whether a TRUNCATE deletes the keys of another partition.
+    // Partitions have no common order, so it is unknown whether a TRUNCATE deletes the keys of
+    // another partition.
     for truncated in truncated_partitions {
         if latest
             .values()
@@ -277,7 +280,8 @@ impl<'a> RangeFetcher<'a> {
     }
 }
 
-/// A converter of records to batches, which applies the scan's limit and the policy for invalid records.
+/// A converter of records to batches, which applies the scan's limit and the policy for invalid
+/// records.
 struct RowWriter<'a> {
     spec: &'a ScanSpec,
     builder: BatchBuilder,

@@ -39,7 +39,8 @@ pub(super) struct ScanSpec {
     pub(super) limit: Option<usize>,
 }
 
-/// A scan whose offsets are divided evenly among readers, so that even a single partition is decoded in parallel.
+/// A scan whose offsets are divided evenly among readers, so that even a single partition is
+/// decoded in parallel.
 #[derive(Debug)]
 pub(super) struct TopicScanExec {
     spec: Arc<ScanSpec>,

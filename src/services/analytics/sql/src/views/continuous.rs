@@ -87,7 +87,8 @@ fn source(scan: &TableScan) -> Option<SourceTable> {
         RecordSelection::Search(_) => return None,
         _ if stored.is_view => (!stored.is_append_only, stored.key.clone()),
         RecordSelection::All => (false, None),
-        // `_key` is not unique if the keys have schemas, because keys with different schemas can have the same text.
+        // `_key` is not unique if the keys have schemas, because keys with different schemas can
+        // have the same text.
         RecordSelection::Latest if stored.has_key_schema => (true, None),
         RecordSelection::Latest => {
             let key_index = table.columns.arrow().index_of("_key").ok();
@@ -102,7 +103,8 @@ fn source(scan: &TableScan) -> Option<SourceTable> {
     })
 }
 
-/// Rejects the functions whose results change, and in an optimized plan the subqueries that have not become joins.
+/// Rejects the functions whose results change, and in an optimized plan the subqueries that have
+/// not become joins.
 fn check_expressions(plan: &LogicalPlan, is_optimized: bool) -> Result<()> {
     let check = |expr: &Expr| match expr {
         Expr::ScalarFunction(call) if call.func.signature().volatility != Volatility::Immutable => {
@@ -185,7 +187,8 @@ impl ContinuousQuery {
         })
     }
 
-    /// Returns the dataflow's ID of a partition: the index of its topic among the inputs, and its number.
+    /// Returns the dataflow's ID of a partition: the index of its topic among the inputs, and its
+    /// number.
     fn partition(&self, (topic, partition): &InputPartition) -> PartitionId {
         let index = self
             .dataflow
@@ -200,7 +203,8 @@ impl ContinuousQuery {
         &mut self.decoders[input_index].builder
     }
 
-    /// Decodes the first `records` into their topic's builder. Stops before a TRUNCATE or an invalid record, so that a later step starts with it.
+    /// Decodes the first `records` into their topic's builder. Stops before a TRUNCATE or an
+    /// invalid record, so that a later step starts with it.
     fn decode(&mut self, input: &InputPartition, records: &[Record]) -> QueryResult<Decoded> {
         let (topic, partition_number) = input;
         let partition @ (input_index, _) = self.partition(input);

@@ -31,7 +31,8 @@ struct ChangeWriter<'a> {
 impl ChangeWriter<'_> {
     /// Sends a row for each deleted copy, and then for each inserted one.
     fn write(&mut self, changes: &Changes) -> tailwater_dataflow::Result<()> {
-        // A row's weight is the number of its copies that were inserted, or deleted if it is negative.
+        // A row's weight is the number of its copies that were inserted, or deleted if it is
+        // negative.
         let mut order = Vec::from_iter(changes.weights.iter().zip(0_u32..));
         order.sort_by_key(|(weight, _)| **weight > 0);
         let mut copies = order.into_iter().flat_map(|(weight, row)| {
@@ -105,7 +106,8 @@ pub(crate) async fn write_changes(
         )?;
         store.commit()?;
 
-        // A row whose computation fails may be retracted by a later record, so report it only once the query has caught up.
+        // A row whose computation fails may be retracted by a later record, so report it only once
+        // the query has caught up.
         if let Some((_, reason)) = failed_rows(&store)?
             && !query.skips_invalid
             && inputs.lagging().next().is_none()
@@ -116,7 +118,8 @@ pub(crate) async fn write_changes(
     writer.result.finish()
 }
 
-/// Processes the fetched records of one partition and sends their changes, until the row limit is reached.
+/// Processes the fetched records of one partition and sends their changes, until the row limit is
+/// reached.
 fn process_records(
     continuous: &mut ContinuousQuery,
     store: &mut StateStore,

@@ -33,7 +33,8 @@ const LOOKUPS_PER_USER_MAX: usize = 16;
 pub(crate) struct Views {
     engine: Arc<QueryEngine>,
     local_lookups: Budget,
-    /// Forwarded lookups have their own budget. With a shared budget, two instances could wait for each other.
+    /// Forwarded lookups have their own budget. With a shared budget, two instances could wait for
+    /// each other.
     forwarded_lookups: Budget,
 }
 

@@ -149,7 +149,8 @@ impl ViewStatement {
             _ => return Err(usage()),
         };
 
-        // Take the query from the original text, because the words have lost their quotes and capitals.
+        // Take the query from the original text, because the words have lost their quotes and
+        // capitals.
         let first_token = tokens.get(tokens.len() - query.len()).ok_or_else(usage)?;
         let text = text_from(sql, first_token.span.start);
         settings.insert(

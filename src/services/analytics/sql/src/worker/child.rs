@@ -16,7 +16,8 @@ use crate::error::{ErrorKind, QueryResult};
 use crate::query::QueryContext;
 use crate::{http, views};
 
-/// The memory that a worker gets beyond the query's limit, for the plan, buffers and batches in flight.
+/// The memory that a worker gets beyond the query's limit, for the plan, buffers and batches in
+/// flight.
 const OVERHEAD_BYTES: usize = 256 << 20;
 const STACK_BYTES: usize = 16 << 20;
 /// Threads for blocking work, such as resolving names and hashing the password.
@@ -26,8 +27,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// is not reused.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Runs the queries that the SQL service sends over the socket on standard input, one at a time. It takes over the whole
-/// process.
+/// Runs the queries that the SQL service sends over the socket on standard input, one at a time. It
+/// takes over the whole process.
 ///
 /// # Errors
 /// Fails if standard input is not such a socket, `load` fails, or the limits cannot be applied.

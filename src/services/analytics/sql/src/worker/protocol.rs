@@ -34,7 +34,8 @@ pub(crate) enum Task {
     ExportView(Box<JobSpec>, ViewPlan),
 }
 
-/// Everything that a worker needs. It has the caller's credentials, and therefore does not implement `Debug`.
+/// Everything that a worker needs. It has the caller's credentials, and therefore does not
+/// implement `Debug`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct WorkerSetup {
     pub(crate) task: Task,
@@ -57,7 +58,8 @@ pub(crate) enum WorkerMessage<T = ()> {
     /// The reply is a `QueryResult<EncodedTypes>` for the topic with this key.
     LoadTypes(String),
     StoreTypes(String, EncodedTypes),
-    /// The reply is a `QueryResult<Option<StoredTable>>`: the columns of the view that owns the topic with this ID.
+    /// The reply is a `QueryResult<Option<StoredTable>>`: the columns of the view that owns the
+    /// topic with this ID.
     FindView(uuid::Uuid),
     Done {
         statistics: QueryStatistics,

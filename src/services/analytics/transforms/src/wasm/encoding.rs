@@ -1,4 +1,5 @@
-//! The ABI's integers and byte strings, which are those of Kafka's record format: zigzag varints, and the length -1 for null.
+//! The ABI's integers and byte strings, which are those of Kafka's record format: zigzag varints,
+//! and the length -1 for null.
 
 use bytes::{Buf as _, Bytes};
 use integer_encoding::VarInt;

@@ -1,7 +1,8 @@
-//! Transforms in WebAssembly, with Redpanda's ABI for `records` and the schema `registry`, and `wasi` without files or sockets.
+//! Transforms in WebAssembly, with Redpanda's ABI for `records` and the schema `registry`, and
+//! `wasi` without files or sockets.
 //!
-//! A guest runs its own loop. Its call of `read_batch_header` suspends it, and it is resumed with a batch of one record. So all
-//! that it writes until its next such call belongs to that record.
+//! A guest runs its own loop. Its call of `read_batch_header` suspends it, and it is resumed with a
+//! batch of one record. So all that it writes until its next such call belongs to that record.
 
 mod encoding;
 mod host;

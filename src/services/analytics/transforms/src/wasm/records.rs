@@ -31,12 +31,14 @@ pub(super) fn function(name: &str) -> Option<HostFunction> {
     })
 }
 
-/// Completes the guest's `read_batch_header` with a batch of one record. Returns the size of the buffer that it needs.
+/// Completes the guest's `read_batch_header` with a batch of one record. Returns the size of the
+/// buffer that it needs.
 pub(super) fn begin_batch(guest: &mut Guest<'_>, record: &Record) -> Result<i32, Error> {
     let &Record {
         offset, timestamp, ..
     } = record;
-    // Base offset, count, leader epoch, attributes, last offset delta, two timestamps, producer ID, its epoch, and sequence.
+    // Base offset, count, leader epoch, attributes, last offset delta, two timestamps, producer ID,
+    // its epoch, and sequence.
     let header = [
         (offset, 8),
         (1, 4),

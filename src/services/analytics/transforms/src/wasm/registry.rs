@@ -45,7 +45,8 @@ fn subject(guest: &mut Guest<'_>, address: usize, length: usize) -> Result<Strin
     String::from_utf8(guest.bytes(address, length)?.to_vec()).map_err(|_| malformed())
 }
 
-/// Sends a request, and returns `None` if it is rejected. An outage stops the guest, which might otherwise drop a valid record.
+/// Sends a request, and returns `None` if it is rejected. An outage stops the guest, which might
+/// otherwise drop a valid record.
 fn request<T>(
     guest: &mut Guest<'_>,
     send: impl FnOnce(&RegistryClient) -> Result<T, RegistryError>,

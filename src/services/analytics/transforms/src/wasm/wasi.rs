@@ -1,4 +1,5 @@
-//! WASI preview 1: variables, clocks, random numbers and a log. No function opens a file or a socket.
+//! WASI preview 1: variables, clocks, random numbers and a log. No function opens a file or a
+//! socket.
 
 use std::sync::{Arc, LazyLock};
 use std::time::{Instant, UNIX_EPOCH};
@@ -114,7 +115,8 @@ fn write(
     guest.write_size(out, written).map(|()| SUCCESS)
 }
 
-/// Reports every subscription as ready. A timeout advances the monotonic clock, so that a sleeping guest delays nothing.
+/// Reports every subscription as ready. A timeout advances the monotonic clock, so that a sleeping
+/// guest delays nothing.
 fn poll(
     guest: &mut Guest<'_>,
     [subscriptions, events, count, out, ..]: Arguments,

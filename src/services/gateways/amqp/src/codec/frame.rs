@@ -31,7 +31,8 @@ pub(crate) struct Frame {
 }
 
 impl Frame {
-    /// Takes the first frame from `input`, if it is complete. Fails as soon as an invalid header has arrived.
+    /// Takes the first frame from `input`, if it is complete. Fails as soon as an invalid header
+    /// has arrived.
     pub(crate) fn take(input: &mut BytesMut, expected: FrameType) -> Result<Option<Self>> {
         let Some(mut header) = input.get(..HEADER_BYTES) else {
             return Ok(None);

@@ -144,7 +144,8 @@ const POSITION: &str = "x-opt-position";
 const LAST_DELIVERY: &str = "x-opt-last-delivery";
 const HEADERS: &str = "x-opt-headers";
 
-/// Appends the entries of a valid map of annotations, except those that the gateway sets. Returns the number of elements.
+/// Appends the entries of a valid map of annotations, except those that the gateway sets. Returns
+/// the number of elements.
 fn put_client_annotations(out: &mut Vec<u8>, map: Value<'_>) -> usize {
     let own = [
         KEY,

@@ -30,7 +30,8 @@ pub(super) fn to_header(value: Value<'_>) -> (&'static str, Bytes) {
     }
 }
 
-/// Appends a header value as the named type. Returns `None`, and appends nothing, if it is not of that type.
+/// Appends a header value as the named type. Returns `None`, and appends nothing, if it is not of
+/// that type.
 pub(super) fn put_typed(out: &mut Vec<u8>, type_name: &str, bytes: &[u8]) -> Option<()> {
     let text = || str::from_utf8(bytes).ok();
     match type_name {

@@ -127,7 +127,8 @@ fn add_field(record: &mut Record, Field { name, types }: Field, value: Value<'_>
     Ok(())
 }
 
-/// Takes the record's key from the annotations, and stores the client's own annotations in a header.
+/// Takes the record's key from the annotations, and stores the client's own annotations in a
+/// header.
 fn add_annotations(record: &mut Record, map: Value<'_>) -> Result<()> {
     check_annotations(map)?;
 

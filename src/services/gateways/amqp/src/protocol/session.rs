@@ -111,7 +111,8 @@ impl Session {
             Performative::Detach { handle, is_closed } => {
                 let (link, _) = self.link(handle)?;
                 link.handle_detach(is_closed);
-                // The client may reuse its handle at once, but the link stays until its worker ends.
+                // The client may reuse its handle at once, but the link stays until its worker
+                // ends.
                 self.handles.remove(&handle);
             }
             _ => {
@@ -247,7 +248,8 @@ impl Session {
         true
     }
 
-    /// Sends the other frames that are due, and removes detached links. Returns whether the session has ended.
+    /// Sends the other frames that are due, and removes detached links. Returns whether the session
+    /// has ended.
     pub(super) fn poll_links(&mut self, out: &mut Output) -> bool {
         self.links.retain(|handle, link| {
             let is_detached = link.poll(&self.channel, out);

@@ -146,7 +146,8 @@ impl Worker {
         Ok(Box::pin(describe(&mut client, name)).await?)
     }
 
-    /// Like [`Self::look_up`], but creates a missing topic if `may_create`, and checks the address's partition.
+    /// Like [`Self::look_up`], but creates a missing topic if `may_create`, and checks the
+    /// address's partition.
     async fn open(
         &self,
         address: &Address,

@@ -40,7 +40,8 @@ const INLINE_HEADERS_MAX: usize = 16_384;
 const WAIT_MIN: Duration = Duration::from_millis(1);
 const WAIT_MAX: Duration = Duration::from_millis(500);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The time after a start or an error in which a leader may deliver nothing, because it is loading the group's state.
+/// The time after a start or an error in which a leader may deliver nothing, because it is loading
+/// the group's state.
 const WARM_UP: Duration = Duration::from_secs(2);
 
 /// A client's outcome for a message.
@@ -157,7 +158,8 @@ pub(crate) async fn run(
     result
 }
 
-/// Makes a group that is new to a topic start at its beginning. By default it would skip the existing messages.
+/// Makes a group that is new to a topic start at its beginning. By default it would skip the
+/// existing messages.
 async fn initialize_group(client: &mut Client<Tokio>, group: &str, topic: &Topic) -> Result<()> {
     if has_started(client, group, &topic.name).await? {
         return Ok(());
@@ -371,7 +373,8 @@ impl QueueReader {
         self.worker.emit_messages(messages)
     }
 
-    /// Completes a request to drain after an empty fetch, unless the leaders may not have been ready.
+    /// Completes a request to drain after an empty fetch, unless the leaders may not have been
+    /// ready.
     async fn complete_drain(&mut self, drain: u64) -> Result<()> {
         // During the warm-up, an empty fetch proves nothing. Trust it only if the group's lag
         // consists of this link's unsettled records.

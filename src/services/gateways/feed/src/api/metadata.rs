@@ -1,4 +1,5 @@
-//! Topic lookups that fail promptly, where the client would retry an unknown topic until its timeout.
+//! Topic lookups that fail promptly, where the client would retry an unknown topic until its
+//! timeout.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -62,7 +63,8 @@ struct CachedTopic {
     expires_at: Instant,
 }
 
-/// Checks that a topic and a partition exist, and lets the broker create the topic as for a native producer.
+/// Checks that a topic and a partition exist, and lets the broker create the topic as for a native
+/// producer.
 pub async fn prepare_write(
     caller: &Caller,
     topic: &Arc<str>,

@@ -1,6 +1,7 @@
 //! The stateless API that HTTP, gRPC and GraphQL each expose in their own format.
 //!
-//! Operations check their arguments, run with the caller's credentials, and fail with an [`error::ApiError`].
+//! Operations check their arguments, run with the caller's credentials, and fail with an
+//! [`error::ApiError`].
 
 pub mod audit;
 pub mod check;
@@ -18,7 +19,8 @@ use tailwater_service::Quota;
 const OWN_CLIENTS_MAX: usize = 256;
 const USER_OWN_CLIENTS_MAX: usize = 64;
 
-/// Creates an instance's limit, by principal, on the requests that have a Kafka client of their own.
+/// Creates an instance's limit, by principal, on the requests that have a Kafka client of their
+/// own.
 #[must_use]
 pub fn own_clients() -> Quota<String> {
     Quota::new(OWN_CLIENTS_MAX, USER_OWN_CLIENTS_MAX)

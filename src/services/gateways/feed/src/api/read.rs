@@ -35,7 +35,8 @@ pub struct ReadRange {
     pub wait_ms: Option<u64>,
 }
 
-/// Reads committed records with a new client, for which the caller must hold a permit of [`super::own_clients`].
+/// Reads committed records with a new client, for which the caller must hold a permit of
+/// [`super::own_clients`].
 pub async fn read(
     caller: &Caller,
     topic: &Arc<str>,

@@ -27,7 +27,8 @@ const RECORD_BYTES_MAX: usize = 4 << 20;
 const PAGE_BYTES: usize = 1 << 20;
 /// The size up to which a page without schemas is rendered on the calling task.
 const INLINE_BYTES_MAX: usize = 64 << 10;
-/// The nesting above which JSON is rendered as text, so that one record cannot break a client's parser.
+/// The nesting above which JSON is rendered as text, so that one record cannot break a client's
+/// parser.
 const JSON_DEPTH_MAX: usize = 64;
 /// The number of unknown schema IDs after which a page ends. Each costs a request to the registry.
 const UNKNOWN_SCHEMAS_MAX: usize = 16;
@@ -36,7 +37,8 @@ const SCHEMA_MAGIC: u8 = 0;
 /// The length of that byte and the ID.
 const SCHEMA_PREFIX_BYTES: usize = 5;
 
-/// The requested format of keys or values. `auto` tries the registry, JSON, text and Base64; `text` tries the last two.
+/// The requested format of keys or values. `auto` tries the registry, JSON, text and Base64; `text`
+/// tries the last two.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum RequestedEncoding {
@@ -49,7 +51,8 @@ pub enum RequestedEncoding {
     Base64,
 }
 
-/// The format of a rendered key or value. `none` is a null, and `omitted` belongs to a record over 4 MiB.
+/// The format of a rendered key or value. `none` is a null, and `omitted` belongs to a record over
+/// 4 MiB.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Encoding {
@@ -179,7 +182,8 @@ impl Field {
     }
 }
 
-/// Removes the white space from valid JSON, and leaves its numbers as written. Returns `None` if it is too deep.
+/// Removes the white space from valid JSON, and leaves its numbers as written. Returns `None` if it
+/// is too deep.
 fn compact(json: &str, depth_max: usize) -> Option<String> {
     let mut compacted = String::with_capacity(json.len());
     let mut depth = 0;
@@ -238,10 +242,12 @@ impl Render for Renderer {
 }
 
 impl Renderer {
-    /// Renders at least the first record. The page separates the records with commas. An undecodable one is `omitted`.
+    /// Renders at least the first record. The page separates the records with commas. An
+    /// undecodable one is `omitted`.
     ///
     /// # Errors
-    /// Fails while the registry is needed and unavailable, so that an outage does not change a record's encoding.
+    /// Fails while the registry is needed and unavailable, so that an outage does not change a
+    /// record's encoding.
     pub async fn render(&self, fetched: Fetched) -> Result<Page, ApiError> {
         let partition = fetched.partition;
         let next_offset = fetched.next_offset;
@@ -337,8 +343,8 @@ impl Renderer {
         }
     }
 
-    /// Returns the bytes that may name the schema of a key or value, from a header or from its prefix.
-    /// Returns `None` if the part is not to be decoded with a schema.
+    /// Returns the bytes that may name the schema of a key or value, from a header or from its
+    /// prefix. Returns `None` if the part is not to be decoded with a schema.
     fn schema_id<'a>(&self, record: &'a Record, part: Part) -> Option<&'a [u8]> {
         if self.registry.is_none() || self.requested_encoding(part) != RequestedEncoding::Auto {
             return None;
@@ -371,7 +377,8 @@ impl Renderer {
                 }
                 // The bytes only looked as if they had a schema, or do not match it.
                 Ok(None) | Err(RegistryError::Schema(_)) => {}
-                // Fail during an outage. After a rejection, do not ask for this ID again in this page.
+                // Fail during an outage. After a rejection, do not ask for this ID again in this
+                // page.
                 Err(error) => {
                     let error = ApiError::from(error);
                     if error.is_transient() {

@@ -28,7 +28,8 @@ const USER_SUBSCRIBERS_MAX: usize = 8_000;
 /// errors are items of the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the first starting point that is given, or else the topic's end. `timestamp` is in Unix milliseconds.
+/// Returns the first starting point that is given, or else the topic's end. `timestamp` is in Unix
+/// milliseconds.
 pub fn start_at(
     position: Option<Position>,
     timestamp: Option<i64>,
@@ -124,7 +125,8 @@ pub struct AdmittedStream {
     _gauge: GaugeGuard,
 }
 
-/// A stream's events in batches. The first has only the starting position. An error is its last item.
+/// A stream's events in batches. The first has only the starting position. An error is its last
+/// item.
 pub type Events = std::pin::Pin<Box<dyn Stream<Item = Result<Vec<Event>, ApiError>> + Send>>;
 
 impl AdmittedStream {
@@ -138,7 +140,8 @@ impl AdmittedStream {
         Ok(self.into_events(Some(subscriber)))
     }
 
-    /// Like [`AdmittedStream::open`], but the stream waits for unavailable brokers, and reports a recreated topic itself.
+    /// Like [`AdmittedStream::open`], but the stream waits for unavailable brokers, and reports a
+    /// recreated topic itself.
     pub async fn open_or_wait(self) -> Result<Events, ApiError> {
         let subscriber = match timeout(OPEN_TIMEOUT, self.subscription.locate()).await {
             Ok(Ok(position)) => Some(self.subscription.subscribe(position)?),
@@ -167,8 +170,8 @@ impl AdmittedStream {
         }
     }
 
-    /// Returns the next events. The first call subscribes if necessary, and returns only the starting
-    /// position.
+    /// Returns the next events. The first call subscribes if necessary, and returns only the
+    /// starting position.
     async fn next_events(&self, progress: &mut Progress) -> Result<Vec<Event>, FeedError> {
         let subscriber = match &mut progress.subscriber {
             Some(subscriber) => subscriber,
@@ -186,8 +189,8 @@ impl AdmittedStream {
     }
 
     fn into_events(self, subscriber: Option<Subscriber>) -> Events {
-        // Watch for an interruption in a task. Verifying the credentials holds a lock of the login, and a
-        // stalled stream is not polled.
+        // Watch for an interruption in a task. Verifying the credentials holds a lock of the login,
+        // and a stalled stream is not polled.
         let caller = self.subscription.caller.clone();
         let mut is_stopping = self.streams.is_stopping.subscribe();
         let interrupted = JoinSet::from_iter([async move {

@@ -40,7 +40,8 @@ pub struct TopicDescription {
     pub internal: bool,
     /// The partitions, by index.
     pub partitions: Vec<PartitionDescription>,
-    /// The effective values, or null without the DescribeConfigs permission. Sensitive values are omitted.
+    /// The effective values, or null without the DescribeConfigs permission. Sensitive values are
+    /// omitted.
     pub configs: Option<BTreeMap<String, String>>,
 }
 

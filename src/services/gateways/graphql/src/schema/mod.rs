@@ -99,7 +99,8 @@ impl Query {
         Group::find(context, id).await.map(Some)
     }
 
-    /// Committed records of one partition: from `offset`, or else from `timestamp`, or else the earliest.
+    /// Committed records of one partition: from `offset`, or else from `timestamp`, or else the
+    /// earliest.
     async fn records(
         context: &Context,
         topic: String,
@@ -133,8 +134,8 @@ type RecordEvents = BoxStream<'static, Result<RecordEvent, ResolverError>>;
 
 #[graphql_subscription(context = Context, scalar = DefaultScalarValue)]
 impl Subscription {
-    /// The committed records of all partitions. The first starting point that is set applies. With none, only new records
-    /// are sent.
+    /// The committed records of all partitions. The first starting point that is set applies. With
+    /// none, only new records are sent.
     async fn records(
         context: &Context,
         topic: String,

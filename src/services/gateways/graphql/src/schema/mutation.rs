@@ -33,8 +33,9 @@ pub(crate) struct Mutation;
 /// The changes. They run in order, and one that fails is null and does not stop the next.
 #[graphql_object(context = Context, scalar = DefaultScalarValue)]
 impl Mutation {
-    /// Writes 1 to 1,000 records in order, and returns their places when all in-sync replicas have them. A record that
-    /// fails is null, with an error that names its index. After UNAVAILABLE, it may have been written.
+    /// Writes 1 to 1,000 records in order, and returns their places when all in-sync replicas have
+    /// them. A record that fails is null, with an error that names its index. After UNAVAILABLE, it
+    /// may have been written.
     async fn produce(
         context: &Context,
         executor: &Executor<'_, '_, Context>,

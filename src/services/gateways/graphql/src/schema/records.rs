@@ -150,7 +150,8 @@ impl RecordEvent {
         Ok(&self.0.position)
     }
 
-    /// Null in the first event, and when the position only passes transaction markers or aborted records.
+    /// Null in the first event, and when the position only passes transaction markers or aborted
+    /// records.
     fn record(&self, context: &Context) -> Resolved<Option<Record>> {
         self.0
             .record
@@ -231,7 +232,8 @@ impl Record {
         Ok((!self.omitted()).then(|| headers.collect()))
     }
 
-    /// Whether the contents are left out because the record exceeds 4 MiB. Unless this is selected, they are an error.
+    /// Whether the contents are left out because the record exceeds 4 MiB. Unless this is selected,
+    /// they are an error.
     fn omitted(&self) -> bool {
         matches!(self.0.value_encoding, Encoding::Omitted)
     }

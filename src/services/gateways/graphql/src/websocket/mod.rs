@@ -173,7 +173,8 @@ impl Connection {
 
         // Wait for a revocation in a separate task. Verifying the credentials holds a lock of the
         // login, so it must not be suspended when a send stalls.
-        // A task, because it holds a lock of the login while it verifies the credentials, and a send may stall.
+        // A task, because it holds a lock of the login while it verifies the credentials, and a
+        // send may stall.
         let mut revoked = JoinSet::from_iter([async move { caller.revoked().await }]);
 
         let mut pings = interval_at(Instant::now() + PING_INTERVAL, PING_INTERVAL);
@@ -263,7 +264,8 @@ impl Connection {
             .map_err(|_| Close::NORMAL)
     }
 
-    /// Completes the closing handshake. Closing with unread input would reset the connection and lose the reason.
+    /// Completes the closing handshake. Closing with unread input would reset the connection and
+    /// lose the reason.
     async fn close(&mut self, Close { code, reason }: Close) -> Result<(), Close> {
         // The legacy protocol reports errors in a message, instead of the close codes from 4400.
         if self.protocol == Protocol::Legacy && code >= Close::INVALID.code {

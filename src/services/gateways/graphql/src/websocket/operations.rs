@@ -25,7 +25,8 @@ use crate::operation::{Operation, Output, Request, admit};
 const OPERATIONS_MAX: usize = 100;
 /// Operations wait while this many messages are unsent.
 const QUEUED_MESSAGES_MAX: usize = 8;
-/// The time after which a subscription that never has to wait yields its thread, and notices a cancellation.
+/// The time after which a subscription that never has to wait yields its thread, and notices a
+/// cancellation.
 const TURN_MAX: Duration = Duration::from_millis(10);
 
 /// A message of an operation.

@@ -16,7 +16,8 @@ use crate::produce::Written;
 #[cfg(test)]
 mod tests;
 
-/// The time for which a key is remembered: the documented 15 minutes, and a margin for clock skew and the write itself.
+/// The time for which a key is remembered: the documented 15 minutes, and a margin for clock skew
+/// and the write itself.
 pub(super) const RETENTION_MS: i64 = 17 * 60 * 1000;
 const INDEX_BYTES_MAX: usize = 8 << 20;
 /// The approximate memory for a marker, without its offsets.
@@ -30,8 +31,9 @@ pub(crate) type Digest = [u8; 16];
 
 /// The evidence that a request has been written.
 ///
-/// As a record, its key is the digest of the topic and idempotency key. Its value is the format version, the
-/// fingerprint, and a big-endian `i32` partition and `i64` offset for each record of the request.
+/// As a record, its key is the digest of the topic and idempotency key. Its value is the format
+/// version, the fingerprint, and a big-endian `i32` partition and `i64` offset for each record of
+/// the request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Marker {
     pub(super) fingerprint: Digest,
@@ -122,7 +124,8 @@ impl MarkerIndex {
         self.markers.get(key)
     }
 
-    /// Decides what to do with a request. [`Decision::Write`] is only right if the index is complete.
+    /// Decides what to do with a request. [`Decision::Write`] is only right if the index is
+    /// complete.
     pub(super) fn decide(&self, key: &Digest, fingerprint: &Digest) -> Decision<'_> {
         match self.get(key) {
             None => Decision::Write,

@@ -193,7 +193,8 @@ impl Writer {
         Ok(marker)
     }
 
-    /// Fences the previous owner of the transactional ID, and reads the markers that it has committed.
+    /// Fences the previous owner of the transactional ID, and reads the markers that it has
+    /// committed.
     async fn take_over(&mut self) -> Result<(), ApiError> {
         let mut client = self.caller.connect().await?;
         let topic = Box::pin(self.ensure_topic(&mut client)).await?;

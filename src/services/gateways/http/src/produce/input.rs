@@ -48,7 +48,8 @@ pub(crate) struct RecordParams {
     /// The record's time in Unix milliseconds. The default is now.
     #[param(minimum = 1)]
     timestamp: Option<i64>,
-    /// Encodes the value, which must be JSON, with the latest schema of `{topic}-value` or the one with this ID.
+    /// Encodes the value, which must be JSON, with the latest schema of `{topic}-value` or the one
+    /// with this ID.
     #[param(pattern = "^(latest|[0-9]{1,9})$")]
     schema: Option<String>,
     /// Like `schema`, for the key.
@@ -115,7 +116,8 @@ impl SchemaParams {
         self.schema.is_none() && self.key_schema.is_none()
     }
 
-    /// Replaces the JSON in keys and values with its encoding by the requested schemas. Nulls stay null.
+    /// Replaces the JSON in keys and values with its encoding by the requested schemas. Nulls stay
+    /// null.
     pub(crate) async fn encode(
         self,
         principal: String,
@@ -235,7 +237,8 @@ impl SchemaChoice {
     }
 }
 
-/// The conversion of a field to bytes. By default a string is stored as its text, and other JSON as written.
+/// The conversion of a field to bytes. By default a string is stored as its text, and other JSON as
+/// written.
 #[derive(Clone, Copy, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 enum InputEncoding {

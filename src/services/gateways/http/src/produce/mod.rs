@@ -72,7 +72,8 @@ struct BatchResults {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 struct IdempotencyHeader<'a> {
-    /// For 15 minutes, repeating the request with this key writes nothing and returns the original response.
+    /// For 15 minutes, repeating the request with this key writes nothing and returns the original
+    /// response.
     #[param(
         rename = "Idempotency-Key",
         pattern = "^[!-~]{1,255}$",
@@ -200,8 +201,8 @@ fn respond(status: StatusCode, body: impl Serialize, is_replay: bool) -> Respons
 
 /// Write one record
 ///
-/// The body is the record's value, whatever its content type. Each request header `Kafka-Header-NAME` becomes a record
-/// header.
+/// The body is the record's value, whatever its content type. Each request header
+/// `Kafka-Header-NAME` becomes a record header.
 #[utoipa::path(post, path = "/v1/topics/{topic}/records", tag = "records",
     params(TopicPath, RecordParams, IdempotencyHeader),
     request_body(content((Value = "application/json"), (String = "text/plain"), ("application/octet-stream"))),

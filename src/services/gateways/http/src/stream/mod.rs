@@ -69,7 +69,8 @@ impl StreamParams {
 /// Opens a stream.
 ///
 /// # Errors
-/// Fails only if the request is at fault or the instance is full, because `EventSource` never retries an error status.
+/// Fails only if the request is at fault or the instance is full, because `EventSource` never
+/// retries an error status.
 async fn open(
     state: &HttpState,
     caller: Caller,

@@ -23,8 +23,8 @@ use crate::state::HttpState;
 
 /// Stream a topic as Server-Sent Events
 ///
-/// Each event's ID is the position after it. A `position` event comes first, each record is an unnamed event, and an
-/// `error` event ends the stream.
+/// Each event's ID is the position after it. A `position` event comes first, each record is an
+/// unnamed event, and an `error` event ends the stream.
 #[utoipa::path(get, path = "/v1/topics/{topic}/events", tag = "streams",
     params(TopicPath, StreamParams, ("Last-Event-ID" = Option<String>, Header, nullable = false,
         pattern = "^([0-9a-fA-F]{32}(\\.[0-9]{1,19}){1,1024})?$",
@@ -57,7 +57,8 @@ pub(crate) async fn stream_events(
 
     // Start with the delay for reconnecting. No blank line follows it, because that would dispatch
     // an event without an ID, and some clients would forget their last ID.
-    // No blank line follows: it would dispatch an event without an ID, and some clients would forget their last one.
+    // No blank line follows: it would dispatch an event without an ID, and some clients would
+    // forget their last one.
     let start = stream::iter([Bytes::from_static(b"retry: 1000\n")]);
     let body = Body::from_stream(start.chain(frames.flatten()).map(Ok::<_, Infallible>));
 
@@ -70,7 +71,8 @@ pub(crate) async fn stream_events(
     Ok((headers, body).into_response())
 }
 
-/// Encodes events. Small records are copied into one buffer, and large ones stay shared between subscribers.
+/// Encodes events. Small records are copied into one buffer, and large ones stay shared between
+/// subscribers.
 fn encode(events: Vec<Event>) -> Vec<Bytes> {
     let mut frames = Vec::new();
     let mut buffer = Vec::new();

@@ -37,7 +37,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Stream a topic over WebSocket
 ///
-/// The subprotocol is `tailwater.v1`. Each text message is a JSON object whose `type` is `position`, `record` or `error`.
+/// The subprotocol is `tailwater.v1`. Each text message is a JSON object whose `type` is
+/// `position`, `record` or `error`.
 #[utoipa::path(get, path = "/v1/topics/{topic}/websocket", tag = "streams", params(TopicPath, StreamParams),
     responses((status = 101, description = "The connection has become a WebSocket")))]
 pub(crate) async fn stream_websocket(
@@ -154,7 +155,8 @@ impl Session {
         sent.ok()?.ok()
     }
 
-    /// Completes the closing handshake. Closing with unread input would reset the connection and lose the last message.
+    /// Completes the closing handshake. Closing with unread input would reset the connection and
+    /// lose the last message.
     async fn close(&mut self, code: u16) {
         let reason = "".into();
         let frame = Message::Close(Some(CloseFrame { code, reason }));

@@ -82,7 +82,8 @@ impl From<ServiceError> for ProxyError {
 }
 
 impl ProxyError {
-    /// Returns the error code: the HTTP status, followed by two more digits where Confluent defines them.
+    /// Returns the error code: the HTTP status, followed by two more digits where Confluent defines
+    /// them.
     fn code(&self) -> i32 {
         match self {
             Self::Malformed(_) => 400,
@@ -122,7 +123,8 @@ impl ProxyError {
     }
 }
 
-/// Returns the error code for a failed Kafka request, which is also used for a single record of a produce request.
+/// Returns the error code for a failed Kafka request, which is also used for a single record of a
+/// produce request.
 pub(super) fn kafka_error_code(error: &KafkaError) -> i32 {
     match error.error_code() {
         Some(ErrorCode::SaslAuthenticationFailed) => 40101,

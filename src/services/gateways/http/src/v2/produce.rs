@@ -33,7 +33,8 @@ use super::metadata::{check_topic_name, find_topic};
 use super::request::{List, PathParams, RequestBody, parse};
 use crate::state::HttpState;
 
-/// The maximum size of a request's encoded records. A schema's defaults can make them far larger than the body.
+/// The maximum size of a request's encoded records. A schema's defaults can make them far larger
+/// than the body.
 const ENCODED_BYTES_MAX: usize = 16 << 20;
 /// The first byte of a payload that starts with a schema id.
 const MAGIC_BYTE: u8 = 0;
@@ -84,7 +85,8 @@ enum SchemaOrigin {
 }
 
 impl Encoder {
-    /// Creates the encoder for the schema that the request names by its id, or else for the one that it contains.
+    /// Creates the encoder for the schema that the request names by its id, or else for the one
+    /// that it contains.
     fn new(
         format: Format,
         is_key: bool,
@@ -190,7 +192,8 @@ fn registered_schema(
     Ok(registered)
 }
 
-/// Removes the white space between the tokens of valid JSON, so that equal keys select the same partition.
+/// Removes the white space between the tokens of valid JSON, so that equal keys select the same
+/// partition.
 fn compact(json: &str) -> String {
     let mut is_in_string = false;
     let mut is_escaped = false;
@@ -260,7 +263,8 @@ impl EncodedRequest {
         })
     }
 
-    /// Registers the schemas, puts their ids before the keys and values, and returns both ids. May block.
+    /// Registers the schemas, puts their ids before the keys and values, and returns both ids. May
+    /// block.
     fn add_schema_ids(
         &mut self,
         topic: &str,
@@ -415,7 +419,8 @@ async fn encode(
     WorkerPool::Compute.run(&principal, encode).await?
 }
 
-/// Builds the response. Its status is 200 even if records have failed, unless that was for lack of permission.
+/// Builds the response. Its status is 200 even if records have failed, unless that was for lack of
+/// permission.
 fn response(schema_ids: KeyAndValue<Option<i32>>, outcomes: &[Outcome]) -> Response {
     let offset = |outcome: &Outcome| {
         let written = outcome.as_ref().ok();

@@ -228,10 +228,11 @@ impl Codec {
         require(level == 5 || flags & (USER | PASSWORD) != PASSWORD)
     }
 
-    /// Appends a packet. Returns `false` if it is too large for the client even without a reason string, or its version has no such packet.
+    /// Appends a packet. Returns `false` if it is too large for the client even without a reason
+    /// string, or its version has no such packet.
     pub(crate) fn encode(&self, packet: Packet, output: &mut BytesMut) -> bool {
-        // Prepare a copy without the Reason String. CONNACK and DISCONNECT may have that string even if
-        // the client has requested no problem information (section 3.1.2.11.7).
+        // Prepare a copy without the Reason String. CONNACK and DISCONNECT may have that string
+        // even if the client has requested no problem information (section 3.1.2.11.7).
         let mut short = packet.clone();
         let may_send_reason = match &mut short {
             Packet::ConnectAck(ack) => ack.reason_string.take().is_some(),
@@ -426,10 +427,12 @@ pub const FUZZ_SEEDS: &[&[u8]] = &[
     b"\x82\x06\0\x01\0\x01#\x01\xc0\0\xe0\0",
 ];
 
-/// Decodes `bytes` as the start of a connection, and as what follows a CONNECT of each version. For fuzzing.
+/// Decodes `bytes` as the start of a connection, and as what follows a CONNECT of each version. For
+/// fuzzing.
 ///
 /// # Panics
-/// Panics if a packet's size is wrong, or an accepted message changes when it is encoded and decoded again.
+/// Panics if a packet's size is wrong, or an accepted message changes when it is encoded and
+/// decoded again.
 pub fn fuzz_decoder(bytes: &[u8]) {
     for version in [None, Some(Version::V3), Some(Version::V5)] {
         let mut codec = Codec {

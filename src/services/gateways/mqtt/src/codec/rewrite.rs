@@ -21,7 +21,8 @@ const WILL_DELAY: u8 = 0x18;
 const TOPIC_ALIAS: u8 = 0x23;
 const USER_PROPERTY: u8 = 0x26;
 
-/// Rewrites a packet's body. Returns `None` as soon as nothing more applies, and leaves errors to the decoder.
+/// Rewrites a packet's body. Returns `None` as soon as nothing more applies, and leaves errors to
+/// the decoder.
 pub(super) fn rewrite(first_byte: u8, body: &mut [u8]) -> Option<()> {
     // Find the properties of the message or the will, as the number of bytes from there to the end.
     let bytes_left = match first_byte & PACKET_TYPE {
@@ -51,7 +52,8 @@ pub(super) fn rewrite(first_byte: u8, body: &mut [u8]) -> Option<()> {
     Some(())
 }
 
-/// Returns the offset of a Message Expiry Interval of 0 in a message's properties (section 2.2.2.2).
+/// Returns the offset of a Message Expiry Interval of 0 in a message's properties (section
+/// 2.2.2.2).
 fn find_zero_expiry(input: &[u8]) -> Option<usize> {
     let properties = read_length(input).ok()??;
     let end = properties.end;

@@ -1,8 +1,8 @@
 //! The start of a connection, from CONNECT to CONNACK.
 //!
 //! [`open`] reads the CONNECT, authenticates the client and claims its client ID, which ends any
-//! earlier connection with that ID. It then resumes or clean_start the stored session, and stores the
-//! new session before it responds.
+//! earlier connection with that ID. It then resumes or clean_start the stored session, and stores
+//! the new session before it responds.
 
 use std::net::IpAddr;
 use std::num::NonZeroU16;
@@ -133,7 +133,8 @@ pub(super) fn client_id_of(connect: &Connect) -> Result<Arc<str>> {
     }
 }
 
-/// Returns the most unacknowledged messages for a client: its Receive Maximum, up to [`WINDOW_MAX`].
+/// Returns the most unacknowledged messages for a client: its Receive Maximum, up to
+/// [`WINDOW_MAX`].
 pub(super) fn window_size(connect: &Connect) -> u16 {
     let receive_max = connect.receive_max.map_or(u16::MAX, NonZeroU16::get);
     receive_max.min(WINDOW_MAX)
@@ -282,7 +283,8 @@ async fn claim(
     })
 }
 
-/// Returns the stored session, unless it has expired or is discarded. First publishes a will that is due.
+/// Returns the stored session, unless it has expired or is discarded. First publishes a will that
+/// is due.
 async fn load_session(peer: &Peer, clean_start: bool) -> Result<Option<Session>> {
     let stored = peer.instance.store.table().session(peer.claim.name())?;
     let Some(mut session) = stored else {

@@ -221,8 +221,8 @@ impl Inbound {
                 }
             };
 
-            // Keep the first error, but continue. The messages behind a rejected message are written,
-            // and the client would repeat them if they were not acknowledged.
+            // Keep the first error, but continue. The messages behind a rejected message are
+            // written, and the client would repeat them if they were not acknowledged.
             result = result.and(responded);
         }
 
@@ -260,7 +260,8 @@ fn acknowledge(
         Packet::PublishReceived(ack)
     };
 
-    // MQTT 3 has no negative acknowledgement. Report the rejection, and not the failure to encode it.
+    // MQTT 3 has no negative acknowledgement. Report the rejection, and not the failure to encode
+    // it.
     outbox
         .respond(packet)
         .map_err(|unsendable| outcome.err().unwrap_or(unsendable))

@@ -150,7 +150,8 @@ struct Connection {
     writing: Option<BoxFuture<'static, Written>>,
     /// At most one task, which loads a page if one is needed and then waits for a turn of the user.
     loading: JoinSet<Result<Turn>>,
-    /// Whether the session is in the state topic: it is persistent, or has a will or a shared subscription.
+    /// Whether the session is in the state topic: it is persistent, or has a will or a shared
+    /// subscription.
     is_stored: bool,
     /// Whether the next batch includes the session.
     must_store: bool,
@@ -492,8 +493,8 @@ impl Connection {
         }
     }
 
-    /// Responds to the requests of the batch that has been written. Fails if the outcome is unknown,
-    /// or the client cannot be told of a rejection.
+    /// Responds to the requests of the batch that has been written. Fails if the outcome is
+    /// unknown, or the client cannot be told of a rejection.
     fn finish_write(&mut self, written: Written) -> Result<()> {
         self.writing = None;
         let outcomes = match written {
@@ -509,7 +510,8 @@ impl Connection {
                     }
                     vec![Ok(()); messages]
                 }
-                // Nothing was committed. Repeat the requests one by one to find the rejected message.
+                // Nothing was committed. Repeat the requests one by one to find the rejected
+                // message.
                 Err(error @ MqttError::Rejected(_)) if messages > 0 => {
                     self.must_store |= has_session;
                     if self.inbound.isolate(&mut self.session.received) {
@@ -543,7 +545,8 @@ impl Connection {
             .finish(outcomes, &mut self.session.received, &mut self.outbox)
     }
 
-    /// Reports the rejected messages of the current batch, and delays the connection and its user for them.
+    /// Reports the rejected messages of the current batch, and delays the connection and its user
+    /// for them.
     fn charge_rejections(&mut self, outcomes: &[Result<()>]) {
         let now = Instant::now();
         let mut pause = Duration::ZERO;

@@ -13,7 +13,8 @@ use crate::error::{MqttError, Result};
 /// The size of the outbox at which no further messages are added.
 const MESSAGES_BYTES: usize = 64 << 10;
 
-/// Encoded packets. Those that depend on a change to a persistent session are held until it is stored.
+/// Encoded packets. Those that depend on a change to a persistent session are held until it is
+/// stored.
 #[derive(Default)]
 pub(super) struct Outbox {
     pub(super) codec: Codec,
@@ -47,7 +48,8 @@ impl Outbox {
         }
     }
 
-    /// Adds a PUBLISH or PUBREL behind the earlier ones. Returns `false` if it is too large for the client.
+    /// Adds a PUBLISH or PUBREL behind the earlier ones. Returns `false` if it is too large for the
+    /// client.
     pub(super) fn push(&mut self, packet: Packet, needs_store: bool) -> bool {
         let buffer = if needs_store || self.is_holding() {
             &mut self.held

@@ -111,8 +111,8 @@ impl Connection {
         let is_first = self.session.find_exchange(id, Awaited::Pubrec).is_some();
         let is_known = self.session.release(id);
 
-        // Store the step before the first PUBREL. After the PUBREL, the client would take a repeated
-        // PUBLISH for a new message.
+        // Store the step before the first PUBREL. After the PUBREL, the client would take a
+        // repeated PUBLISH for a new message.
         let needs_store = is_first && self.session.is_persistent();
         self.outbox.push(
             Packet::PublishRelease(release_ack(id, is_known)),
@@ -160,7 +160,8 @@ impl Connection {
     fn admit(&self, message: &mut Message) -> Result<()> {
         message.topic = self.peer.device.authorize_publish(&message.name)?;
 
-        // A retained message needs quota, except for the size of the user's message that it replaces.
+        // A retained message needs quota, except for the size of the user's message that it
+        // replaces.
         if message.retain && !message.payload.is_empty() {
             let table = self.peer.instance.store.table();
             let principal = &self.peer.principal;
@@ -231,7 +232,8 @@ impl Connection {
         self.outbox.respond(Packet::SubscribeAck(ack))
     }
 
-    /// Adds one subscription. `attached` has the topics that were brought up to date for the same packet.
+    /// Adds one subscription. `attached` has the topics that were brought up to date for the same
+    /// packet.
     async fn subscribe(
         &mut self,
         subscription: Subscription,

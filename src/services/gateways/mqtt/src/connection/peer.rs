@@ -45,14 +45,16 @@ impl Peer {
         })
     }
 
-    /// Returns whether a retained message is from this user and client ID. Only gateways can write those fields.
+    /// Returns whether a retained message is from this user and client ID. Only gateways can write
+    /// those fields.
     pub(super) fn has_published(&self, retained: &Retained) -> bool {
         let has_users = self.instance.environment.context.requires_credentials();
         retained.message.client_id == self.client_id
             && (!has_users || retained.principal == self.principal)
     }
 
-    /// Logs that the session may have missed messages, and notes that for the client in the session's `gap`.
+    /// Logs that the session may have missed messages, and notes that for the client in the
+    /// session's `gap`.
     pub(super) fn report_gap(&self, gap: &mut Option<Arc<str>>, records: &str) {
         self.instance.environment.metrics.gaps.inc();
         tracing::warn!(

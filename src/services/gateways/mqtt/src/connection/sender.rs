@@ -31,7 +31,8 @@ const TURN_WORK_MAX: usize = 4096;
 const FREE_WORK_MAX: usize = 256;
 /// The bytes of a name, a filter or a signed payload that count as one more comparison.
 const WORK_UNIT_BYTES: usize = 64;
-/// The [`Session::in_flight_bytes`] at which new messages wait, which keeps the session's record small.
+/// The [`Session::in_flight_bytes`] at which new messages wait, which keeps the session's record
+/// small.
 const IN_FLIGHT_BYTES_MAX: usize = 256 << 10;
 
 /// The reason why a [`Sender`] has stopped.
@@ -195,7 +196,8 @@ impl Sender<'_> {
         self.peer.report_gap(&mut self.session.gap, &records);
     }
 
-    /// Reports the deleted and undecodable records among a page's `offsets`, unless the session has passed them.
+    /// Reports the deleted and undecodable records among a page's `offsets`, unless the session has
+    /// passed them.
     fn report_missing(&mut self, topic: usize, page: &Page, offsets: &Range<i64>) {
         let progress = &self.session.topics[topic];
         let partition = page.partition;
@@ -278,8 +280,8 @@ impl Sender<'_> {
     fn abandon(&mut self, id: NonZeroU16) {
         let was_qos_1 = self.session.complete(id, Awaited::Puback);
         if !was_qos_1 {
-            // Release the ID. The client may have the message, and would then discard the next message
-            // with this ID as a duplicate.
+            // Release the ID. The client may have the message, and would then discard the next
+            // message with this ID as a duplicate.
             self.session.release(id);
             self.outbox
                 .push(Packet::PublishRelease(release_ack(id, true)), true);
@@ -354,8 +356,8 @@ impl Sender<'_> {
             Err(Suspended) => return Err(Pause::Yield),
         };
 
-        // The partition's leader has returned during this round. Start a new round, which repeats the
-        // unfinished exchanges first.
+        // The partition's leader has returned during this round. Start a new round, which repeats
+        // the unfinished exchanges first.
         if self
             .postponed
             .contains(&SessionPartition { topic, partition })
@@ -383,7 +385,8 @@ impl Sender<'_> {
                 return Err(Pause::Yield);
             }
 
-            // Skip what the session has passed. This hub may be behind the previous connection's hub.
+            // Skip what the session has passed. This hub may be behind the previous connection's
+            // hub.
             let location = at(*offset);
             if location.is_before(&self.session.topics[topic].cursor) {
                 continue;
@@ -395,8 +398,8 @@ impl Sender<'_> {
                 continue;
             };
 
-            // Skip QoS 0 messages that are older than this connection. The previous connection may have
-            // sent them without storing its progress.
+            // Skip QoS 0 messages that are older than this connection. The previous connection may
+            // have sent them without storing its progress.
             if options.qos == 0 && *offset < attached_at {
                 continue;
             }
@@ -420,12 +423,14 @@ impl Sender<'_> {
         message.signature.is_some() && message.client_id == self.peer.client_id
     }
 
-    /// Returns whether this session has published a record. Any producer can write its client ID, but not its signature.
+    /// Returns whether this session has published a record. Any producer can write its client ID,
+    /// but not its signature.
     fn is_own(&self, message: &Message) -> bool {
         self.may_be_own(message) && message.signature == self.session.sign(message)
     }
 
-    /// Considers the next retained message of a topic's first scan. Returns `false` if there is no scan.
+    /// Considers the next retained message of a topic's first scan. Returns `false` if there is no
+    /// scan.
     fn send_retained(&mut self, topic: usize) -> bool {
         let progress = &mut self.session.topics[topic];
         let instance = &self.peer.instance;
@@ -531,7 +536,8 @@ impl Sender<'_> {
         }
     }
 
-    /// Adds a PUBLISH. Returns `false` if it is too large for the client, or has expired before its first attempt.
+    /// Adds a PUBLISH. Returns `false` if it is too large for the client, or has expired before its
+    /// first attempt.
     fn push(
         &mut self,
         message: &Message,

@@ -19,7 +19,8 @@ use crate::session::{Filter, Offsets, RetainedScan, Session, Subscription, Topic
 struct JoinedShare {
     filter: Filter,
     _membership: Membership,
-    /// The group's ID. The device's permission for the group is checked for as long as this is kept.
+    /// The group's ID. The device's permission for the group is checked for as long as this is
+    /// kept.
     _group: Arc<str>,
 }
 
@@ -147,8 +148,9 @@ impl Subscriptions {
                 continue;
             }
 
-            // A new subscription starts at the high watermarks. If the hub is behind them, the retained
-            // messages in between are delivered too, because the scan will not include them.
+            // A new subscription starts at the high watermarks. If the hub is behind them, the
+            // retained messages in between are delivered too, because the scan will not include
+            // them.
             let at = listener.add(filter).merge(&progress.cursor, i64::max);
             if is_new {
                 let end = listener.hub.last_high_watermarks().merge(&at, i64::max);
@@ -269,7 +271,8 @@ pub(super) fn reconcile_progress(
     Some(records)
 }
 
-/// Updates [`Session::shared_topics`], and reports those that have been deleted since. Creates missing topics.
+/// Updates [`Session::shared_topics`], and reports those that have been deleted since. Creates
+/// missing topics.
 pub(super) async fn track_shared_topics(peer: &Peer, session: &mut Session) -> Result<()> {
     let mut topics = BTreeSet::new();
     let mut ids = BTreeMap::new();

@@ -17,8 +17,8 @@ use crate::message::Message;
 use crate::session::{Offsets, Session, TopicProgress, Will};
 use crate::testing::*;
 
-/// Parses `QOS0 NAME`, `QOS1 ID NAME`, `QOS2 ID NAME`, `PUBREL ID` or `PINGREQ`. The gateway does not
-/// admit the name `denied`.
+/// Parses `QOS0 NAME`, `QOS1 ID NAME`, `QOS2 ID NAME`, `PUBREL ID` or `PINGREQ`. The gateway does
+/// not admit the name `denied`.
 fn request(text: &str) -> Request {
     let packet_id = |number: &str| id(number.parse().unwrap());
     let publish = |qos, id, name: &str| {
@@ -390,7 +390,8 @@ fn disconnect_changes_the_expiry_and_discards_the_will() {
     use DisconnectReasonCode::{DisconnectWithWillMessage, NormalDisconnection, UnspecifiedError};
     #[rustfmt::skip]
     let rows = [
-        // The expiry of CONNECT, the DISCONNECT, and the result, the expiry and whether the will stays.
+        // The expiry of CONNECT, the DISCONNECT, and the result, the expiry and whether the will
+        // stays.
         (0,  NormalDisconnection,       None,      SUCCESS,        0,   false),
         (10, NormalDisconnection,       None,      SUCCESS,        10,  false),
         (10, DisconnectWithWillMessage, None,      SUCCESS,        10,  true),

@@ -38,8 +38,8 @@ impl Backlog {
             let last = &mut self.ranges[index].offsets;
             let continues_newest = index + 1 == count && last.end >= offsets.start;
 
-            // At the limit, extend any range but the oldest. The oldest must end, or the other partitions
-            // would starve.
+            // At the limit, extend any range but the oldest. The oldest must end, or the other
+            // partitions would starve.
             let must_merge = count >= RANGES_MAX && index > 0;
             if continues_newest || must_merge {
                 last.end = offsets.end;

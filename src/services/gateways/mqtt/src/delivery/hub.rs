@@ -41,7 +41,8 @@ const FETCHES_MAX: usize = 8;
 /// The longest wait for the end of the topic, which another producer's open transaction can delay.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The high watermark of a partition without a leader. No cursor is beyond it, so none counts as truncated.
+/// The high watermark of a partition without a leader. No cursor is beyond it, so none counts as
+/// truncated.
 const UNKNOWN_END: i64 = i64::MAX;
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DELETION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -149,7 +150,8 @@ struct ProbeResponse {
     high_watermarks: Result<Offsets>,
 }
 
-/// The reader of one topic. If it fails, for example because the topic is deleted, it closes its connections.
+/// The reader of one topic. If it fails, for example because the topic is deleted, it closes its
+/// connections.
 pub(crate) struct Hub {
     environment: Arc<Environment>,
     pub(crate) topic: Arc<str>,
@@ -222,8 +224,8 @@ impl Hub {
         }
     }
 
-    /// Passes the records that were deleted before the hub had read them, and returns whether there were any. Each
-    /// listener finds the gap in its backlog.
+    /// Passes the records that were deleted before the hub had read them, and returns whether there
+    /// were any. Each listener finds the gap in its backlog.
     async fn skip_deleted(&self, subscriber: &mut Subscriber) -> Result<bool> {
         self.probe().await?;
         let state = &mut *lock(&self.state);
@@ -352,7 +354,8 @@ impl Hub {
         state.newest.insert(Arc::new(page), self.cache_bytes);
     }
 
-    /// Returns the high watermarks. For a partition without a leader, that is the offset up to which the hub has read.
+    /// Returns the high watermarks. For a partition without a leader, that is the offset up to
+    /// which the hub has read.
     pub(crate) async fn high_watermarks(&self) -> Result<Offsets> {
         self.check_located()?;
         self.probe().await?;
@@ -386,7 +389,8 @@ impl Hub {
         response
     }
 
-    /// Makes one attempt of [`Self::probe`]. Returns `None` if it times out, as a partition may have lost its leader.
+    /// Makes one attempt of [`Self::probe`]. Returns `None` if it times out, as a partition may
+    /// have lost its leader.
     async fn request_ends(&self, client: &mut Option<Client<Tokio>>) -> Result<Option<Offsets>> {
         let client = match client {
             Some(client) => client,
@@ -447,7 +451,8 @@ impl Hub {
         Ok(ends)
     }
 
-    /// Returns the high watermarks as of the last [`Self::catch_up`] or later. An open transaction keeps the hub behind them.
+    /// Returns the high watermarks as of the last [`Self::catch_up`] or later. An open transaction
+    /// keeps the hub behind them.
     pub(crate) fn last_high_watermarks(&self) -> Offsets {
         lock(&self.state).high_watermarks.clone()
     }
@@ -467,7 +472,8 @@ impl Hub {
             .or_else(|| state.older.get(location))
     }
 
-    /// Fetches the page with an offset, unless another caller has done so in the meantime. With `None`, the caller must retry.
+    /// Fetches the page with an offset, unless another caller has done so in the meantime. With
+    /// `None`, the caller must retry.
     pub(crate) async fn load(
         self: Arc<Self>,
         principal: Arc<str>,

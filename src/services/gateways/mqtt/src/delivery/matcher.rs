@@ -77,7 +77,8 @@ impl ListenerQueue {
     }
 }
 
-/// The listeners of one hub, by their IDs. The argument `ends` is always the end of the records that the hub has read.
+/// The listeners of one hub, by their IDs. The argument `ends` is always the end of the records
+/// that the hub has read.
 #[derive(Default)]
 pub(super) struct Matcher {
     tree: FilterTree,
@@ -127,7 +128,8 @@ impl Matcher {
         self.tree.insert(filter, id);
     }
 
-    /// Removes a filter. `same_path` is a remaining filter of the listener with the same [`path_of`].
+    /// Removes a filter. `same_path` is a remaining filter of the listener with the same
+    /// [`path_of`].
     pub(super) fn remove_filter(&mut self, id: u64, filter: &Filter, same_path: Option<&Filter>) {
         self.queue(id).unindexed.remove(filter);
         match same_path {
@@ -136,7 +138,8 @@ impl Matcher {
         }
     }
 
-    /// Adds a record to the backlogs that it may match. All other partitions must be matched up to `ends`.
+    /// Adds a record to the backlogs that it may match. All other partitions must be matched up to
+    /// `ends`.
     pub(super) fn dispatch(&mut self, name: &str, location: Location, ends: &Offsets) {
         let Location { partition, offset } = location;
         self.tree.retain_matches(name, &mut |id, filter| {
@@ -187,7 +190,8 @@ impl Matcher {
         }
     }
 
-    /// Adds what resumed listeners have missed in a partition that the hub only now starts to read, at `start`.
+    /// Adds what resumed listeners have missed in a partition that the hub only now starts to read,
+    /// at `start`.
     pub(super) fn start_partition(&mut self, partition: usize, start: i64) {
         for queue in self.queues.values_mut() {
             if let Some(suspended_at) = &mut queue.suspended_at {

@@ -189,7 +189,8 @@ struct Members {
     mailboxes: Mutex<VecDeque<Arc<Mailbox>>>,
 }
 
-/// Gives a notice to all members, and waits for one of them to confirm it. Otherwise a later poll finds the gap again.
+/// Gives a notice to all members, and waits for one of them to confirm it. Otherwise a later poll
+/// finds the gap again.
 async fn report_gap(members: &Weak<Members>, notice: GapNotice) {
     let notice = Arc::new(notice);
     let start = Instant::now();
@@ -221,7 +222,8 @@ impl Drop for Membership {
 pub(crate) struct ShareWorkers(Mutex<HashMap<Filter, Weak<Members>>>);
 
 impl ShareWorkers {
-    /// Adds a connection to a stored shared subscription, and starts its consumers if it is the first.
+    /// Adds a connection to a stored shared subscription, and starts its consumers if it is the
+    /// first.
     pub(crate) fn join(
         &self,
         instance: &Instance,
@@ -266,7 +268,8 @@ impl ShareWorkers {
     }
 }
 
-/// Waits until a topic is compacted, deleted or recreated. A poll cannot tell deletion from outdated metadata.
+/// Waits until a topic is compacted, deleted or recreated. A poll cannot tell deletion from
+/// outdated metadata.
 async fn until_unusable(environment: &Environment, topic: &Topic) -> MqttError {
     let deleted = || MqttError::unavailable(format!("{} has been deleted", topic.name));
     loop {
@@ -392,7 +395,8 @@ impl Worker {
         let mut succeeded = Instant::now();
         let mut skipped = 0_usize;
         while self.members.strong_count() > 0 || self.held.len() > self.waiting.len() {
-            // Acquire a record for each unit of credit, and more if the filter has been skipping records.
+            // Acquire a record for each unit of credit, and more if the filter has been skipping
+            // records.
             let credit = self.lend();
             let wanted = if credit == 0 || self.must_wait_for_memory() {
                 0
@@ -434,7 +438,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Returns whether held records should be settled first, because the memory of a poll might not be available.
+    /// Returns whether held records should be settled first, because the memory of a poll might not
+    /// be available.
     fn must_wait_for_memory(&self) -> bool {
         !self.held.is_empty() && reserve_memory(&self.share.principal, POLL_BYTES_MAX).is_err()
     }
@@ -486,8 +491,8 @@ impl Worker {
         };
         let mut mailboxes = lock(&members.mailboxes);
 
-        // Offer each record to the first member, which then moves to the back. Stop when all members in
-        // a row have had no credit.
+        // Offer each record to the first member, which then moves to the back. Stop when all
+        // members in a row have had no credit.
         let mut full_members = 0;
         while let Some(&number) = self.waiting.front() {
             if full_members == mailboxes.len() {

@@ -251,7 +251,8 @@ fn sends_one_copy_with_the_highest_granted_qos() {
 fn applies_no_local_and_retain_as_published() {
     #[rustfmt::skip]
     let rows = [
-        // No Local, Retain As Published, whether the message is own and retained, and RETAIN as sent.
+        // No Local, Retain As Published, whether the message is own and retained, and RETAIN as
+        // sent.
         (false, false, true,  false, Some(false)),
         (true,  false, true,  false, None),
         (true,  false, false, false, Some(false)),

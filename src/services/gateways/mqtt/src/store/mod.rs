@@ -59,7 +59,8 @@ const TOPIC_CONFIGS: &[(&str, &str)] = &[
 /// An instance stops if it has not reached the topic's end for this long. This is below the
 /// compaction lag, so a running instance misses no fence.
 const LAG_MAX: Duration = Duration::from_secs(30);
-/// The time allowed for a claim or a record to take effect. It covers the fencing of a dead instance.
+/// The time allowed for a claim or a record to take effect. It covers the fencing of a dead
+/// instance.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 const FETCH_WAIT: Duration = Duration::from_secs(2);
 const POLL_BYTES: usize = 4 << 20;
@@ -194,8 +195,8 @@ impl Store {
             let polled =
                 tokio::time::timeout_at(deadline, Box::pin(consumer.poll(FETCH_WAIT))).await;
 
-            // Check the clock even after a response, because the process may have been suspended with that
-            // response in its socket.
+            // Check the clock even after a response, because the process may have been suspended
+            // with that response in its socket.
             let polled = match polled {
                 Ok(polled) if Instant::now() < deadline => polled,
                 _ => return Err(MqttError::unavailable(format!("cannot read {STATE_TOPIC}"))),
@@ -256,7 +257,8 @@ impl Store {
         self.changes.borrow().clone()
     }
 
-    /// Fails if the table is so old that the instance is about to stop, for example after the process was suspended.
+    /// Fails if the table is so old that the instance is about to stop, for example after the
+    /// process was suspended.
     pub(crate) fn check_lag(&self) -> Result<()> {
         if lock(&self.caught_up).elapsed() >= LAG_MAX {
             return Err(MqttError::unavailable(format!("cannot read {STATE_TOPIC}")));

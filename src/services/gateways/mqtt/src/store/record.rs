@@ -78,7 +78,8 @@ pub(crate) struct Share {
     pub(crate) principal: Arc<str>,
 }
 
-/// Returns the name under which a session is stored and claimed. Each user has its own client IDs, which have no NUL.
+/// Returns the name under which a session is stored and claimed. Each user has its own client IDs,
+/// which have no NUL.
 pub(crate) fn session_name(client_id: &str, user: &str) -> Arc<str> {
     format!("{client_id}\0{user}").into()
 }

@@ -18,7 +18,8 @@ use crate::session::Session;
 /// The number of this instance's heartbeats after which another instance that has sent none counts
 /// as dead. Unlike a clock, this count stands still while the broker is down.
 const SILENT_HEARTBEATS_MAX: u32 = 6;
-/// The time after which a shared subscription without sessions is deleted. Its consumers have left by then.
+/// The time after which a shared subscription without sessions is deleted. Its consumers have left
+/// by then.
 const SHARE_LINGER_MS: u64 = 10_000;
 /// The approximate memory of a stored session, without its record.
 const SESSION_BYTES: usize = 512;
@@ -480,7 +481,8 @@ impl StateTable {
         self.expiries.keys().cloned().collect()
     }
 
-    /// Returns the names of a topic's retained messages that expire by a Unix time. `u64::MAX` selects all.
+    /// Returns the names of a topic's retained messages that expire by a Unix time. `u64::MAX`
+    /// selects all.
     pub(crate) fn retained_expiring(
         &self,
         topic: &TopicKey,
@@ -533,7 +535,8 @@ impl StateTable {
         }
     }
 
-    /// Fails if a principal may not store a session's record. An existing session may grow a little, so that it can resume.
+    /// Fails if a principal may not store a session's record. An existing session may grow a
+    /// little, so that it can resume.
     pub(crate) fn check_session_quota(
         &self,
         principal: &str,
@@ -553,7 +556,8 @@ impl StateTable {
         self.check_quota(principal, growth)
     }
 
-    /// Fails if a principal may not store `bytes` more. Writes that are in flight are not counted yet.
+    /// Fails if a principal may not store `bytes` more. Writes that are in flight are not counted
+    /// yet.
     pub(crate) fn check_quota(&self, principal: &str, bytes: usize) -> Result<()> {
         let own = self.usage.by_principal.get(principal).copied().unwrap_or(0);
         let fits_principal = own + bytes <= self.bytes_max / 4;

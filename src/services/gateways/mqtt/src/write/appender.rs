@@ -18,7 +18,8 @@ use crate::error::{MqttError, Result};
 use crate::gateway::Environment;
 use crate::session::Location;
 
-/// The size of a round. It fits into one batch, so no record can overtake a rejected one of its partition.
+/// The size of a round. It fits into one batch, so no record can overtake a rejected one of its
+/// partition.
 const ROUND_BYTES_MAX: usize = 900_000;
 const ROUND_RECORDS_MAX: usize = 8192;
 /// The largest buffer of a producer. It is so large that unavailable partitions do not fill it,
@@ -99,7 +100,8 @@ impl Appender {
         outcome
     }
 
-    /// Writes records to the partitions of their keys, and returns the outcome of each. Creates missing topics.
+    /// Writes records to the partitions of their keys, and returns the outcome of each. Creates
+    /// missing topics.
     pub(crate) async fn publish(
         self: Arc<Self>,
         records: Vec<(Arc<str>, Record)>,
@@ -134,7 +136,8 @@ impl Appender {
                 }
             }
 
-            // Wait for the outcomes. If a record's partition no longer exists, locate the record again.
+            // Wait for the outcomes. If a record's partition no longer exists, locate the record
+            // again.
             let overdue = Instant::now() + METADATA_AGE_MAX;
             for (item, target, appended) in queued {
                 tokio::select! {
@@ -188,8 +191,8 @@ impl PartitionWriter {
                 let (topic, partition) = &self.partition;
                 tracing::warn!(topic = &**topic, partition, %error, "cannot write MQTT records");
 
-                // Fail all later records too. They must not overtake the failed records, which their clients
-                // will send again.
+                // Fail all later records too. They must not overtake the failed records, which
+                // their clients will send again.
                 let queued = std::iter::from_fn(|| queue.try_recv().ok());
                 let unwritten = rounds
                     .into_iter()
@@ -211,7 +214,8 @@ impl PartitionWriter {
             let results = self.write(round).await?;
             let is_alone = round.len() == 1;
 
-            // Report the outcomes. Keep the records that may be rejected only because of their batch.
+            // Report the outcomes. Keep the records that may be rejected only because of their
+            // batch.
             let mut rejected = Vec::new();
             let mut failure = None;
             for (append, mut result) in rounds.pop().into_iter().flatten().zip(results) {
@@ -233,7 +237,8 @@ impl PartitionWriter {
                 _ = append.outcome.send(result);
             }
 
-            // Retry those records in two halves. The first half goes on top of the stack, to keep the order.
+            // Retry those records in two halves. The first half goes on top of the stack, to keep
+            // the order.
             let second_half = rejected.split_off(rejected.len() / 2);
             for half in [second_half, rejected] {
                 if !half.is_empty() {

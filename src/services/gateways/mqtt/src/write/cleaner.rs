@@ -29,7 +29,8 @@ struct Deletion {
     selected_at: i64,
 }
 
-/// The task that deletes obsolete retained messages. It sends no requests while nothing is retained.
+/// The task that deletes obsolete retained messages. It sends no requests while nothing is
+/// retained.
 pub(crate) struct RetainedCleaner {
     environment: Arc<Environment>,
     store: Arc<Store>,
@@ -99,7 +100,8 @@ impl RetainedCleaner {
         Ok(!first.brokers.is_empty())
     }
 
-    /// Deletes a topic's messages that expire by a Unix time. Stops early if one of them is being replaced.
+    /// Deletes a topic's messages that expire by a Unix time. Stops early if one of them is being
+    /// replaced.
     async fn delete(&mut self, topic: &TopicKey, expiring_by_ms: u64) -> Result<()> {
         loop {
             let Deletion {
@@ -116,8 +118,8 @@ impl RetainedCleaner {
             self.producer.begin().await?;
             let end = self.producer.write_state(tombstones.clone()).await?;
 
-            // Abort if a new message for one of the names was written after the selection. Its tombstone
-            // would delete the new message.
+            // Abort if a new message for one of the names was written after the selection. Its
+            // tombstone would delete the new message.
             let is_new =
                 |record: &Record| record.value.is_some() && keys.contains(&record.key.as_deref());
             if self.producer.has_record(selected_at, end, is_new).await? {
@@ -125,7 +127,8 @@ impl RetainedCleaner {
                 return Ok(());
             }
 
-            // Commit, and wait for the table, so that the next selection does not find the same messages.
+            // Commit, and wait for the table, so that the next selection does not find the same
+            // messages.
             self.producer.commit().await?;
             self.store
                 .wait_for(|table| (table.next_offset > end).then_some(()))

@@ -24,13 +24,15 @@ use crate::error::{MqttError, Result};
 use crate::gateway::Environment;
 use crate::store::{RESOURCE_PREFIX, STATE_TOPIC, StateKey, Store};
 
-/// The time for which the open transaction of a dead instance holds up the readers of its partitions.
+/// The time for which the open transaction of a dead instance holds up the readers of its
+/// partitions.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// An idle producer is replaced before the broker forgets its ID.
 const IDLE_MAX: Duration = Duration::from_mins(10);
 /// The time after which an abort continues in the background.
 const ABORT_WAIT: Duration = Duration::from_secs(1);
-/// The time after which a read of the state topic looks for a new leader. All instances are waiting for it.
+/// The time after which a read of the state topic looks for a new leader. All instances are waiting
+/// for it.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const FETCH_WAIT: Duration = Duration::from_millis(100);
 
@@ -108,9 +110,11 @@ impl StateProducer {
         self.producer.as_mut().expect("a transaction has begun")
     }
 
-    /// Writes at least one record to the state topic, and returns the offset of the last. Fails if the instance is fenced.
+    /// Writes at least one record to the state topic, and returns the offset of the last. Fails if
+    /// the instance is fenced.
     ///
-    /// From here on, the transaction holds up all instances, so it must not wait for another partition.
+    /// From here on, the transaction holds up all instances, so it must not wait for another
+    /// partition.
     pub(super) async fn write_state(&mut self, records: Vec<Record>) -> Result<i64> {
         let partition = (STATE_TOPIC.into(), 0);
         let mut offsets = Vec::new();
@@ -134,7 +138,8 @@ impl StateProducer {
         Ok(last)
     }
 
-    /// Returns whether a record of the state topic matches, committed or not. Reads from `start` to at least `end`.
+    /// Returns whether a record of the state topic matches, committed or not. Reads from `start` to
+    /// at least `end`.
     pub(super) async fn has_record(
         &mut self,
         mut start: i64,
@@ -156,8 +161,8 @@ impl StateProducer {
             }
         }
 
-        // Trust the search only if the instance is current. Otherwise compaction may have removed the
-        // record.
+        // Trust the search only if the instance is current. Otherwise compaction may have removed
+        // the record.
         self.store.check_lag().map(|()| false)
     }
 

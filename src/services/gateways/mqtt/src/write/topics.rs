@@ -81,7 +81,8 @@ impl Topics {
         })
     }
 
-    /// Returns metadata that is at most `age_max` old, and creates the topic if it is missing. Callers share requests.
+    /// Returns metadata that is at most `age_max` old, and creates the topic if it is missing.
+    /// Callers share requests.
     pub(crate) async fn get(&self, name: &Arc<str>, age_max: Duration) -> Result<Arc<Topic>> {
         let called = Instant::now();
         let lookup = Arc::clone(lock(&self.lookups).entry(Arc::clone(name)).or_default());
@@ -127,7 +128,8 @@ impl Topics {
         Ok(topic)
     }
 
-    /// Returns the partition of each topic and key. Each topic is looked up once, so equal keys stay together.
+    /// Returns the partition of each topic and key. Each topic is looked up once, so equal keys
+    /// stay together.
     pub(super) async fn locate(&self, keys: Vec<(&Arc<str>, &[u8])>) -> Vec<Result<Target>> {
         let mut topics = HashMap::new();
         let mut targets = Vec::with_capacity(keys.len());

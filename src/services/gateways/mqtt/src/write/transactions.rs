@@ -26,7 +26,8 @@ use crate::session::Location;
 use crate::store::{Claim, Retained, StateKey, Store, TopicKey, split_session_name};
 
 const TRANSACTION_BYTES: usize = 4 << 20;
-/// The time after which a partition counts as stalled. It doubles with each attempt, so that a slow cluster makes progress.
+/// The time after which a partition counts as stalled. It doubles with each attempt, so that a slow
+/// cluster makes progress.
 const STALL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 /// The interval at which a write checks whether its partitions are available again.
@@ -109,7 +110,8 @@ impl Transactions {
         }
     }
 
-    /// Commits a write. After an error other than [`MqttError::Rejected`], only the next holder of the claim learns the outcome.
+    /// Commits a write. After an error other than [`MqttError::Rejected`], only the next holder of
+    /// the claim learns the outcome.
     pub(crate) fn submit(&self, write: AtomicWrite) -> impl Future<Output = Result<()>> + use<> {
         self.clone().commit(Arc::new(write))
     }
@@ -240,7 +242,8 @@ impl TransactionWriter {
             let outcome = match committed {
                 Ok(()) => Ok(Outcome::Committed),
                 Err(Failure::Stalled | Failure::Recreated) => Ok(Outcome::Retry),
-                // Halve the round to find the responsible write. The first half goes on top of the stack.
+                // Halve the round to find the responsible write. The first half goes on top of the
+                // stack.
                 Err(Failure::OfWrite(_)) if round.len() > 1 => {
                     let second_half = round.split_off(round.len() / 2);
                     rounds.push(second_half);
@@ -265,8 +268,8 @@ impl TransactionWriter {
         let written = write_messages(self.producer.begin().await?, &self.stalled, round).await;
         let locations = written.map_err(Failure::OfWrite)?.ok_or(Failure::Stalled)?;
 
-        // A retained copy records its topic's ID. Check that the messages have gone to that topic, and
-        // not to a recreated topic of the same name.
+        // A retained copy records its topic's ID. Check that the messages have gone to that topic,
+        // and not to a recreated topic of the same name.
         for TopicKey { name, id } in retained_topics(round) {
             let current = self.topics.get(&name, Duration::ZERO).await;
             if current.map_err(Failure::OfWrite)?.id.as_u128() != id {
@@ -319,8 +322,8 @@ async fn write_messages(
             Ok::<_, MqttError>(locations.into_iter())
         };
 
-        // Do not yield to other tasks while the results are ready. After the deadline, yielding would
-        // look like a stall.
+        // Do not yield to other tasks while the results are ready. After the deadline, yielding
+        // would look like a stall.
         match timeout_at(deadline, tokio::task::unconstrained(acknowledged)).await {
             Ok(locations) => _ = written.insert(partition, locations?),
             Err(_) => stalled.insert(partition),

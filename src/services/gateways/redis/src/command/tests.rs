@@ -227,7 +227,8 @@ fn limits_are_inclusive() {
 
 #[test]
 fn state_of_the_connection_decides_which_commands_run() {
-    // A command runs before authentication (a), for a RESP2 subscriber (s), or at once after MULTI (m).
+    // A command runs before authentication (a), for a RESP2 subscriber (s), or at once after MULTI
+    // (m).
     let rows = [
         ("QUIT", "asm"),
         ("RESET", "asm"),

@@ -115,7 +115,8 @@ impl Glob {
     }
 }
 
-/// Counts steps of matching against the task's time slice, so that other connections get their turn.
+/// Counts steps of matching against the task's time slice, so that other connections get their
+/// turn.
 pub(super) async fn charge(steps: usize) {
     const STEPS_PER_UNIT: usize = 1024;
     for _ in 0..=steps / STEPS_PER_UNIT {

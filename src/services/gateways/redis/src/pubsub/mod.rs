@@ -160,7 +160,8 @@ impl Subscriptions {
         Ok(replies)
     }
 
-    /// Ends the subscriptions to `names`, or all of a kind if there are none. Returns the confirmations.
+    /// Ends the subscriptions to `names`, or all of a kind if there are none. Returns the
+    /// confirmations.
     pub(crate) fn unsubscribe(
         &mut self,
         kind: SubscriptionKind,
@@ -347,7 +348,8 @@ impl Subscriptions {
     /// Sends a message for each matching subscription.
     ///
     /// # Errors
-    /// The topic cannot be followed without a gap, or the client has left. The connection must then be closed.
+    /// The topic cannot be followed without a gap, or the client has left. The connection must then
+    /// be closed.
     pub(crate) async fn deliver(
         &mut self,
         user: &User,

@@ -29,7 +29,8 @@ pub(crate) fn request_bytes(arguments: &[Bytes]) -> usize {
         .sum()
 }
 
-/// The part of a request that has arrived. Nothing is allocated for a length that a client has only declared.
+/// The part of a request that has arrived. Nothing is allocated for a length that a client has only
+/// declared.
 #[derive(Default)]
 pub(crate) struct Decoder {
     arguments: Vec<Bytes>,
@@ -44,10 +45,12 @@ impl Decoder {
         self.bytes
     }
 
-    /// Consumes input until a request is complete, and returns its arguments, of which there is at least one.
+    /// Consumes input until a request is complete, and returns its arguments, of which there is at
+    /// least one.
     ///
     /// # Errors
-    /// The input is malformed, or the request exceeds `bytes_max`. The connection must then be closed.
+    /// The input is malformed, or the request exceeds `bytes_max`. The connection must then be
+    /// closed.
     pub(crate) fn decode(
         &mut self,
         input: &mut &[u8],
@@ -63,7 +66,8 @@ impl Decoder {
                     self.bytes = self.missing_arguments * ARGUMENT_BYTES;
                 }
                 (0, _) => self.arguments = decode_inline(line, bytes_max)?,
-                // A bulk string. Its header stays in the input until all of its content has arrived.
+                // A bulk string. Its header stays in the input until all of its content has
+                // arrived.
                 (_, [b'$', len @ ..]) => {
                     let room = bytes_max.saturating_sub(self.bytes);
                     let len = number::<usize>(len).filter(|len| *len <= room);

@@ -51,7 +51,8 @@ impl Identity {
         }
     }
 
-    /// Returns to the state of a new connection, which is authenticated only if the broker needs no credentials.
+    /// Returns to the state of a new connection, which is authenticated only if the broker needs no
+    /// credentials.
     pub(super) async fn reset(&mut self) -> Result<()> {
         self.sign_out();
         self.name.clear();
@@ -112,7 +113,8 @@ impl Identity {
         }
     }
 
-    /// Completes when the client has not authenticated in time, or its credentials are no longer valid.
+    /// Completes when the client has not authenticated in time, or its credentials are no longer
+    /// valid.
     pub(super) async fn expired(&mut self) -> RedisError {
         // Without a user there is no task, so `join_next` returns `None` at once.
         if self.revocation.join_next().await.is_some() {

@@ -67,7 +67,8 @@ struct Session {
     transaction: Option<Transaction>,
     /// Consecutive writes, which are completed before any other command and at the end of a turn.
     writes: Vec<Write>,
-    /// The `XREAD` that is waiting, if any. Later commands wait for it, but messages are still delivered.
+    /// The `XREAD` that is waiting, if any. Later commands wait for it, but messages are still
+    /// delivered.
     blocked_read: JoinSet<Result<Reply>>,
     has_quit: bool,
 }

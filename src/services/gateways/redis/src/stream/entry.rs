@@ -63,7 +63,8 @@ pub(crate) fn to_record(fields: &[[Bytes; 2]]) -> Record {
     record
 }
 
-/// Returns the fields of any record. A layout header that does not fit the record is an ordinary field.
+/// Returns the fields of any record. A layout header that does not fit the record is an ordinary
+/// field.
 pub(crate) fn to_fields(record: &Record) -> Vec<Field<'_>> {
     fields_by_layout(record).unwrap_or_else(|| {
         let mut fields = header_fields(&record.headers);
@@ -87,8 +88,8 @@ fn fields_by_layout(record: &Record) -> Option<Vec<Field<'_>>> {
         return None;
     }
 
-    // Pair the key and the value with their indexes. Only a missing or empty part may lack an index,
-    // so that a forged layout cannot hide data.
+    // Pair the key and the value with their indexes. Only a missing or empty part may lack an
+    // index, so that a forged layout cannot hide data.
     let mut indexes = layout
         .value
         .as_deref()?

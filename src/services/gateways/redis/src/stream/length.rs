@@ -18,7 +18,8 @@ use crate::error::Result;
 
 /// At this number of cached streams, the longest-unused one is evicted.
 const STREAMS_MAX: usize = 1024;
-/// The time after which unused counts are dropped, since compaction may have been turned on and off again.
+/// The time after which unused counts are dropped, since compaction may have been turned on and off
+/// again.
 const UNUSED_MAX: Duration = Duration::from_mins(5);
 /// A span grows to at most this fraction of its stream, which limits what has to be counted again
 /// after retention.

@@ -21,7 +21,8 @@ impl StreamName {
 
         let (topic, partition) = match text.split_once('/') {
             Some((topic, digits)) => {
-                // Reject spellings such as `01`, because `XREAD` must return the name as it was given.
+                // Reject spellings such as `01`, because `XREAD` must return the name as it was
+                // given.
                 let partition: u16 = digits.parse().map_err(|_| invalid())?;
                 if partition.to_string() != digits {
                     return Err(invalid());

@@ -37,7 +37,8 @@ struct Cursor {
 }
 
 impl Cursor {
-    /// Returns the next entries. If there are none, the next call continues where this one has ended.
+    /// Returns the next entries. If there are none, the next call continues where this one has
+    /// ended.
     async fn read(&mut self, user: &User, count: usize, page_bytes: usize) -> Result<Entries> {
         let stream = Snapshot::take(user, &self.name).await?;
 

@@ -18,7 +18,8 @@ use crate::gateway::User;
 
 /// The time after which a command starts no further fetch of a stream.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
-/// The wait for records that are known to exist, but are in tiered storage or not yet confirmed by a new leader.
+/// The wait for records that are known to exist, but are in tiered storage or not yet confirmed by
+/// a new leader.
 const FETCH_WAIT: Duration = Duration::from_millis(100);
 const FETCH_BYTES: usize = 4 << 20;
 /// The Unix times in milliseconds from 2001 to 2286.

@@ -34,7 +34,8 @@ impl Consumer {
         }
     }
 
-    /// Handles a position that the leader's log no longer has, by starting again at its earliest offset.
+    /// Handles a position that the leader's log no longer has, by starting again at its earliest
+    /// offset.
     async fn reset(&mut self, context: &mut Context, reason: &str) -> Outcome {
         let tp = self.tp;
         let offset = self.position.offset;

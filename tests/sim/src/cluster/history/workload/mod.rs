@@ -1,4 +1,5 @@
-//! The clients of a history. Each repeats one kind of operation, and retries almost at once after an error.
+//! The clients of a history. Each repeats one kind of operation, and retries almost at once after
+//! an error.
 
 mod admin;
 mod consumers;
@@ -30,8 +31,8 @@ use crate::cluster::{
     CoordinatorKey, Isolation, KafkaClient, Leader, RequestError, ResponseError, SimCluster,
 };
 
-/// The time within which a commit must follow a read to show that the coordinator was current. It is too short for a
-/// deposed coordinator to be elected again.
+/// The time within which a commit must follow a read to show that the coordinator was current. It
+/// is too short for a deposed coordinator to be elected again.
 const CONFIRMATION_MAX: Duration = Duration::from_millis(25);
 
 type Outcome<T = ()> = Result<T, RequestError>;
@@ -91,8 +92,9 @@ impl Context {
         sleep(RETRY_BACKOFF).await;
     }
 
-    /// Reads a group's offset for `PLAIN`. As in Kafka, a deposed coordinator may respond with a stale offset, so the
-    /// result is `None` unless the same coordinator commits another offset just afterwards.
+    /// Reads a group's offset for `PLAIN`. As in Kafka, a deposed coordinator may respond with a
+    /// stale offset, so the result is `None` unless the same coordinator commits another offset
+    /// just afterwards.
     async fn read_current_offset(&mut self, group: &str) -> Outcome<Option<i64>> {
         let node = self.coordinator(CoordinatorKey::Group(group)).await?;
         let start = now();

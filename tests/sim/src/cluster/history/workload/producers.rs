@@ -245,7 +245,8 @@ impl TransactionalProducer {
         .await
     }
 
-    /// Checks that the group's offset is that of a transaction that may have committed, and is not stale.
+    /// Checks that the group's offset is that of a transaction that may have committed, and is not
+    /// stale.
     async fn check_offset(&self, context: &mut Context) {
         let Ok(Some(offset)) = context.read_current_offset(&self.group).await else {
             return;
@@ -313,7 +314,8 @@ impl Workload for TransactionalProducer {
         if self.uses_v2 {
             self.sequences.clear();
         }
-        // Version 1 lets a delayed request join or end the next transaction of the same epoch (KIP-890).
+        // Version 1 lets a delayed request join or end the next transaction of the same epoch
+        // (KIP-890).
         self.session = (self.uses_v2 || !self.has_delayed_request).then_some(next);
         Ok(())
     }

@@ -63,7 +63,8 @@ impl Workload for TieringAdmin {
     }
 }
 
-/// A producer for the topic that is repeatedly created and deleted, so that there are objects to delete.
+/// A producer for the topic that is repeatedly created and deleted, so that there are objects to
+/// delete.
 pub(super) struct ScratchProducer;
 
 impl Workload for ScratchProducer {

@@ -25,7 +25,8 @@ async fn compares_in_the_common_type() {
     .await;
 }
 
-/// docs/sql.md, "Differences from PostgreSQL": a text column converts like a literal, and to `timestamptz`.
+/// docs/sql.md, "Differences from PostgreSQL": a text column converts like a literal, and to
+/// `timestamptz`.
 #[tokio::test]
 #[rustfmt::skip]
 async fn converts_text_columns() {

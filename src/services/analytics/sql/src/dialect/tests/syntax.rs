@@ -51,7 +51,8 @@ async fn compares_rows_and_arrays() {
 #[rustfmt::skip]
 async fn resolves_clauses() {
     assert_results(&[
-        // A bare name in ORDER BY is an output column, and a name in an expression is an input column.
+        // A bare name in ORDER BY is an output column, and a name in an expression is an input
+        // column.
         ("SELECT -x AS x FROM (VALUES (1), (2)) t(x) ORDER BY x", "-2; -1"),
         ("SELECT -x AS x FROM (VALUES (1), (2)) t(x) ORDER BY x + 0", "-1; -2"),
         (

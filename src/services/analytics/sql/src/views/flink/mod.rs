@@ -120,7 +120,8 @@ impl KafkaTable {
         );
     }
 
-    /// Makes a record's key a column. A view's key columns can be null, which those of a primary key cannot.
+    /// Makes a record's key a column. A view's key columns can be null, which those of a primary
+    /// key cannot.
     fn set_key(&mut self, name: &str, is_upsert: bool) {
         let constraint = if is_upsert {
             " PRIMARY KEY NOT ENFORCED"
@@ -261,7 +262,8 @@ impl Source<'_> {
         table.set("value.format", "raw");
         table.elements.push("`_value` STRING".to_owned());
         for (name, data_type) in in_value {
-            // Flink has no null event time. The cast of this text fails the job, instead of misplacing the row.
+            // Flink has no null event time. The cast of this text fails the job, instead of
+            // misplacing the row.
             let value = if self.time == Some(name) {
                 format!(
                     "COALESCE(REPLACE(REPLACE(JSON_VALUE(`_value`, '$[\"{}\"]'), 'T', ' '), 'Z', ''), 'a record has no event time')",
@@ -320,7 +322,8 @@ pub(crate) async fn write_statements(
                 .iter()
                 .any(|(input, columns)| input == topic && columns.contains(&index));
 
-            // Always declare `_offset`, because a table needs a column even if the query only counts its rows.
+            // Always declare `_offset`, because a table needs a column even if the query only
+            // counts its rows.
             if is_read || translation.names.contains(field.name()) || field.name() == "_offset" {
                 fields.push(Arc::clone(field));
             }

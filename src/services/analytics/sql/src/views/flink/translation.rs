@@ -129,7 +129,8 @@ fn order_nulls(keys: &mut [OrderByExpr]) {
     }
 }
 
-/// Translates a constant interval, which must be whole milliseconds, without months, and not negative.
+/// Translates a constant interval, which must be whole milliseconds, without months, and not
+/// negative.
 fn interval_literal(expr: &Expr) -> QueryResult<String> {
     let text = expr
         .to_string()
@@ -221,7 +222,8 @@ fn translate_call(function: &mut Function) -> QueryResult<()> {
     Ok(())
 }
 
-/// Translates the target type of a cast. Other casts than these round or print differently in Flink.
+/// Translates the target type of a cast. Other casts than these round or print differently in
+/// Flink.
 fn translate_cast_type(data_type: &DataType) -> QueryResult<DataType> {
     Ok(match data_type {
         DataType::Float8 | DataType::DoublePrecision | DataType::Float(ExactNumberInfo::None) => {
@@ -305,7 +307,8 @@ impl Translation {
             } => {
                 let arguments = args.take();
                 let replacement = if let Some(call) = window {
-                    // The query may qualify columns with the topic's name, so that becomes the alias.
+                    // The query may qualify columns with the topic's name, so that becomes the
+                    // alias.
                     let (sql, topic) = self.window(call)?;
                     alias.get_or_insert(TableAlias {
                         explicit: true,
@@ -393,7 +396,8 @@ impl Translation {
         let view = quoted(&format!("{right}_versions"));
         let keys = comma_separated(columns_of(on, &right));
 
-        // Flink's deduplication drops a version that arrives after a newer one. An OVER aggregate sorts them first.
+        // Flink's deduplication drops a version that arrives after a newer one. An OVER aggregate
+        // sorts them first.
         let sorted = format!(
             "(SELECT *, COUNT(*) OVER (PARTITION BY {keys} ORDER BY {version} ROWS BETWEEN 1 PRECEDING AND CURRENT ROW) AS `_sorted` FROM {}) WHERE `_sorted` > 0",
             quoted(&table)
@@ -423,7 +427,8 @@ impl Translation {
             return untranslatable("DISTINCT ON");
         }
 
-        // Flink groups by neither positions nor aliases, so replace these with the item's expression.
+        // Flink groups by neither positions nor aliases, so replace these with the item's
+        // expression.
         for (item, position) in select.projection.iter_mut().zip(1..) {
             let mut references = vec![format!("{position}")];
             if let SelectItem::ExprWithAlias { alias, .. } = item {

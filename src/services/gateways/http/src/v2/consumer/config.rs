@@ -12,7 +12,8 @@ use crate::v2::format::Format;
 
 const NAME_BYTES_MAX: usize = 255;
 
-/// The body of a request to create an instance. Clients send numbers and booleans with or without quotes.
+/// The body of a request to create an instance. Clients send numbers and booleans with or without
+/// quotes.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct CreateRequest {

@@ -153,7 +153,8 @@ fn random_name() -> Result<String, ProxyError> {
     ))
 }
 
-/// Returns the scheme and host by which the client has reached this service, possibly through a TLS proxy.
+/// Returns the scheme and host by which the client has reached this service, possibly through a TLS
+/// proxy.
 fn origin(is_tls: bool, uri: &Uri, headers: &HeaderMap) -> Result<String, ProxyError> {
     let is_behind_tls = headers
         .get("x-forwarded-proto")
@@ -363,7 +364,8 @@ struct CommitRequest {
     offsets: Option<List<RequestOffset>>,
 }
 
-/// Commits offsets. The request names the last record that was processed, and Kafka stores the next offset.
+/// Commits offsets. The request names the last record that was processed, and Kafka stores the next
+/// offset.
 async fn commit(Target(target): Target, body: RequestBody) -> Result<Response, ProxyError> {
     let offsets = body
         .optional::<CommitRequest>()?
@@ -404,7 +406,8 @@ async fn committed(
     ))
 }
 
-/// Returns a read's timeout and `max_bytes`. As in Confluent's proxy, a parameter below 1 counts as absent.
+/// Returns a read's timeout and `max_bytes`. As in Confluent's proxy, a parameter below 1 counts as
+/// absent.
 fn read_params(query: &str, configured: Option<Duration>) -> Result<(Duration, usize), ProxyError> {
     let positive = |name: &str| {
         let found = form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == name);

@@ -20,12 +20,14 @@ use tokio::time::Instant;
 use crate::v2::error::ProxyError;
 use crate::v2::format::Format;
 
-/// The memory for the fetched records of one read, and the size at which a response ends. One record may exceed it.
+/// The memory for the fetched records of one read, and the size at which a response ends. One
+/// record may exceed it.
 const READ_BYTES_MAX: usize = 8 << 20;
 /// The longest wait of one fetch. A fetch waits for every leader, so an idle leader delays the
 /// others by this much.
 const FETCH_WAIT_MAX: Duration = Duration::from_millis(500);
-/// The time after which decoding stops, and the rest is left to the next read. Each record may need a schema lookup.
+/// The time after which decoding stops, and the rest is left to the next read. Each record may need
+/// a schema lookup.
 const DECODE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The limits of one read. Sizes are those of keys and values as stored.

@@ -248,8 +248,8 @@ impl Subscription {
         }
     }
 
-    /// Commits automatically and leaves the group. A rebalance that does not end soon is abandoned, and the group
-    /// removes the member after the session timeout.
+    /// Commits automatically and leaves the group. A rebalance that does not end soon is abandoned,
+    /// and the group removes the member after the session timeout.
     pub(super) async fn close(mut self) -> Result<(), ProxyError> {
         if let Err(error) = self.member().await {
             tracing::debug!(%error, "closing a consumer instance that has not rejoined its group");

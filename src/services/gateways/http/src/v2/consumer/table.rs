@@ -23,7 +23,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The time for the last commit and for leaving the group.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The name of an instance. It includes the login, so no caller can find or collide with another's instances.
+/// The name of an instance. It includes the login, so no caller can find or collide with another's
+/// instances.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct InstanceKey {
     pub(super) login: LoginId,

@@ -97,7 +97,8 @@ fn retained(name: &str, principal: &str, bytes: usize, expiry_s: u32) -> Record 
     })
 }
 
-/// MQTT 5, section 3.1.4, and "Stored sessions" in `docs/mqtt.md`. The own claim has serial number 1.
+/// MQTT 5, section 3.1.4, and "Stored sessions" in `docs/mqtt.md`. The own claim has serial number
+/// 1.
 #[test]
 fn later_connection_takes_the_session_over() {
     let connect = |instance, serial| claim(instance, serial).with(&true);
